@@ -32,11 +32,11 @@ def record_backup(home: Path) -> None:
     try:
         with AuditLog(path, time.time, key=credentials.sealing.sign) as audit:
             audit.append("backed-up", by="the owner of the home")
-    except StoreError as closed:  # the daemon is running and holds the log, so ask it to append
+    except StoreError as log_error:  # presumably the daemon is running and holds the log, so ask it to append
         try:
             if credentials.identity.kind == "hub":
                 ask(credentials_at(home), api.RecordBackup(), api.Done)
             else:
                 owner_socket.ask(home, api.RecordBackup(), api.Done)
         except Unreachable:
-            raise closed from None
+            raise log_error from None

@@ -79,6 +79,7 @@ class BlockingCall:
         deadline = None if timeout is None else time.monotonic() + timeout
         with _SHARED.use() as loop:
             future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+            # An empty callback wakes the waiting thread as soon as the coroutine ends.
             future.add_done_callback(lambda _: self._callbacks.put(lambda: None))
 
             try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -25,7 +24,7 @@ from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import ListNodes, NodeEntry, NodeList
 from hansa.deployment.wire.request_checks import check_request
-from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, Unreachable, VersionMismatch
+from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, VersionMismatch
 
 M = TypeVar("M", bound=Message)
 
@@ -35,6 +34,12 @@ _STABLE_AFTER: Final = 2.0
 """Seconds after which a silent event stream counts as established; a hub may accept a connection but reject the stream."""
 ADDRESS: Final = "address"
 """File in the hub's home that holds its current or last listening address."""
+_INITIAL_BACKOFF: Final = 0.1
+"""Seconds before :func:`watch` first reconnects. The delay doubles with each failure."""
+_MAX_BACKOFF: Final = 2.0
+"""The longest delay between two reconnections, in seconds."""
+_MAX_MATCHES: Final = 5
+"""Number of runs that the error for an ambiguous run ID lists."""
 _PAGE_SIZE: Final = 200
 """Number of runs requested per page."""
 _RUN_ID_LENGTH: Final = 16
@@ -50,30 +55,35 @@ def credentials_at(home: Path) -> Credentials:
     """
     now = time.time()
     if has_identity(home / "operator"):
-        credentials = Credentials.load(home / "operator", now, even_expired=True)
-        if now > credentials.certificate.not_after:
-            raise IdentityError(
-                f"the certificate of {credentials.identity} expired on {date(credentials.certificate.not_after)}, and "
-                f"the local time is {date(now)}; correct the clock, or start the hub to renew it: hansa hub --home "
-                f"{home}"
-            )
-
-        credentials.certificate.require_valid(now)
-        local_address = listens_at(home)
-        if local_address is None:
-            return credentials
-
-        # A proxy would take a loopback address for one of its own.
-        route = Route(no_proxy=(str(local_address),) if local_address.loopback else ())
-        return replace(credentials, addresses=(str(local_address), *credentials.addresses), route=route)
+        return _load_operator(home, now)
 
     if not has_identity(home):
         raise IdentityError(
             f"no federation was joined in {home}; join with: hansa join -, or pass the home that you joined with "
             "as --home"
         )
-
     return apply_node_network(Credentials.load(home, now))
+
+
+def _load_operator(home: Path, now: float) -> Credentials:
+    """Load the operator's credentials in a hub's home. They try the hub's local address before its public ones."""
+    credentials = Credentials.load(home / "operator", now, even_expired=True)
+    if now > credentials.certificate.not_after:
+        raise IdentityError(
+            f"the certificate of {credentials.identity} expired on {date(credentials.certificate.not_after)}, and "
+            f"the local time is {date(now)}; correct the clock, or start the hub to renew it: hansa hub --home "
+            f"{home}"
+        )
+    credentials.certificate.require_valid(now)
+
+    local_address = listens_at(home)
+    if local_address is None:
+        return credentials
+
+    # A proxy would take a loopback address for one of its own.
+    no_proxy = (str(local_address),) if local_address.loopback else ()
+    addresses = (str(local_address), *credentials.addresses)
+    return replace(credentials, addresses=addresses, route=Route(no_proxy=no_proxy))
 
 
 def listens_at(home: Path) -> Address | None:
@@ -112,14 +122,10 @@ def ask(credentials: Credentials, request: Message, answer: type[M]) -> M:
 
 
 async def _renew_if_due(credentials: Credentials, hub: hub_client.Caller) -> None:
-    """Renew an operator's certificate opportunistically: if the last operator's expired, nobody could reinvite it."""
+    """Renew an operator's certificate if it is due. If the last operator's expired, nobody could invite a new one."""
     now = time.time()
-    if (
-        credentials.identity.kind != "operator"
-        or credentials.member
-        or credentials.user
-        or not credentials.renew_due(now)
-    ):
+    acts_for_another = credentials.member or credentials.user
+    if credentials.identity.kind != "operator" or acts_for_another or not credentials.renew_due(now):
         return
 
     with contextlib.suppress(HansaError):  # the next command tries again
@@ -159,11 +165,14 @@ def find_run(credentials: Credentials, prefix: str) -> api.RunView:
     """
     matches = api.RunList(())
     if 0 < len(prefix) <= _RUN_ID_LENGTH:
-        matches = ask(credentials, api.ListRuns(most=5, begins=prefix), api.RunList)
+        matches = ask(credentials, api.ListRuns(most=_MAX_MATCHES, begins=prefix), api.RunList)
 
-    if not matches.runs and prefix.strip("0123456789abcdef"):  # a mistyped ID is not worth listing all runs
-        named = [view for view in list_runs(credentials)[0] if view.name == prefix]
-        matches = api.RunList(tuple(named[:5]), len(named[5:]))
+    # A search by name lists all runs, which is not worth it for what looks like a mistyped ID.
+    looks_like_id = set(prefix) <= set("0123456789abcdef")
+    if not matches.runs and not looks_like_id:
+        views, _ = list_runs(credentials)
+        named = [view for view in views if view.name == prefix]
+        matches = api.RunList(runs=tuple(named[:_MAX_MATCHES]), more=len(named[_MAX_MATCHES:]))
 
     if not matches.runs:
         raise ConfigError(
@@ -193,7 +202,9 @@ def list_runs(credentials: Credentials, most: int | None = None) -> tuple[list[a
                 page_size = _PAGE_SIZE if most is None else min(_PAGE_SIZE, most - len(views))
                 answer = await hub.ask(api.ListRuns(cursor, page_size), api.RunList)
                 views += answer.runs
-                if not answer.more or not answer.runs or (most is not None and len(views) >= most):
+
+                has_enough = most is not None and len(views) >= most
+                if has_enough or not answer.more or not answer.runs:
                     await _renew_if_due(credentials, hub)
                     return views, answer.more
                 cursor = api.Before(views[-1].created, views[-1].run)
@@ -255,40 +266,47 @@ def watch(
         HansaError: the hub rejects the request, or is unreachable for :data:`RECONNECT_TIMEOUT` seconds.
         TimeoutError: the run has not ended after ``timeout`` seconds.
     """
+    # The callbacks run on the caller's thread, not on that of the event loop.
     call = BlockingCall()
-    each, lost = call.relay(each), None if lost is None else call.relay(lost)
+    on_event = call.relay(each)
+    on_outage = None if lost is None else call.relay(lost)
 
     async def stream_events() -> None:
-        last = after
-        backoff = 0.1
-        lost_at = 0.0
+        clock = asyncio.get_running_loop().time
+        last_number = after
+        backoff = _INITIAL_BACKOFF
+        outage_start: float | None = None
+
         while True:
-            connected_at = math.inf
+            connected_at: float | None = None
             try:
                 async with hub_client.calling(credentials) as hub:
-                    connected_at = asyncio.get_running_loop().time()
-                    async for event in hub.events(run, last, follow):
-                        last = event.number
-                        backoff = 0.1
-                        lost_at = 0.0
-                        each(event)
+                    connected_at = clock()
+                    async for event in hub.events(run, last_number, follow):
+                        last_number = event.number
+                        backoff = _INITIAL_BACKOFF
+                        outage_start = None
+                        on_event(event)
                     return
-            except (Unreachable, LinkError) as error:
-                now = asyncio.get_running_loop().time()
-                if now - connected_at > _STABLE_AFTER:
-                    backoff = 0.1
-                    lost_at = 0.0
-
-                if isinstance(error, VersionMismatch) or not follow or (lost_at and now - lost_at > RECONNECT_TIMEOUT):
+            except LinkError as error:
+                if isinstance(error, VersionMismatch) or not follow:
                     raise
 
-                if not lost_at:
-                    lost_at = now
-                    if lost is not None:
-                        lost(str(error))
+                # A stream that lasted has ended the previous outage, even if it carried no event.
+                now = clock()
+                if connected_at is not None and now - connected_at > _STABLE_AFTER:
+                    backoff = _INITIAL_BACKOFF
+                    outage_start = None
+
+                if outage_start is None:
+                    outage_start = now
+                    if on_outage is not None:
+                        on_outage(str(error))
+                elif now - outage_start > RECONNECT_TIMEOUT:
+                    raise
 
             await asyncio.sleep(backoff)
-            backoff = min(2.0, backoff * 2)
+            backoff = min(_MAX_BACKOFF, backoff * 2)
 
     call.run(stream_events(), timeout)
 

@@ -90,7 +90,8 @@ async def _run(home: Path, url: str, listener: int, log: Log) -> None:
         except OSError as error:  # the system cannot spawn another process
             status = str(error)
 
-        backoff = backoff if now() - start_time < STABLE_AFTER else INITIAL_BACKOFF
+        if now() - start_time >= STABLE_AFTER:
+            backoff = INITIAL_BACKOFF
         log.warning("console exited; restarting", status=status, seconds=backoff)
         await asyncio.sleep(backoff)
         backoff = min(2 * backoff, MAX_BACKOFF)

@@ -48,7 +48,7 @@ from hansa.deployment.node import owner_socket
 from hansa.deployment.node.node import Node
 from hansa.deployment.notifications.notifier import Notifier, sample_gauges
 from hansa.deployment.process.address import Address, parse_hub_address
-from hansa.deployment.process.cgroups import set_up_memory_groups
+from hansa.deployment.process.cgroups import MemoryGroups, set_up_memory_groups
 from hansa.deployment.process.disk import reason
 from hansa.deployment.process.http_server import HttpServer
 from hansa.deployment.process.logs import Log, write_logs
@@ -72,6 +72,8 @@ REELECTION_DELAY: Final = 1.0
 HOUR: Final = 3600.0
 RETRY_DELAY: Final = 60.0
 """Seconds before retrying a failed certificate renewal or checkpoint publication."""
+_ADDRESS_LINES: Final = {"listen": 'listen = "127.0.0.1:7400"', "address": 'address = ""', "tunnel": 'listen = ""'}
+"""The line of the ``hub.toml`` template that holds each address."""
 _PRELOADS: Final = {"torch": "torch", "sklearn": "sklearn.linear_model"}
 """The package that a worker preloads for each learner, before it is assigned a party."""
 
@@ -108,9 +110,11 @@ def hub_settings(home: Path, listen: str = "", address: str = "", *, tunnel: str
     Raises:
         ConfigError: the file or an override is invalid.
     """
-    overrides: dict[str, Any] = {
-        name: Address.of(text) for name, text in (("listen", listen), ("tunnel", tunnel)) if text
-    }
+    overrides: dict[str, Any] = {}
+    if listen:
+        overrides["listen"] = Address.of(listen)
+    if tunnel:
+        overrides["tunnel"] = Address.of(tunnel)
     if address:
         overrides["address"] = parse_hub_address(address)
 
@@ -129,9 +133,10 @@ def _hub_text(overrides: Mapping[str, object]) -> str:
     """Return the ``hub.toml`` template with these addresses substituted."""
     text = template_hub()
     for name, value in overrides.items():
-        line = {"listen": 'listen = "127.0.0.1:7400"', "address": 'address = ""', "tunnel": 'listen = ""'}[name]
+        line = _ADDRESS_LINES[name]
         assert line in text
-        text = text.replace(line, f'{line.split()[0]} = "{value}"', 1)
+        key, _, _ = line.partition(" = ")
+        text = text.replace(line, f'{key} = "{value}"', 1)
 
     return text
 
@@ -155,6 +160,7 @@ def found_federation(home: Path, federation: str, operator: str, settings: HubSe
         party_name(federation, "federation")
         party_name(operator or "operator", "operator's name")
 
+        # Another hub may have created the federation while this one waited for the lock.
         with lock_bootstrap(home):
             if not has_identity(home):
                 _write_hub_file(home, settings)
@@ -178,7 +184,8 @@ def _write_hub_file(home: Path, settings: HubSettings) -> None:
     file = private_folder(home) / HUB_FILE
     if not file.exists():
         addresses = {"listen": settings.listen, "address": settings.address, "tunnel": settings.tunnel.listen}
-        write_private(file, _hub_text({name: value for name, value in addresses.items() if value is not None}).encode())
+        overrides = {name: value for name, value in addresses.items() if value is not None}
+        write_private(file, _hub_text(overrides).encode())
 
 
 def run_hub(
@@ -197,82 +204,130 @@ def run_hub(
         HansaError: the hub cannot start, or its storage failed.
     """
     log = Log("hub")
-    leading = list[Hub]()
     reloader = SettingsReloader(home / HUB_FILE, settings, log)
     require_console(home, settings)
+    _remove(ready)
 
-    async def lead_once(health: str) -> None:
-        """Lead the federation until the database fails."""
-        credentials = Credentials.load(home, time.time(), even_expired=True)
-        if federation and credentials.identity.federation != federation:
-            raise ConfigError(f"{home} belongs to federation '{credentials.identity.federation}', not '{federation}'")
+    with write_logs(settings.log_format), _traces(settings.otlp_endpoint, "hansa-hub") as add_span:
+        daemon = _HubDaemon(
+            home=home,
+            settings=settings,
+            reloader=reloader,
+            federation=federation,
+            ready_file=ready,
+            on_start=on_start,
+            memory_groups=set_up_memory_groups(home, settings.limits.memory, log),
+            add_span=add_span,
+            log=log,
+        )
+        tune_for_packets()
+        return asyncio.run(run_until_signal(daemon.run, daemon.drain, within=SHUTDOWN_TIMEOUT, log=log))
 
-        if upgrade_home(home, time.time()):
-            log.info("home upgraded from Hansa 0.1.0")
 
-        workers = Workers(groups=groups, inherit=list_inherited(settings))
-        if settings.store.url:
+@dataclass
+class _HubDaemon:
+    """The hub's process. It outlives each :class:`Hub`, because it stands by whenever it loses its database.
+
+    ``settings`` are those at the start, ``reloader`` has the current ones, and ``hub`` is None while on standby. See
+    :func:`run_hub` for the other fields.
+    """
+
+    home: Path
+    settings: HubSettings
+    reloader: SettingsReloader[HubSettings]
+    federation: str
+    ready_file: Path | None
+    on_start: OnStart
+    memory_groups: MemoryGroups | None
+    add_span: AddSpan | None
+    log: Log
+    hub: Hub | None = None
+
+    async def run(self) -> None:
+        """Serve the health endpoints and the console, and lead the federation whenever the database allows it."""
+        health_address = self.settings.metrics_listen
+        console_url = self.settings.console
+        relay = None
+        if console_url:
+            relay = Relay(get_socket_path(self.home, health_address), PATHS, console_url)
+
+        async with (
+            _health(health_address, self._explain_unready, self._scrape, self.log, relay) as health,
+            supervise_console(self.home, health_address, console_url, self.log),
+        ):
+            while True:
+                try:
+                    await self._lead_once(health)
+                except Unavailable as error:
+                    self.log.warning("stands by", reason=str(error))
+                    await asyncio.sleep(REELECTION_DELAY)
+
+    async def drain(self, _signal: str) -> None:
+        """Tell the nodes that the hub is shutting down."""
+        if self.hub is not None:
+            await self.hub.drain()
+
+    async def _lead_once(self, health: str) -> None:
+        """Become the leader, and lead the federation until the database fails."""
+        credentials = Credentials.load(self.home, time.time(), even_expired=True)
+        federation = credentials.identity.federation
+        if self.federation and federation != self.federation:
+            raise ConfigError(f"{self.home} belongs to federation '{federation}', not '{self.federation}'")
+
+        if upgrade_home(self.home, time.time()):
+            self.log.info("home upgraded from Hansa 0.1.0")
+
+        workers = Workers(groups=self.memory_groups, inherit=list_inherited(self.settings))
+        if self.settings.store.url:
             workers.warm()  # a standby that takes over has runs to resume
 
+        hub = await self._open_hub(workers, credentials.authority_pem)
+        self.hub = hub
         try:
-            database = await lead(home, settings, credentials.authority_pem, log)
+            await self._serve(hub, workers, health)
+        finally:
+            self.hub = None
+            await hub.close()
+
+    async def _open_hub(self, workers: Workers, authority_pem: bytes) -> Hub:
+        """Wait until this process is the leader, and open the hub on its database."""
+        try:
+            database = await lead(self.home, self.settings, authority_pem, self.log)
         except BaseException:
             await workers.close()
             raise
 
         try:
-            hub = Hub(home, reloader.settings, workers, log, Metrics(), add_span=add_span, database=database)
+            current_settings = self.reloader.settings
+            return Hub(
+                self.home, current_settings, workers, self.log, Metrics(), add_span=self.add_span, database=database
+            )
         except BaseException:
             database.close()
             raise
 
-        leading[:] = [hub]
-        try:
-            notifier = Notifier(hub, home)
-            await hub.start()
+    async def _serve(self, hub: Hub, workers: Workers, health: str) -> None:
+        """Recover the hub's runs, listen, announce the start, and serve until the storage fails."""
+        notifier = Notifier(hub, self.home)
+        await hub.start()
 
-            port = await asyncio.to_thread(_choose_listen_address, home, settings.listen)
-            async with _run_maintenance(hub), serving(hub, port) as address:
-                _write(home / ADDRESS, str(address))
-                workers.warm()
-                if ready is not None:
-                    _write(ready, str(address))
-                on_start(Started(hub.authority.federation, "hub", str(address), health))
-                await _first(reloader.watch(hub.reload), _raise_result(hub.disk_failure()), notifier.run())
-        finally:
-            leading.clear()
-            await hub.close()
+        listen_address = await asyncio.to_thread(_choose_listen_address, self.home, self.settings.listen)
+        async with _run_maintenance(hub), serving(hub, listen_address) as address:
+            _write(self.home / ADDRESS, str(address))
+            workers.warm()
+            if self.ready_file is not None:
+                _write(self.ready_file, str(address))
+            self.on_start(Started(hub.authority.federation, "hub", str(address), health))
 
-    async def work() -> None:
-        relay = (
-            Relay(get_socket_path(home, settings.metrics_listen), PATHS, settings.console) if settings.console else None
-        )
-        async with (
-            _health(
-                settings.metrics_listen,
-                lambda: _hub_unready(leading),
-                lambda: "".join(map(_scrape, leading)),
-                log,
-                relay,
-            ) as health,
-            supervise_console(home, settings.metrics_listen, settings.console, log),
-        ):
-            while True:
-                try:
-                    await lead_once(health)
-                except Unavailable as error:
-                    log.warning("stands by", reason=str(error))
-                    await asyncio.sleep(REELECTION_DELAY)
+            await _first(self.reloader.watch(hub.reload), _raise_result(hub.disk_failure()), notifier.run())
 
-    async def drain(_: str) -> None:
-        for hub in leading:
-            await hub.drain()
+    def _explain_unready(self) -> list[str]:
+        if self.hub is None or self.hub.address is None:
+            return ["this hub is on standby or starting"]
+        return ["the hub is shutting down"] if self.hub.draining else []
 
-    _remove(ready)
-    with write_logs(settings.log_format), _traces(settings.otlp_endpoint, "hansa-hub") as add_span:
-        groups = set_up_memory_groups(home, settings.limits.memory, log)
-        tune_for_packets()
-        return asyncio.run(run_until_signal(work, drain, within=SHUTDOWN_TIMEOUT, log=log))
+    def _scrape(self) -> str:
+        return "" if self.hub is None else _scrape(self.hub)
 
 
 def node_settings(home: Path) -> NodeSettings:
@@ -307,65 +362,71 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
     Raises:
         HansaError: the node cannot start, the hub rejects it, or its storage failed.
     """
-
-    async def serve() -> Ending:
-        log = Log("node")
-        metrics = Metrics()
-        reloader = SettingsReloader(home / NODE_FILE, settings, log)
-        gpus = select_gpus(settings.limits.gpus)
-        log.info("GPUs of the workers", gpus=str(gpus))
-        if gpus.warning:
-            log.warning("check the GPU settings", reason=gpus.warning)
-
-        workers = Workers(
-            modules=_modules_to_preload(settings),
-            environment=gpus.environment,
-            groups=set_up_memory_groups(home, settings.limits.memory, log),
-            inherit=list_inherited(settings),
-        )
-        _warn(settings, log)
-        node = Node(home, settings, workers, log, metrics, add_span=add_span)
-        node.offers.settle_settings = reloader.settle
-
-        try:
-            remove_tree(home / EXCHANGE_FOLDER)  # left by a power failure
-            notifier = Notifier(node, home)
-            await node.start()
-            workers.warm()
-
-            async def started(health: str) -> None:
-                await node.connected.wait()
-                address = node.dialled
-                if ready is not None:
-                    _write(ready, address)
-                on_start(Started(node.credentials.identity.federation, node.name, address, health))
-
-            def reload(change: Reload[NodeSettings]) -> None:
-                node.reload(change)
-                _warn(change.settings, log)
-
-            async def work() -> None:
-                async with (
-                    owner_socket.listening(home, node, log),
-                    _health(settings.metrics_listen, lambda: _node_unready(node), lambda: _scrape(node), log) as health,
-                ):
-                    await _first(
-                        node.run(),
-                        _raise_result(node.disk_failure()),
-                        started(health),
-                        reloader.watch(reload),
-                        notifier.run(),
-                    )
-
-            return await run_until_signal(work, node.drain, within=SHUTDOWN_TIMEOUT, log=log)
-        finally:
-            await node.close()
-
     _remove(ready)
     os.environ.update(make_proxy_environment(settings.route, os.environ))
     with write_logs(settings.log_format), _traces(settings.otlp_endpoint, "hansa-node") as add_span:
         tune_for_packets()
-        return asyncio.run(serve())
+        return asyncio.run(_serve_node(home, settings, on_start, ready, add_span))
+
+
+async def _serve_node(
+    home: Path, settings: NodeSettings, on_start: OnStart, ready: Path | None, add_span: AddSpan | None
+) -> Ending:
+    """Open the node, recover its runs, and serve until a signal or a failure."""
+    log = Log("node")
+    reloader = SettingsReloader(home / NODE_FILE, settings, log)
+    workers = _create_node_workers(home, settings, log)
+    _warn(settings, log)
+    node = Node(home, settings, workers, log, Metrics(), add_span=add_span)
+    node.offers.settle_settings = reloader.settle
+
+    async def announce_start(health: str) -> None:
+        await node.connected.wait()
+        address = node.dialled
+        if ready is not None:
+            _write(ready, address)
+        on_start(Started(node.credentials.identity.federation, node.name, address, health))
+
+    def reload(change: Reload[NodeSettings]) -> None:
+        node.reload(change)
+        _warn(change.settings, log)
+
+    async def work(notifier: Notifier) -> None:
+        async with (
+            owner_socket.listening(home, node, log),
+            _health(settings.metrics_listen, lambda: _node_unready(node), lambda: _scrape(node), log) as health,
+        ):
+            await _first(
+                node.run(),
+                _raise_result(node.disk_failure()),
+                announce_start(health),
+                reloader.watch(reload),
+                notifier.run(),
+            )
+
+    try:
+        remove_tree(home / EXCHANGE_FOLDER)  # left by a power failure
+        notifier = Notifier(node, home)
+        await node.start()
+        workers.warm()
+        return await run_until_signal(lambda: work(notifier), node.drain, within=SHUTDOWN_TIMEOUT, log=log)
+    finally:
+        await node.close()
+
+
+def _create_node_workers(home: Path, settings: NodeSettings, log: Log) -> Workers:
+    """Return the pool of a node's workers, with the GPUs and the memory limit of its settings."""
+    gpus = select_gpus(settings.limits.gpus)
+    log.info("GPUs of the workers", gpus=str(gpus))
+    if gpus.warning:
+        log.warning("check the GPU settings", reason=gpus.warning)
+
+    return Workers(
+        modules=_modules_to_preload(settings),
+        environment=gpus.environment,
+        groups=set_up_memory_groups(home, settings.limits.memory, log),
+        inherit=list_inherited(settings),
+    )
 
 
 @contextlib.contextmanager
@@ -404,8 +465,9 @@ def _warn(settings: NodeSettings, log: Log) -> None:
 async def _first(work: Awaitable[None], failure: Awaitable[None], *background: Awaitable[None]) -> None:
     """Wait until ``work`` or ``failure`` finishes. Exceptions from ``background`` propagate too."""
     tasks = [asyncio.ensure_future(awaitable) for awaitable in (work, failure, *background)]
+    work_task, failure_task, *_ = tasks
     try:
-        while not (tasks[0].done() or tasks[1].done()):
+        while not (work_task.done() or failure_task.done()):
             done, _ = await asyncio.wait([task for task in tasks if not task.done()], return_when="FIRST_COMPLETED")
             for task in done:
                 task.result()
@@ -434,7 +496,8 @@ async def _run_maintenance(hub: Hub) -> AsyncIterator[None]:
 async def _renew_periodically(hub: Hub) -> None:
     """Renew the certificates of the hub and its founding operator whenever they are due."""
     while True:
-        await asyncio.sleep(min(HOUR, max(1.0, hub.credentials.renew_at() - hub.clock())))
+        seconds_until_due = hub.credentials.renew_at() - hub.clock()
+        await asyncio.sleep(min(HOUR, max(1.0, seconds_until_due)))
         failed = False
         for renew in (hub.operator_renewal.renew, hub.renew):  # a failure of one does not stop the other
             try:
@@ -472,8 +535,8 @@ async def _publish_periodically(hub: Hub) -> None:
 @contextlib.asynccontextmanager
 async def _health(
     address: Address | None,
-    unready: Callable[[], list[str]],
-    measured: Callable[[], str],
+    explain_unready: Callable[[], list[str]],
+    scrape: Callable[[], str],
     log: Log,
     relay: Relay | None = None,
 ) -> AsyncIterator[str]:
@@ -481,7 +544,7 @@ async def _health(
     if address is None:
         yield ""
         return
-    async with HttpServer(str(address), App(unready, measured), log=log, relay=relay) as server:
+    async with HttpServer(str(address), App(explain_unready, scrape), log=log, relay=relay) as server:
         yield server.address
 
 
@@ -501,12 +564,6 @@ def _scrape(machine: Hub | Node) -> str:
                 metrics.privacy_spent.set(machine.budgets.spent(data) / limit, data)
 
     return metrics.text()
-
-
-def _hub_unready(leading: Sequence[Hub]) -> list[str]:
-    if not leading or leading[0].address is None:
-        return ["this hub is on standby or starting"]
-    return ["the hub is shutting down"] if leading[0].draining else []
 
 
 def _node_unready(node: Node) -> list[str]:

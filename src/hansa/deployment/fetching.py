@@ -55,23 +55,19 @@ def fetch(
 
         staging.mkdir(parents=True, exist_ok=True)
 
-        async def download() -> list[Path]:
-            async with hub_client.calling(credentials) as hub:
-                return await hub.fetch(run, staging, model)
-
-        names = [path.name for path in run_blocking(download())]
+        names = _download(credentials, run, staging, model)
         if "plan.toml" in names:
             _respell_plan(staging / "plan.toml")
 
-        if not any(name.endswith(".safetensors") for name in names):
+        hub_has_model = any(name.endswith(".safetensors") for name in names)
+        if not hub_has_model:
             names += [path.name for path in local_models.write(local_params, staging, unshared=unshared)]
             if local_params and "status.json" in names:
                 record_lineage(staging)
-
         names += [path.name for path in local_models.write_results(tables, staging)]
-        if "status.json" in names and (csv := result_table.get_answer(saved_run.read_tail(staging).status, "csv")):
-            answer = result_table.path(staging, "server")
-            answer.write_text(csv, encoding="utf-8", newline="")
+
+        answer = _write_answer(staging) if "status.json" in names else None
+        if answer is not None:
             names = list(dict.fromkeys([*names, answer.name]))
 
         staging.rename(folder)
@@ -81,6 +77,27 @@ def fetch(
         _remove_folder(staging)
 
     return [folder / name for name in names]
+
+
+def _download(credentials: Credentials, run: str, folder: Path, model: bool) -> list[str]:
+    """Download the files that the hub has, and return their names."""
+
+    async def download() -> list[Path]:
+        async with hub_client.calling(credentials) as hub:
+            return await hub.fetch(run, folder, model)
+
+    return [path.name for path in run_blocking(download())]
+
+
+def _write_answer(folder: Path) -> Path | None:
+    """Write a query's answer from the run's status as a CSV file, and return its path; None if there is no answer."""
+    csv = result_table.get_answer(saved_run.read_tail(folder).status, "csv")
+    if not csv:
+        return None
+
+    path = result_table.path(folder, "server")
+    path.write_text(csv, encoding="utf-8", newline="")
+    return path
 
 
 def _remove_folder(folder: Path) -> None:

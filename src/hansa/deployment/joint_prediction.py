@@ -56,24 +56,35 @@ def build_request(credentials: Credentials, training: api.RunView, data: str) ->
     if not is_split_model(results):
         raise ConfigError(f"only the submitter of run {training.run}, or an operator, can start a prediction with it")
 
-    roles = {
-        result.role: api.RolePlacement(result.hosts, data if result.role == "guest" else result.data)
-        for result in results
-        if result.holds == MODEL_PART
-    }
-    name = f"{training.name[:100]}-prediction"
+    roles = {}
+    for result in results:
+        if result.holds == MODEL_PART:
+            dataset = data if result.role == "guest" else result.data
+            roles[result.role] = api.RolePlacement(result.hosts, dataset)
+
     with TemporaryDirectory(prefix="hansa-") as scratch:
-        fetching.fetch(credentials, training.run, Path(scratch, "run"), model=False)
-        trained = to_canonical(tables_of(read_text(Path(scratch, "run", "plan.toml"))))
+        folder = Path(scratch, "run")
+        fetching.fetch(credentials, training.run, folder, model=False)
+        training_plan = to_canonical(tables_of(read_text(folder / "plan.toml")))
 
-    return api.Submit(plans.to_toml(_derive_plan(trained, name, training.run)), name, data, roles=roles)
+    name = f"{training.name[:100]}-prediction"
+    plan = _derive_plan(training_plan, name, training.run)
+    return api.Submit(plan=plans.to_toml(plan), name=name, data=data, roles=roles)
 
 
-def _derive_plan(trained: dict[str, Any], name: str, run: str) -> dict[str, Any]:
-    settings = trained["protocol"]
-    align = {key: value for key, value in settings.get("align", {}).items() if key in _ID_SETTINGS}
-    protocol = {"name": "joint_prediction"} | ({"align": align} if align else {})
-    protocol |= {key: settings[key] for key in ("deadline", "label_epsilon") if key in settings}
-    codebook = {"codebook": trained["codebook"]} if trained.get("codebook") else {}
+def _derive_plan(training_plan: dict[str, Any], name: str, run: str) -> dict[str, Any]:
+    """Return the tables of a prediction plan that matches IDs and codes columns as the training did."""
+    training_protocol = training_plan["protocol"]
+    protocol: dict[str, Any] = {"name": "joint_prediction"}
 
-    return {"name": name, "protocol": protocol, "inputs": {"model": f"run:{run}"}, **codebook}
+    align = {key: value for key, value in training_protocol.get("align", {}).items() if key in _ID_SETTINGS}
+    if align:
+        protocol["align"] = align
+    for key in ("deadline", "label_epsilon"):
+        if key in training_protocol:
+            protocol[key] = training_protocol[key]
+
+    plan = {"name": name, "protocol": protocol, "inputs": {"model": f"run:{run}"}}
+    if training_plan.get("codebook"):
+        plan["codebook"] = training_plan["codebook"]
+    return plan

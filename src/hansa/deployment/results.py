@@ -56,8 +56,13 @@ def describe_remainder(results: Sequence[RoleResult], run: str, here: str = "") 
 
     for kind, nodes in nodes_by_kind.items():
         others = [node for node in dict.fromkeys(nodes) if node != here]
-        where = f"{kind}{' stays' if len(others) == 1 else 's stay'} on {join_names(others)}" if others else ""
-        if where:
-            sentences.append(f"the other {where}" if here in nodes else f"the {where}: run hansa fetch {run[:6]} there")
+        if not others:
+            continue
+
+        subject = f"{kind} stays" if len(others) == 1 else f"{kind}s stay"
+        if here in nodes:
+            sentences.append(f"the other {subject} on {join_names(others)}")
+        else:
+            sentences.append(f"the {subject} on {join_names(others)}: run hansa fetch {run[:6]} there")
 
     return sentences

@@ -112,10 +112,10 @@ PERMISSIONS: Final[tuple[Permission, ...]] = (
 """The permission table."""
 
 _ALLOWED: Final = frozenset(
-    (right.kind, get_relation, verb, right.thing)
-    for right in PERMISSIONS
-    for verb in right.verbs
-    for get_relation in right.whose
+    (permission.kind, relation, verb, permission.thing)
+    for permission in PERMISSIONS
+    for verb in permission.verbs
+    for relation in permission.whose
 )
 
 
@@ -188,10 +188,9 @@ def refuse(kind: str, name: str, verb: str, thing: str) -> NoReturn:
     if phrase is not None:
         raise NotAuthorized(f"{caller} may not {phrase}")
 
-    target = f"its {thing}" if thing in _RUN_RESOURCES else "it"
-    raise NotAuthorized(
-        f"this {'run' if thing in _RUN_RESOURCES else thing} does not exist, or {caller} may not {verb} {target}"
-    )
+    if thing in _RUN_RESOURCES:
+        raise NotAuthorized(f"this run does not exist, or {caller} may not {verb} its {thing}")
+    raise NotAuthorized(f"this {thing} does not exist, or {caller} may not {verb} it")
 
 
 _RUN_RESOURCES: Final = ("model", "metrics", "logs")

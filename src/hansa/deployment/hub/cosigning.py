@@ -79,10 +79,13 @@ class Cosigning:
 
     def publish(self, note: str = "") -> None:
         """Serve the checkpoint ``note`` from now on; by default, a checkpoint of the current log."""
-        self._published, self._published_at = note or self._audit.checkpoint(), self._clock()
+        self._published = note or self._audit.checkpoint()
+        self._published_at = self._clock()
 
     def _send_checkpoint(self, node: str, old_size: int) -> None:
-        if not self._witnessed and not 0 <= self._clock() - self._published_at < PUBLISH_INTERVAL:
+        age = self._clock() - self._published_at
+        is_current = 0 <= age < PUBLISH_INTERVAL  # the age is negative if the clock was set back
+        if not self._witnessed and not is_current:
             self.publish()
 
         note = self._published

@@ -51,13 +51,14 @@ class WitnessClient:
         Raises:
             AuditError: fewer witnesses than the quorum cosigned.
         """
+        # A request that outlasted the previous deadline may still be running in its thread, so its witness is skipped.
         idle = {address: key for address, key in self._settings.keys.items() if address not in self._in_flight}
         self._in_flight.update(idle)
         pending = [_run_in_daemon_thread(self._try_cosign, address, key, note) for address, key in idle.items()]
         if pending:
             await asyncio.wait(pending, timeout=TOTAL_TIMEOUT)
 
-        lines = [line for future in pending if future.done() and (line := future.result())]
+        lines = [future.result() for future in pending if future.done() and future.result()]
         for future in pending:
             future.cancel()
 
@@ -94,9 +95,11 @@ class WitnessClient:
             response = self._ask(address, old_size, size, note)
 
         if response.status != HTTPStatus.OK:
-            # Not the body: a web server's error page may repeat the URL.
-            reason = _REJECTIONS.get(response.status)
-            raise AuditError(f"the witness returned {response.status_text}" + (f": {reason}" if reason else ""))
+            # The error omits the response's body, because a web server's error page may repeat the URL.
+            message = f"the witness returned {response.status_text}"
+            if response.status in _REJECTIONS:
+                message += f": {_REJECTIONS[response.status]}"
+            raise AuditError(message)
 
         text = response.body.decode("utf-8", "replace")
         for line in text.splitlines(keepends=True):
@@ -107,7 +110,8 @@ class WitnessClient:
         raise AuditError("the response is not signed by the key configured for this witness")
 
     def _ask(self, address: str, old_size: int, size: int, note: str) -> Response:
-        body = write_request(old_size, self._consistency(old_size, size) if old_size else (), note).encode()
+        proof = self._consistency(old_size, size) if old_size else ()
+        body = write_request(old_size, proof, note).encode()
         url = join_url(address, "add-checkpoint")
         return request("POST", url, body=body, timeout=REQUEST_TIMEOUT, max_bytes=MAX_NOTE)
 

@@ -60,6 +60,8 @@ from hansa.deployment.wire.packets import Cosignature, Farewell, Hello, ReadHead
 from hansa.errors import AuditError, ConfigError, IdentityError, LinkError, MessageError, MessageRefused, StoreError
 from hansa.monitoring.spans import AddSpan
 
+MAX_INVITATION_LIFETIME: Final = 30 * 86400.0
+"""The longest time for which an invitation can be redeemed, in seconds."""
 INVITATION_GRACE: Final = 30 * 86400.0
 """Seconds after expiry during which an invitation gets a specific, logged error. Later, TLS rejects it unrecorded."""
 MAX_STREAMING_RESPONSES: Final = 50
@@ -113,15 +115,18 @@ class Hub:
             upgrade_home(home, clock())
 
         self.renew()
+
+        # Storage.
         self.database = database or open_database(home, settings, self.credentials.authority_pem)
         self.spool = open_spool(home, settings, self.database, self.credentials.sealing)
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=metrics.duplicates.add)
         self.power_loss = PowerLoss(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)
         self.members = MemberTable(self.database)
+
+        # The audit log, and the services that need no run.
         if settings.store.url:
             detach(home / "audit.log", self.database.confirm)  # fence off a previous leader, which may only be paused
-
         self.audit = AuditLog(home / "audit.log", clock, key=self.credentials.sealing.sign)
         self.countersigning = Cosigning(
             home=home,
@@ -137,6 +142,8 @@ class Hub:
             home / "operator", self.database, self.members, self._certify, self.log, clock
         )
         self.directory = Directory(self.database, self.members, self.mailbox, self.audit, self.connected, clock)
+
+        # Runs, and the hub's own programs in them.
         self.round_records = RoundRecords(CommitmentTable(self.database), self.mailbox, self.audit, self._signing_key)
         self.runs = Runs(
             database=self.database,
@@ -182,6 +189,8 @@ class Hub:
             clock=clock,
             folder=home / "runs",
         )
+
+        # Connections. A node's link holds its lanes, and outlives the streams over which it is served.
         self.address: Address | None = None
         self.draining = False
         self._links: dict[str, Link] = {}
@@ -195,7 +204,9 @@ class Hub:
     def _signing_key(self, run: str, machine: str) -> bytes | None:
         """Return the signature verification key from a member's certificate."""
         pem = self._certificate(machine)
-        sealing = None if pem is None else read_undated(pem, self.credentials.authority_pem).sealing
+        if pem is None:
+            return None
+        sealing = read_undated(pem, self.credentials.authority_pem).sealing
         return None if sealing is None else sealing.sign
 
     def _certificate(self, name: str) -> bytes | None:
@@ -336,9 +347,7 @@ class Hub:
             raise LinkError(f"too many streaming responses: '{name}' has {len(closers)} open; close one first")
 
         closers.add(close)
-        remaining = max(0.0, who.not_after - self.clock())
-
-        expiry = asyncio.get_running_loop().call_later(remaining, close, f"the certificate of '{name}' has expired")
+        expiry = self._close_on_expiry(who, close)
         try:
             yield
         finally:
@@ -346,6 +355,12 @@ class Hub:
             closers.discard(close)
             if not closers:
                 self._streaming.pop(name, None)
+
+    def _close_on_expiry(self, who: Actor, close: Callable[[str], None]) -> asyncio.TimerHandle:
+        """Schedule ``close`` for the time at which the caller's certificate expires."""
+        remaining = max(0.0, who.not_after - self.clock())
+        reason = f"the certificate of '{who.identity.name}' has expired"
+        return asyncio.get_running_loop().call_later(remaining, close, reason)
 
     def invite(self, request: api.Invite, by: str, *, through: str | None = None) -> api.Invited:
         """Create an invitation token for a new member.
@@ -360,11 +375,11 @@ class Hub:
         if member is not None and self._is_current(member):
             raise IdentityError(f"'{name}' is already a member; revoke it first, or invite another name")
 
-        max_seconds = 30 * 86400.0
-        seconds = request.seconds or min(self.settings.certificates.invitation, max_seconds)
-        if not 0 < seconds <= max_seconds:
+        seconds = request.seconds or min(self.settings.certificates.invitation, MAX_INVITATION_LIFETIME)
+        if not 0 < seconds <= MAX_INVITATION_LIFETIME:
             raise ConfigError(
-                f"an invitation's lifetime must be more than 0 and at most {max_seconds:,.0f} seconds, not {seconds:,g}"
+                f"an invitation's lifetime must be more than 0 and at most {MAX_INVITATION_LIFETIME:,.0f} seconds, "
+                f"not {seconds:,g}"
             )
 
         now = self.clock()
@@ -395,6 +410,7 @@ class Hub:
         if request.name != identity.name:
             raise IdentityError(f"the invitation is for '{identity.name}', not for '{request.name}'")
 
+        # The same request gets the same certificate again, because the first answer may have been lost.
         issued_pem = self.members.issued_for(invited.serial, request.fingerprint, now)
         if issued_pem is not None:
             return api.Certified(issued_pem)
@@ -403,9 +419,9 @@ class Hub:
         if member is not None and self._is_current(member):
             raise IdentityError(f"'{identity.name}' is already a member; ask the operator to revoke it first")
 
-        previous_keys = (
-            read_undated(member.certificate, self.authority.certificate_pem).sealing if member is not None else None
-        )
+        previous_keys = None
+        if member is not None:
+            previous_keys = read_undated(member.certificate, self.authority.certificate_pem).sealing
         if previous_keys is not None and not request.sealing.same_as(previous_keys):
             # The name now belongs to a new home, which has none of the old home's lane state.
             self.mailbox.forget_peer(identity.name)
@@ -432,16 +448,17 @@ class Hub:
         return member.revoked is None and self.clock() <= not_after
 
     def _certify(self, request_bytes: bytes, kind: str, name: str) -> bytes:
+        """Issue a member's certificate, store it, record it in the audit log, and return it as PEM."""
         lifetimes = self.settings.certificates
-        now = self.clock()
         seconds = lifetimes.node if kind == "node" else lifetimes.user_lifetime
+        now = self.clock()
         pem = self.authority.issue_member(read_request(request_bytes), member_kind(kind), name, now, seconds)
         certificate = read(pem, self.authority.certificate_pem, now)
         self.members.add_certificate(name, kind, certificate.serial, pem, now)
+
         sealing = certificate.sealing.fingerprint if certificate.sealing is not None else ""
         with self._recording():
             self.audit.append("certified", name=name, member=kind, serial=f"{certificate.serial:x}", sealing=sealing)
-
         self.log.info("certified", peer=name, kind=kind)
         return pem
 
@@ -472,25 +489,27 @@ class Hub:
             state = "revoked"
         elif self.connected(member.name):
             state = "connected"
-        else:
+        elif member.kind == "node":
             state = "away"
-
-        if member.kind != "node" and state == "away":
+        else:
             state = "member"
 
+        # A node of an unsupported release cannot stay connected, so its version is shown to explain that.
+        software = ""
         peer = self.runs.peers.get(member.name)
-        software = peer.release if peer is not None and (state == "connected" or peer == versions.UNSUPPORTED) else ""
+        if peer is not None and (state == "connected" or peer == versions.UNSUPPORTED):
+            software = peer.release
 
         return api.MemberView(
-            member.name,
-            member.kind,
-            state,
-            sealing,
-            member.since,
-            certificate.not_after,
-            member.seen,
-            software,
-            self.mailbox.count_for(member.name),
+            name=member.name,
+            kind=member.kind,
+            state=state,
+            fingerprint=sealing,
+            since=member.since,
+            expires=certificate.not_after,
+            seen=member.seen,
+            software=software,
+            waiting=self.mailbox.count_for(member.name),
         )
 
     # Persistent node streams.
@@ -503,19 +522,42 @@ class Hub:
             IdentityError: another live process is connected with this identity.
         """
         name = node.identity.name
-        while (existing := self._streams.get(name)) is not None:  # another caller may connect during this wait
-            if existing.instance != hello.instance and await self._links[name].answers(LIVENESS_TIMEOUT):
+        await self._close_previous_stream(name, hello.instance)
+        self.require_valid(node)  # it may have been revoked during that wait
+
+        link = self._get_link(name)
+        self._check_epoch(name, link, hello.epoch)
+
+        stream = _Stream(hello.instance, close)
+        self._streams[name] = stream
+        expiry = self._close_on_expiry(node, close)
+        self._on_connect(name, versions.Peer(hello.software, hello.protocol))
+
+        try:
+            yield link
+        finally:
+            expiry.cancel()
+            if self._streams.get(name) is stream:
+                del self._streams[name]
+            stream.closed.set()
+            self._on_disconnect(name, shut_down=link.heard_farewell)
+
+    async def _close_previous_stream(self, name: str, instance: str) -> None:
+        """Return once the node has no stream. The previous one is closed, unless another process still answers on it."""
+        while name in self._streams:  # another caller may connect during each wait
+            previous = self._streams[name]
+            if previous.instance != instance and await self._links[name].answers(LIVENESS_TIMEOUT):
                 raise IdentityError(
                     f"'{name}' is connected from another process; two nodes must not share one identity: stop one, or if it is "
                     f"not yours, ask the operator to revoke '{name}'"
                 )
-            if self._streams.get(name) is existing:
+            if self._streams.get(name) is previous:
                 await self._disconnect(name, "the node has reconnected", at_once=True)
 
-        self.require_valid(node)
-        link = self._links.get(name)
-        if link is None:
-            link = Link(
+    def _get_link(self, name: str) -> Link:
+        """Return a node's link, which its first connection creates."""
+        if name not in self._links:
+            self._links[name] = Link(
                 peer=name,
                 database=self.database,
                 mailbox=self.mailbox,
@@ -525,47 +567,40 @@ class Hub:
                 room=self.settings.limits.spool,
                 send_slots=self._send_slots,
             )
-            self._links[name] = link
+        return self._links[name]
 
-        if self.mailbox.epoch_of(name) not in ("", hello.epoch):
-            # Rate-limited: each restore costs a scan of the node's runs and an audit record.
+    def _check_epoch(self, name: str, link: Link, epoch: str) -> None:
+        """Detect by its new epoch that a node was restored from a backup, and has lost its state for its runs."""
+        if self.mailbox.epoch_of(name) not in ("", epoch):
+            # This is rate-limited, because each restore costs a scan of the node's runs and an audit record.
             self._restorations.count(name, "restored homes")
 
-        if link.greet(hello.epoch):
+        if link.greet(epoch):
             self.log.warning("node was restored from a backup", peer=name)
             self.audit.append("peer-restored", peer=name)
             self.runs.node_lost_state(name, f"{name} was restored from a backup and lost its state")
 
-        stream = self._streams[name] = _Stream(hello.instance, close)
-        remaining = max(0.0, node.not_after - self.clock())
-        expiry = asyncio.get_running_loop().call_later(remaining, close, f"the certificate of '{name}' has expired")
+    def _on_connect(self, name: str, peer: versions.Peer) -> None:
         self.members.set_seen(name, self.clock())
         self.metrics.nodes_connected.set(len(self._streams))
-        peer = versions.Peer(hello.software, hello.protocol)
         self.log.info("node connected", peer=name, software="0.1.0 or 0.2.0" if peer.ambiguous else peer.software)
-        if peer.ambiguous:
-            self.mailbox.put(name, "", "", "", packets.control(versions.NODE_PROBE))
 
+        if peer.ambiguous:  # a node of 0.1.0 rejects the probe; see `refused`
+            self.mailbox.put(name, "", "", "", packets.control(versions.NODE_PROBE))
         self.runs.set_version(name, peer)
         self.runs.node_connected(name)
 
-        try:
-            yield link
-        finally:
-            expiry.cancel()
-            if self._streams.get(name) is stream:
-                del self._streams[name]
+    def _on_disconnect(self, name: str, *, shut_down: bool) -> None:
+        self.metrics.nodes_connected.set(len(self._streams))
+        self.log.info("node disconnected", peer=name)
 
-            stream.closed.set()
-            self.metrics.nodes_connected.set(len(self._streams))
-            self.log.info("node disconnected", peer=name)
-
-            if not self.draining:
-                with contextlib.suppress(StoreError):
-                    self.members.set_seen(name, self.clock())
-                    self.runs.node_disconnected(name, shut_down=link.heard_farewell)
+        if not self.draining:
+            with contextlib.suppress(StoreError):
+                self.members.set_seen(name, self.clock())
+                self.runs.node_disconnected(name, shut_down=shut_down)
 
     async def _disconnect(self, name: str, reason: str, at_once: bool = False) -> None:
+        """Close a node's stream. Unless ``at_once``, first say farewell and give the node a moment to close it."""
         stream = self._streams.get(name)
         if stream is None:
             return
@@ -587,24 +622,24 @@ class Hub:
         if not sending.run:
             return
 
-        sender = self.runs.running.seat_of(sending.run, sending.sender)
-        receiver = self.runs.running.seat_of(sending.run, sending.receiver)
+        sender_host = self.runs.running.seat_of(sending.run, sending.sender)
+        receiver_host = self.runs.running.seat_of(sending.run, sending.receiver)
         if not sending.receiver and sending.kind == packets.Committed.tag:
-            receiver = HUB  # commitments are the only run messages addressed to the hub itself
+            receiver_host = HUB  # commitments are the only run messages addressed to the hub itself
 
-        if not sender or not receiver:
+        if not sender_host or not receiver_host:
             raise MessageRefused("the run is not running, or has no such party")
 
-        if sender != peer:
+        if sender_host != peer:
             self.log.warning("spoofed sender", peer=peer, run=sending.run, party=sending.sender)
             self.metrics.refusals.add("foreign-name")
             raise MessageRefused(f"'{sending.sender}' is not hosted on this node")
 
-        if sending.sealed != (receiver != HUB):
+        if sending.sealed != (receiver_host != HUB):
             self.metrics.refusals.add("sealing")
             raise MessageRefused("a message for another party must be sealed, and one for the hub must not")
 
-        if receiver == HUB:
+        if receiver_host == HUB:
             self.runs.running.require_asked(sending.run, sending.sender)
 
     def take(self, peer: str, parcel: Parcel) -> None:
@@ -612,32 +647,34 @@ class Hub:
         self.metrics.messages.add("in", parcel.body.tag)
         self.metrics.bytes.add("in", by=parcel.body.size)
         if not parcel.run:
-            try:
-                message = translation.upgrade(decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET))
-                if isinstance(message, ReadHead | Cosignature):
-                    self.countersigning.receive(peer, message)
-                elif isinstance(message, Catalogue):
-                    self.directory.receive(peer, message)
-                else:
-                    self.runs.receive(peer, message)  # type: ignore[arg-type]
-            except (MessageError, AuditError) as error:
-                self.log.warning("control message rejected", peer=peer, reason=str(error))
-                raise
+            self._take_control(peer, parcel)
             return
-
-        if not parcel.receiver:
+        if not parcel.receiver:  # a commitment to the sender's next message
             self.round_records.announce(parcel.run, parcel.sender, parcel.body)
             return
 
-        receiver = self.runs.running.seat_of(parcel.run, parcel.receiver)
+        receiver_host = self.runs.running.seat_of(parcel.run, parcel.receiver)
         self.runs.running.count(parcel.run, parcel.body)
-
-        if receiver == HUB:
+        if receiver_host == HUB:
             self.round_records.check(parcel.run, parcel.sender, peer, parcel.body)
             self.runs.running.count_answer(parcel.run, parcel.sender, parcel.body.tag)
             self.supervisor.deliver(parcel.run, parcel.sender, parcel.receiver, parcel.body)
         else:
-            self.mailbox.put(receiver, parcel.run, parcel.sender, parcel.receiver, parcel.body, sealed=True)
+            self.mailbox.put(receiver_host, parcel.run, parcel.sender, parcel.receiver, parcel.body, sealed=True)
+
+    def _take_control(self, peer: str, parcel: Parcel) -> None:
+        """Pass a message on a node's control lane to the service that it is meant for."""
+        try:
+            message = translation.upgrade(decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET))
+            if isinstance(message, ReadHead | Cosignature):
+                self.countersigning.receive(peer, message)
+            elif isinstance(message, Catalogue):
+                self.directory.receive(peer, message)
+            else:
+                self.runs.receive(peer, message)  # type: ignore[arg-type]
+        except (MessageError, AuditError) as error:
+            self.log.warning("control message rejected", peer=peer, reason=str(error))
+            raise
 
     def refused(self, peer: str, refused: Refused) -> None:
         """See :class:`hansa.deployment.transport.link.Ingress`."""

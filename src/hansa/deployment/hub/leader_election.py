@@ -63,7 +63,7 @@ async def lead(home: Path, settings: HubSettings, authority_pem: bytes, log: Log
     if not settings.store.url:
         return Database(home / DATABASE)
 
-    last_logged = ""
+    last_logged = ""  # each reason for waiting is logged once, not at every poll
     while True:
         try:
             lease = await asyncio.to_thread(_create_lease, settings, authority_pem)
