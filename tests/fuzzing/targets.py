@@ -212,7 +212,7 @@ def upgrade_timestamp(response: bytes) -> None:
     url = calendars.CALENDARS[0].encode()
     pending = opentimestamps.Branch(((8, b""),) * 2, bytes.fromhex("83dfe30d2ef90c8e"), bytes([len(url)]) + url)
     with patch.object(calendars, "_request", lambda _: response[: calendars.MAX_RESPONSE_BYTES]):
-        file = opentimestamps.write_timestamp(TEXT, calendars._upgrade_branch(pending, bytes(32)))
+        file = opentimestamps.write_timestamp(TEXT, [calendars._upgrade_branch(pending, bytes(32))])
     try:
         opentimestamps.read_timestamp(TEXT, file)
     except AuditError as error:

@@ -7,6 +7,7 @@ per record. It does not verify the log, and tolerates records with missing or mi
 from __future__ import annotations
 
 from array import array
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import date
@@ -96,6 +97,8 @@ class Transfer(NamedTuple):
 
 
 class _Group(NamedTuple):
+    """What the records of a group have in common."""
+
     kind: str
     run: str
     receiver: str
@@ -113,6 +116,24 @@ def name_kind(tag: str) -> str:
     return tag.removeprefix("hansa.").partition("/")[0]
 
 
+def _read_label(fields: Mapping[str, Any], time: str) -> RunLabel:
+    """Return the label that an ``asked`` or ``submitted`` record gives to its run."""
+    # The hub's record names the submitter in ``by``, after the role, as in "submitter ada".
+    submitter = fields.get("submitter") or str(fields.get("by", "")).rpartition(" ")[2]
+
+    hosts = fields.get("hosts")
+    if not isinstance(hosts, dict):
+        hosts = {}
+
+    return RunLabel(
+        name=str(fields.get("name", "")),
+        submitter=str(submitter),
+        data=str(fields.get("data", "")),
+        time=time,
+        hosts={party: str(host) for party, host in hosts.items()},
+    )
+
+
 @final
 class LogIndex:
     """The index of one log, built record by record.
@@ -123,6 +144,8 @@ class LogIndex:
 
     def __init__(self) -> None:
         self.runs: dict[str, RunLabel] = {}
+
+        # Groups are numbered in the order of their first records. Both totals are indexed by that number.
         self._groups: dict[_Group, int] = {}
         self._group_of_record = array("I")
         self._messages: list[int] = []
@@ -130,25 +153,30 @@ class LogIndex:
 
     def add(self, kind: str, time: str, fields: Mapping[str, Any]) -> None:
         """Index the next record."""
-        run, receiver, tag, discloses = (str(fields.get(key, "")) for key in ("run", "receiver", "tag", "discloses"))
-        number = self._groups.setdefault(_Group(kind, run, receiver, tag, discloses, time[:10]), len(self._groups))
-        if number == len(self._messages):
+        run = str(fields.get("run", ""))
+        group = _Group(
+            kind=kind,
+            run=run,
+            receiver=str(fields.get("receiver", "")),
+            tag=str(fields.get("tag", "")),
+            discloses=str(fields.get("discloses", "")),
+            day=time[: len("YYYY-MM-DD")],
+        )
+        if group not in self._groups:
+            self._groups[group] = len(self._groups)
             self._messages.append(0)
             self._bytes.append(0)
 
+        number = self._groups[group]
         self._group_of_record.append(number)
         self._messages[number] += 1
-        self._bytes[number] += size if isinstance(size := fields.get("bytes"), int) else 0
+        size = fields.get("bytes")
+        if isinstance(size, int):
+            self._bytes[number] += size
 
         if kind in ("asked", "submitted"):
-            hosts = fields.get("hosts")
-            self.runs[run] = RunLabel(
-                name=str(fields.get("name", "")),
-                submitter=str(fields.get("submitter") or str(fields.get("by", "")).rpartition(" ")[2]),
-                data=str(fields.get("data", "")),
-                time=self.runs[run].time if run in self.runs else time,
-                hosts={party: str(host) for party, host in hosts.items()} if isinstance(hosts, dict) else {},
-            )
+            first_time = self.runs[run].time if run in self.runs else time
+            self.runs[run] = _read_label(fields, first_time)
         elif run and run not in self.runs:
             self.runs[run] = RunLabel(time=time)
 
@@ -163,14 +191,15 @@ class LogIndex:
 
     def sum_transfers(self, wanted: Filter) -> list[Transfer]:
         """Return the totals of the matching sent messages, sorted by run ID, receiver and tag."""
-        totals: dict[tuple[str, str, str, str], tuple[int, int]] = {}
+        messages: Counter[tuple[str, str, str, str]] = Counter()
+        sizes: Counter[tuple[str, str, str, str]] = Counter()
         for group, number in self._groups.items():
             if group.kind == "sent" and self._matches(group, wanted):
-                key = group.run, group.receiver, group.tag, group.discloses
-                messages, size = totals.get(key, (0, 0))
-                totals[key] = messages + self._messages[number], size + self._bytes[number]
+                key = (group.run, group.receiver, group.tag, group.discloses)
+                messages[key] += self._messages[number]
+                sizes[key] += self._bytes[number]
 
-        return [Transfer(*key, *total) for key, total in sorted(totals.items())]
+        return [Transfer(*key, messages=messages[key], bytes=sizes[key]) for key in sorted(messages)]
 
     def list_receivers(self) -> list[str]:
         """Return the machines that received messages."""
@@ -178,8 +207,9 @@ class LogIndex:
 
     def list_kinds(self) -> tuple[list[str], list[str]]:
         """Return the kinds of records, and those of sent messages."""
-        tags = {name_kind(group.tag) for group in self._groups if group.kind == "sent"}
-        return sorted({group.kind for group in self._groups} - {""}), sorted(tags)
+        record_kinds = {group.kind for group in self._groups if group.kind}
+        message_kinds = {name_kind(group.tag) for group in self._groups if group.kind == "sent"}
+        return sorted(record_kinds), sorted(message_kinds)
 
     def _matches(self, group: _Group, wanted: Filter) -> bool:
         label = self.get_label(group.run)

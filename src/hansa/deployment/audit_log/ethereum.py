@@ -42,7 +42,11 @@ _ETHER: Final = 10**18
 UNLOCATED: Final = -1
 """:attr:`Anchored.blocks` of a transaction whose nonce is spent, but which the node cannot find."""
 _SEARCHED_BLOCKS: Final = 256
+"""How many blocks are searched for a transaction that the node has not indexed."""
 _CLOCK_SKEW: Final = 120
+"""The seconds by which this machine's clock may be ahead of the chain's."""
+_MAX_BLOCKS: Final = 1 << 40
+"""A bound on the chain's length, which the untrusted node reports."""
 _Number = Annotated[str, msgspec.Meta(pattern=r"\A0x[0-9a-f]{1,64}\Z")]
 _Time = Annotated[str, msgspec.Meta(pattern=r"\A0x[0-9a-f]{1,9}\Z")]  # until the year 4147
 _JSON_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
@@ -82,23 +86,20 @@ def anchor_on_ethereum(note: str, folder: Path, address: str, key: Path) -> list
         ConfigError: the balance is too low, the fee exceeds the cap, or the key file is invalid.
         LinkError: the node is unreachable or rejects a transaction.
     """
-    head = store_checkpoint(note, folder)
+    checkpoint_file = store_checkpoint(note, folder)
     node = Node(address)
     chain = node.number("eth_chainId")
     suffix = f".head.ethereum-{chain}"
-    tx_file = head.with_name(head.stem + suffix)
-    earlier = sorted(
-        (int(file.name.removesuffix(suffix)), file)
-        for file in folder.glob(f"*{suffix}")
-        if file.name.removesuffix(suffix).isdecimal()
-    )
 
-    anchors = [_refresh(node, file) for _, file in earlier]
-    if not tx_file.exists():  # an earlier transaction that the chain refuses would block this one
-        write_private(
-            tx_file, _build_transaction(node, chain, _account_key(key), hashlib.sha256(read_private(head)).digest())
-        )
-        anchors.append(node.send(tx_file))
+    # Earlier transactions come first, because one that the chain refuses would block the new one.
+    anchors = [_refresh(node, file) for file in _list_transactions(folder, suffix)]
+
+    transaction_file = checkpoint_file.with_name(checkpoint_file.stem + suffix)
+    if not transaction_file.exists():
+        account_key = _account_key(key)
+        digest = hashlib.sha256(read_private(checkpoint_file)).digest()
+        write_private(transaction_file, _build_transaction(node, chain, account_key, digest))
+        anchors.append(node.send(transaction_file))
 
     return anchors
 
@@ -124,13 +125,24 @@ def check_on_ethereum(file: Path, address: str) -> Anchored:
     return anchor
 
 
+def _list_transactions(folder: Path, suffix: str) -> list[Path]:
+    """Return the transaction files with a chain's suffix, by the size of their checkpoints."""
+    files = []
+    for file in folder.glob(f"*{suffix}"):
+        size = file.name.removesuffix(suffix)
+        if size.isdecimal():
+            files.append((int(size), file))
+    return [file for _, file in sorted(files)]
+
+
 def _refresh(node: Node, file: Path) -> Anchored:
     """Return a stored transaction's status; record its block, or rebroadcast it if it can still be mined."""
     status = node.find(file, record=True)
     if status:
         return status
     if node.is_nonce_spent(file):
-        return _load_transaction(file)[1]._replace(blocks=UNLOCATED)
+        _, pending = _load_transaction(file)
+        return pending._replace(blocks=UNLOCATED)
     return node.send(file)
 
 
@@ -167,7 +179,7 @@ def _load_transaction(file: Path) -> tuple[bytes, Anchored]:
     # The position does not matter: the hash appearing anywhere proves that the checkpoint already existed.
     if hashlib.sha256(head).digest() not in signed:
         raise AuditError(f"{file} does not carry the hash of {size}.head")
-    return signed, Anchored(int(size), hash_transaction(signed), 0, 0)
+    return signed, Anchored(size=int(size), transaction=hash_transaction(signed), time=0, blocks=0)
 
 
 def _account_key(file: Path) -> bytes:
@@ -274,28 +286,34 @@ class Node:
         """
         _, pending = _load_transaction(file)
         indexed: _Transaction | None = self.ask(_Transaction | None, "eth_getTransactionByHash", pending.transaction)
+        candidates: Iterable[int]
         if indexed is None:
-            candidates: Iterable[int] = self._guess_blocks(file)
+            candidates = self._guess_blocks(file)
+        elif indexed.blockNumber:
+            candidates = [int(indexed.blockNumber, 16)]
         else:
-            candidates = [int(indexed.blockNumber, 16)] if indexed.blockNumber else []
+            return pending
 
         for number in candidates:
             block = self._get_block(number)
-            if block and pending.transaction in block.transactions:  # a reorganization may have replaced the block
-                if record:
-                    write_private(
-                        _block_file(file), msgspec.json.encode(_BlockRecord(number, block.hash)), replace=True
-                    )
-                # Behind a load balancer, the next answer may come from a node that lags.
-                confirmations = max(self.number("eth_blockNumber") - number + 1, 1)
-                return pending._replace(time=int(block.timestamp, 16), blocks=confirmations)
+            if block is None or pending.transaction not in block.transactions:
+                continue  # a wrong guess, or a reorganization has replaced the block
+
+            if record:
+                block_record = msgspec.json.encode(_BlockRecord(number, block.hash))
+                write_private(_block_file(file), block_record, replace=True)
+
+            # Behind a load balancer, the next answer may come from a node that lags.
+            confirmations = max(self.number("eth_blockNumber") - number + 1, 1)
+            return pending._replace(time=int(block.timestamp, 16), blocks=confirmations)
 
         return None if indexed is None else pending
 
     def is_nonce_spent(self, file: Path) -> bool:
         """Return whether the chain has a transaction, this or another, with the account and nonce of that in ``file``."""
         try:
-            account, nonce = read_account_and_nonce(_load_transaction(file)[0])
+            signed, _ = _load_transaction(file)
+            account, nonce = read_account_and_nonce(signed)
         except ValueError as error:
             raise AuditError(f"{file} is {error}") from None
         return self.number("eth_getTransactionCount", account, "latest") > nonce
@@ -313,8 +331,9 @@ class Node:
             block = self._get_block(number)
             return int(block.timestamp, 16) if block else 0
 
-        blocks = range(min(self.number("eth_blockNumber") + 1, 1 << 40))
-        first = bisect_left(blocks, file.stat().st_mtime - _CLOCK_SKEW, key=get_time)
+        blocks = range(min(self.number("eth_blockNumber") + 1, _MAX_BLOCKS))
+        earliest_time = file.stat().st_mtime - _CLOCK_SKEW
+        first = bisect_left(blocks, earliest_time, key=get_time)
         yield from blocks[first : first + _SEARCHED_BLOCKS]
 
     def _get_block(self, number: int) -> _Block | None:

@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -64,7 +66,7 @@ def _load_verified(path: Path, signer: Ed25519PublicKey) -> tuple[str, list[byte
     """Return a log's checkpoint with the records and Merkle tree that it covers; the log may grow concurrently."""
     note = signed_note(path)
     head = open_checkpoint(note, signer)
-    lines = [line for _, (_, line) in zip(range(head.size), read(path), strict=False)]
+    lines = [line for _, line in islice(read(path), min(head.size, sys.maxsize))]
     tree = MerkleTree(lines)
     if len(tree) != head.size or tree.root() != head.root:
         raise AuditError(f"{path} does not match its signed checkpoint; see: hansa audit verify")
@@ -73,6 +75,7 @@ def _load_verified(path: Path, signer: Ed25519PublicKey) -> tuple[str, list[byte
 
 
 def _tiles(tree: MerkleTree, lines: list[bytes]) -> Iterator[tuple[str, bytes]]:
+    """Yield the path and content of each tile: the records with a length prefix each, then the hashes of each level."""
     for tile, start, width in _tile_ranges(len(lines)):
         entries = lines[start : start + width]
         yield f"entries/{tile}", b"".join(len(line).to_bytes(2, "big") + line for line in entries)
@@ -82,8 +85,8 @@ def _tiles(tree: MerkleTree, lines: list[bytes]) -> Iterator[tuple[str, bytes]]:
     while count:
         for tile, start, width in _tile_ranges(count):
             yield f"{level}/{tile}", tree.tile(level, start // TILE_WIDTH, width)
-        level = level + 1
-        count = count // TILE_WIDTH
+        level += 1
+        count //= TILE_WIDTH
 
 
 def _tile_ranges(count: int) -> Iterator[tuple[str, int, int]]:

@@ -87,7 +87,7 @@ class RoundEntry:
 
 
 def resolve_run_prefix(lines: Sequence[bytes], prefix: str) -> str:
-    """Expand the prefix ``prefix`` to the ID of a run with rounds in the log; return it unchanged if none matches.
+    """Expand a prefix to the ID of a run with rounds in the log; return it unchanged if none matches.
 
     Raises:
         AuditError: an entry is not an audit log record.
@@ -113,13 +113,15 @@ def find_commitments(lines: Sequence[bytes], run: str, node_log: Path, key: Ed25
         AuditError: a log was modified.
         StoreError: the node's log cannot be read.
     """
-    logs = {
-        party: UpdateLog(run, party, key, party_entries)
-        for (_, party), party_entries in entries(node_log, {run}).items()
-    }
+    logs = {}
+    for (_, party), party_entries in entries(node_log, {run}).items():
+        logs[party] = UpdateLog(run, party, key, party_entries)
+
     for number, record in _read_rounds(lines):
+        if record.run != run:
+            continue
         for party, log in logs.items():
-            if record.run == run and party in record.parties:
+            if party in record.parties:
                 covers = log.covered(record.parties[party].sent)
                 head = log.head(covers) if covers else ""
                 yield RoundEntry(

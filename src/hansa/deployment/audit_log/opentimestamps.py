@@ -54,7 +54,7 @@ def anchor(note: str, folder: Path) -> list[tuple[int, int]]:
         LinkError: no calendar responds.
     """
     store_checkpoint(note, folder)
-    sizes = sorted(int(size.stem) for size in folder.glob("*.head") if size.stem.isdecimal())
+    sizes = sorted(int(file.stem) for file in folder.glob("*.head") if file.stem.isdecimal())
     for size in sizes:  # also retries earlier checkpoints that got no timestamp
         _stamp(folder / f"{size}.head")
     return [(size, _upgrade_proof(folder / f"{size}.head")) for size in sizes]
@@ -88,22 +88,23 @@ def _stamp(file: Path) -> None:
     Raises:
         LinkError: no calendar returned one.
     """
-    stamp = _proof_path(file)
-    if stamp.exists():
+    proof_file = _proof_path(file)
+    if proof_file.exists():
         return
 
-    text = read_private(file)
+    checkpoint = read_private(file)
 
     async def submit_all() -> list[Branch | str]:
-        digest = hashlib.sha256(text).digest()
+        digest = hashlib.sha256(checkpoint).digest()
         return await asyncio.gather(*(asyncio.to_thread(_submit_digest, digest, calendar) for calendar in CALENDARS))
 
     results = asyncio.run(submit_all())
     branches = [result for result in results if isinstance(result, Branch)]
     if not branches:
-        raise LinkError(f"no calendar returned a timestamp ({'; '.join(map(str, results))}); try again later")
+        errors = "; ".join(str(result) for result in results)
+        raise LinkError(f"no calendar returned a timestamp ({errors}); try again later")
 
-    write_private(stamp, write_timestamp(text, branches))
+    write_private(proof_file, write_timestamp(checkpoint, branches))
 
 
 def _submit_digest(digest: bytes, calendar: str) -> Branch | str:
@@ -112,41 +113,45 @@ def _submit_digest(digest: bytes, calendar: str) -> Branch | str:
         branches = read_branches(_request(f"{calendar}/digest", digest))
     except (LinkError, AuditError) as error:
         return f"{calendar}: {error}"
-    return next(
-        (branch for branch in branches if branch.calendar == calendar),
-        f"{calendar}: its pending attestation names another calendar",
-    )
+
+    for branch in branches:
+        if branch.calendar == calendar:
+            return branch
+    return f"{calendar}: its pending attestation names another calendar"
 
 
 def _upgrade_proof(file: Path) -> int:
     """Return a checkpoint's block height, first trying to upgrade its proof if it is still pending."""
-    text = read_private(file)
-    stamp = _proof_path(file)
-    branches = read_timestamp(text, read_private(stamp))
+    checkpoint = read_private(file)
+    proof_file = _proof_path(file)
+    branches = read_timestamp(checkpoint, read_private(proof_file))
+
     if not any(branch.block for branch in branches):
-        branches = [
-            later
-            for branch in branches
-            for later in _upgrade_branch(branch, branch.result(hashlib.sha256(text).digest()))
-        ]
+        digest = hashlib.sha256(checkpoint).digest()
+        branches = [_upgrade_branch(branch, branch.result(digest)) for branch in branches]
         if any(branch.block for branch in branches):
-            write_private(stamp, write_timestamp(text, branches), replace=True)
+            write_private(proof_file, write_timestamp(checkpoint, branches), replace=True)
 
     return min((branch.block for branch in branches if branch.block), default=0)
 
 
-def _upgrade_branch(branch: Branch, digest: bytes) -> list[Branch]:
+def _upgrade_branch(branch: Branch, digest: bytes) -> Branch:
     """Extend a pending branch to a Bitcoin attestation, or return it unchanged if its calendar has none yet."""
     if branch.calendar not in CALENDARS:
-        return [branch]
+        return branch
 
     try:
         extensions = read_branches(_request(f"{branch.calendar}/timestamp/{digest.hex()}"))
     except (LinkError, AuditError):  # still pending, or the calendar is unavailable
-        return [branch]
+        return branch
 
-    upgraded = (branch.followed_by(extension) for extension in extensions if extension.block)
-    return [next((later for later in upgraded if len(later.steps) <= MAX_STEPS), branch)]  # it must stay readable
+    for extension in extensions:
+        if extension.block:
+            upgraded = branch.followed_by(extension)
+            if len(upgraded.steps) <= MAX_STEPS:  # a longer one could not be read back
+                return upgraded
+
+    return branch
 
 
 def _request(address: str, body: bytes | None = None) -> bytes:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import re
+from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from io import BufferedReader
@@ -43,8 +44,9 @@ FORMAT: Final = "hansa.audit/2"
 """The format that a log names in its first record."""
 LOG_FILE = "audit.log"
 HEAD_FILE = "audit.head"
+"""The log's signed checkpoint."""
 COSIGNED = "cosigned"
-"""The log, its signed checkpoint, and the folder of checkpoints that members have cosigned."""
+"""The folder of checkpoints that members have cosigned."""
 ZERO_HASH: Final = "0" * 64
 """The ``previous`` hash of the first record."""
 
@@ -148,22 +150,25 @@ def verify(path: Path, head: Head | None = None, *, signer: Ed25519PublicKey | N
     if archive is not None:
         end, contains_head = verify_legacy(archive, head, signer, complete_lines_size(archive))
         legacy_count = end.n
-        head = None if contains_head else head
+        if contains_head:  # it was noted before the upgrade, so it says nothing about the current log
+            head = None
 
     # Read the checkpoint first: concurrent appends only make the log longer than it.
-    signed = None if signer is None else read_signed(path, signer)
+    checkpoint = None if signer is None else read_signed(path, signer)
+    signed_head = get_tree_head(checkpoint)
+
     tree = MerkleTree()
-    name = ""
+    origin = ""
     for record, line in read(path):
         tree.append(line)
-        name = name_of(record) or name
-        require(path, tree, head, "noted")
-        require(path, tree, _head(signed), "signed")
+        origin = get_origin(record) or origin
+        require_root(path, tree, head, "noted")
+        require_root(path, tree, signed_head, "signed")
 
     require_reached(path, len(tree), head, "noted")
-    require_reached(path, len(tree), _head(signed), "signed")
-    if signed is not None and signed.origin != name:
-        raise AuditError(f"{path}: its signed checkpoint belongs to another log: {signed.origin!a}")
+    require_reached(path, len(tree), signed_head, "signed")
+    if checkpoint is not None and checkpoint.origin != origin:
+        raise AuditError(f"{path}: its signed checkpoint belongs to another log: {checkpoint.origin!a}")
     return legacy_count + len(tree)
 
 
@@ -187,8 +192,10 @@ def find_unsigned(path: Path, signer: Ed25519PublicKey) -> list[tuple[int, int]]
         if record.kind in ("unsigned", "torn") and isinstance(first, int):
             ranges.append((first, size - 1))
 
-    signed = read_signed(path, signer).size  # read last, so that a running writer has caught up
-    return ranges if size <= signed else [*ranges, (signed + 1, size)]
+    signed_size = read_signed(path, signer).size  # read last, so that a running writer has caught up
+    if size > signed_size:
+        ranges.append((signed_size + 1, size))
+    return ranges
 
 
 def verify_cosignatures(path: Path, authority_pem: bytes) -> tuple[MemberCosignature, ...]:
@@ -203,17 +210,22 @@ def verify_cosignatures(path: Path, authority_pem: bytes) -> tuple[MemberCosigna
         IdentityError: a certificate is not the member's.
         StoreError: a file cannot be read.
     """
-    files = sorted(file for file in path.with_name(COSIGNED).glob("[a-z0-9]*") if file.suffix != ".pem")
+    # Read the checkpoints first, so that the log is at least as long as each of them.
+    folder = path.with_name(COSIGNED)
+    files = sorted(file for file in folder.glob("[a-z0-9]*") if file.suffix != ".pem")
     notes = {file.name: _read_note(file) for file in files}
     tree = MerkleTree(line for _, line in read(path))
+
     cosignatures = []
     for member, note in notes.items():
         head = Head.parse(note)
         require_reached(path, len(tree), head, f"cosigned by {member}")
         if tree.root(head.n).hex() != head.hash:
             raise AuditError(f"{path}: {member} cosigned a different tree of {head.n} records: the log was rewritten")
-        certificate = _read_note(path.with_name(COSIGNED) / f"{member}.pem").encode()
-        cosignatures.append(MemberCosignature(member, head, require_cosigned(note, member, certificate, authority_pem)))
+
+        certificate = _read_note(folder / f"{member}.pem").encode()
+        time = require_cosigned(note, member, certificate, authority_pem)
+        cosignatures.append(MemberCosignature(member, head, time))
 
     return tuple(cosignatures)
 
@@ -252,7 +264,8 @@ def read_head(path: Path) -> Head:
         StoreError: the log cannot be read.
     """
     if is_legacy(path):
-        return verify_legacy(path)[0]
+        head, _ = verify_legacy(path)
+        return head
     return Head.of(MerkleTree(line for _, line in read(path)))
 
 
@@ -263,16 +276,17 @@ def summary(path: Path) -> tuple[Outflow, ...]:
         AuditError: the log was modified, or a ``sent`` record lacks a field.
         StoreError: the log cannot be read.
     """
-    totals: dict[tuple[str, str, str, str], tuple[int, int]] = {}
+    messages: Counter[tuple[str, str, str, str]] = Counter()
+    sizes: Counter[tuple[str, str, str, str]] = Counter()
     for record in records(path):
         if record.kind == "sent":
             require_well_formed(path, record)
             fields = record.fields
-            key = fields["run"], fields["receiver"], fields["tag"], fields["discloses"]
-            messages, total = totals.get(key, (0, 0))
-            totals[key] = messages + 1, total + fields["bytes"]
+            key = (fields["run"], fields["receiver"], fields["tag"], fields["discloses"])
+            messages[key] += 1
+            sizes[key] += fields["bytes"]
 
-    return tuple(Outflow(*key, messages=count, bytes=total) for key, (count, total) in sorted(totals.items()))
+    return tuple(Outflow(*key, messages=messages[key], bytes=sizes[key]) for key in sorted(messages))
 
 
 def require_well_formed(path: Path, sent: Record) -> None:
@@ -339,7 +353,12 @@ def require_unsigned(path: Path) -> None:
         AuditError: it has.
     """
     file = path.with_name(HEAD_FILE)
-    if file.exists() and (note := _read_note(file)) and (size := read_checkpoint(note).size) > 1:
+    note = _read_note(file) if file.exists() else ""
+    if not note:
+        return
+
+    size = read_checkpoint(note).size
+    if size > 1:
         raise AuditError(
             f"{path} is a log of Hansa 0.1.0, but {HEAD_FILE} signs a later log of {size} records; "
             f"put that log back, or move {HEAD_FILE} away"
@@ -401,7 +420,7 @@ def _archive_of(path: Path) -> Path | None:
     return archive
 
 
-# The parts that the log itself uses when it is opened.
+# The writer also uses the following functions, to verify the log when it opens it.
 
 
 def read(path: Path, end: int | None = None) -> Iterator[tuple[Record, bytes]]:
@@ -412,23 +431,23 @@ def read(path: Path, end: int | None = None) -> Iterator[tuple[Record, bytes]]:
         StoreError: the log cannot be read.
     """
     require_supported(path)
-    previous_hash = ZERO_HASH
-    earlier_hash = ""
 
-    last = 0
+    n = 0
+    previous_hash = ZERO_HASH  # of line n - 1
+    earlier_hash = ""  # of line n - 2
     lines = _lines(path, end)
     line = next(lines, None)
     while line is not None:
-        n = last + 1
+        n += 1
         next_line = next(lines, None)
         content = line.removesuffix(b"\n")
         record = _parse_record(line, f"{path}: line {n}")
         current_hash = line_hash(content)
+
         if record.n != n:
             if record.previous == earlier_hash and n > 1:
                 raise AuditError(f"{path}: line {n - 1} was inserted: line {n} continues the one before it")
             raise AuditError(f"{path}: line {n} holds record {record.n}: a line was removed, inserted or moved here")
-
         if record.previous != previous_hash:
             raise AuditError(f"{path}: {_blame(n, current_hash, next_line)} not what was written")
         if not line.endswith(b"\n"):
@@ -437,15 +456,16 @@ def read(path: Path, end: int | None = None) -> Iterator[tuple[Record, bytes]]:
         yield record, content
         earlier_hash = previous_hash
         previous_hash = current_hash
-        last = n
         line = next_line
 
-    if not last and end is None:
+    if n == 0 and end is None:
         raise AuditError(f"{path}: line 1 is missing: an audit log begins with a record of its opening")
 
 
-def require(path: Path, tree: MerkleTree, head: Head | None, how: str) -> None:
+def require_root(path: Path, tree: MerkleTree, head: Head | None, how: str) -> None:
     """Check the Merkle root against ``head``, if the tree has exactly that size.
+
+    ``how`` says in the error where the head comes from, such as "noted" or "signed".
 
     Raises:
         AuditError: the log was rewritten.
@@ -501,7 +521,7 @@ def read_signed(path: Path, signer: Ed25519PublicKey) -> Checkpoint:
         raise AuditError(f"{path.with_name(HEAD_FILE)}: {error}") from None
 
 
-def name_of(record: Record) -> str:
+def get_origin(record: Record) -> str:
     """Return the checkpoint origin that this record starts, or "". A restored log continues under a new origin."""
     name = record.fields.get("log") if record.kind in ("opened", "restored") else None
     return f"hansa/audit/{name}" if isinstance(name, str) else ""
@@ -529,8 +549,11 @@ def require_supported(path: Path) -> None:
             raise AuditError(str(error)) from None
 
 
-def _head(checkpoint: Checkpoint | None) -> Head | None:
-    return None if checkpoint is None else Head(checkpoint.size, checkpoint.root.hex())
+def get_tree_head(checkpoint: Checkpoint | None) -> Head | None:
+    """Return a checkpoint's tree head, or None if there is no checkpoint."""
+    if checkpoint is None:
+        return None
+    return Head(checkpoint.size, checkpoint.root.hex())
 
 
 def _read_note(file: Path) -> str:
@@ -573,8 +596,13 @@ def _lines(path: Path, end: int | None) -> Iterator[bytes]:
     offset = 0
     try:
         with path.open("rb") as file:
-            while (end is None or offset < end) and (line := file.readline(MAX_LINE + 1)):
-                if end is None and len(line) <= MAX_LINE and not line.endswith(b"\n"):
+            while end is None or offset < end:
+                line = file.readline(MAX_LINE + 1)
+                if not line:
+                    return
+
+                is_unterminated = len(line) <= MAX_LINE and not line.endswith(b"\n")
+                if end is None and is_unterminated:
                     rest = _read_rest(file)
                     if rest is None:
                         return

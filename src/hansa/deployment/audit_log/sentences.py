@@ -68,26 +68,44 @@ def describe_record(kind: str, fields: Mapping[str, Any], label: RunLabel) -> st
     >>> describe_record("moved", {"to": "attic"}, RunLabel())
     'moved: to attic.'
     """
-    values = {key: value for key, value in fields.items() if value not in ("", None)}
-    values |= {key: ", ".join(map(str, value)) for key, value in values.items() if isinstance(value, list)}
+    values = _prepare_values(fields, label)
+    sentence = _fill_template(kind, values)
+    if sentence is None:
+        listed = ", ".join(f"{key} {value}" for key, value in fields.items() if key != "run")
+        sentence = f"{kind}: {listed}" if listed else kind
+    else:
+        if "through" in values:
+            sentence += f", through the console of {values['through']}"
+        for key in ("reason", "cause"):
+            if key in values:
+                sentence += f": {values[key]}"
+
+    return printable(sentence.removesuffix(".") + ".", _MAX_CHARS)
+
+
+def _prepare_values(fields: Mapping[str, Any], label: RunLabel) -> dict[str, Any]:
+    """Return the values for the templates: a record's non-empty fields as they are shown, and some derived ones."""
+    values = {}
+    for key, value in fields.items():
+        if isinstance(value, list):
+            values[key] = ", ".join(str(item) for item in value)
+        elif value not in ("", None):
+            values[key] = value
+
     values["verdict"] = "refused" if fields.get("refused") else "allowed"
     values["files"] = "the run's result" if fields.get("model", True) else "the run's metrics and report"
     if fields.get("by") == "owner":
         values["by"] = "The node's owner"
     if "receiver" in values:
         values["receiver"] = label.name_receiver(str(values["receiver"]))
+    return values
 
+
+def _fill_template(kind: str, values: Mapping[str, Any]) -> str | None:
+    """Return the first of a kind's templates that the values can fill, or None."""
     for template in _TEMPLATES.get(kind, ()):
         try:
-            sentence = template.format_map(values)
+            return template.format_map(values)
         except (KeyError, ValueError, TypeError):
             continue
-        if "through" in values:
-            sentence += f", through the console of {values['through']}"
-        sentence += "".join(f": {values[key]}" for key in ("reason", "cause") if key in values)
-        break
-    else:
-        listed = ", ".join(f"{key} {value}" for key, value in fields.items() if key != "run")
-        sentence = f"{kind}: {listed}" if listed else kind
-
-    return printable(sentence.removesuffix(".") + ".", _MAX_CHARS)
+    return None

@@ -93,9 +93,9 @@ def _parse_witnesses(keys: Collection[str], quorum: int) -> list[tuple[str, Ed25
     except AuditError as error:
         raise ConfigError(f"keys: {error}") from None
 
-    if len({key.public_bytes_raw() for _, key in witnesses}) < len(
-        witnesses
-    ):  # one witness could be a quorum of its own
+    # A witness that is listed twice could be a quorum of its own.
+    distinct_keys = {key.public_bytes_raw() for _, key in witnesses}
+    if len(distinct_keys) < len(witnesses):
         raise ConfigError("keys contains a duplicate witness key")
     if len(witnesses) > MAX_WITNESSES:
         raise ConfigError(f"keys has {len(witnesses)} witnesses; the maximum is {MAX_WITNESSES}")

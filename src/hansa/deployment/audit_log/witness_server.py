@@ -53,7 +53,11 @@ def read_logs(text: str) -> dict[str, Ed25519PublicKey]:
     """
     logs: dict[str, Ed25519PublicKey] = {}
     lines = re.split(r"\n|\s(?=[^\s+]+\+[0-9a-f]{8}\+)", text)  # a key also ends the entry before it
-    for name, key in map(read_log_key, filter(str.strip, lines)):
+    for line in lines:
+        if not line.strip():
+            continue
+
+        name, key = read_log_key(line)
         if name in logs:
             raise ConfigError(f"duplicate log {name!a}; keep one line")
 
@@ -95,15 +99,16 @@ class WitnessServer:
         name = folder.resolve().name
         self.key = write_key(name, key.public_key(), witness=True)
         """The witness's key, for hubs and nodes."""
-        self._witness = LogWitness(name, key, logs, self.seen, self._keep, time.time)
+        self._witness = LogWitness(name, key, logs, self.seen, self._store_checkpoint, time.time)
 
     def seen(self, origin: str) -> str:
         """Return the last checkpoint that this witness cosigned for a log, or ""."""
         file = self._folder / digest_of(origin) / "checkpoint"
         return read_private(file).decode() if file.exists() else ""
 
-    def _keep(self, origin: str, note: str) -> None:
-        write_private(private_folder(self._folder / digest_of(origin)) / "checkpoint", note.encode(), replace=True)
+    def _store_checkpoint(self, origin: str, note: str) -> None:
+        folder = private_folder(self._folder / digest_of(origin))
+        write_private(folder / "checkpoint", note.encode(), replace=True)
 
     def answer(self, path: str, body: str | None) -> Answer:
         """Handle a POST with ``body``, or a GET if ``body`` is None."""
@@ -111,8 +116,10 @@ class WitnessServer:
             return self._witness.add_checkpoint(body)
 
         origins = {f"/{digest_of(origin)}/checkpoint": origin for origin in self._logs}
-        if body is None and path in origins and (note := self.seen(origins[path])):
-            return Answer(HTTPStatus.OK, note)
+        if body is None and path in origins:
+            note = self.seen(origins[path])
+            if note:
+                return Answer(HTTPStatus.OK, note)
         return Answer(HTTPStatus.NOT_FOUND, "not found\n")
 
     async def _handle(
@@ -122,7 +129,8 @@ class WitnessServer:
         if scope["method"] == "GET":
             answer = self.answer(scope["path"], None)
         elif scope["method"] == "POST":
-            answer = self.answer(scope["path"], (await receive())["body"].decode("utf-8", "replace"))
+            request = await receive()
+            answer = self.answer(scope["path"], request["body"].decode("utf-8", "replace"))
         else:
             answer = Answer(HTTPStatus.NOT_IMPLEMENTED, "only GET and POST are supported\n")
 

@@ -40,13 +40,14 @@ from hansa.deployment.audit_log.reader import (
     MAX_LINE,
     ZERO_HASH,
     Head,
+    get_origin,
+    get_tree_head,
     is_legacy,
     line_hash,
-    name_of,
     read,
     read_signed,
-    require,
     require_reached,
+    require_root,
     require_supported,
     store_error,
 )
@@ -63,10 +64,9 @@ _REMEDY: Final = (
 )
 _KIND: Final = re.compile(r"[a-z][a-z0-9-]{0,39}")
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,39}")
-# string length is measured in JSON
-_MAX_STRING_LENGTH = 1000
-_MAX_ITEMS = 200
-_MAX_DEPTH = 4
+_MAX_STRING_LENGTH: Final = 1000  # as encoded in JSON, without the quotes
+_MAX_ITEMS: Final = 200
+_MAX_DEPTH: Final = 4
 
 
 class LogFile(Protocol):
@@ -130,24 +130,25 @@ class AuditLog:
         self.path = path
         self._clock = clock
         self._durable = durable
-        self._broken = ""
+        self._broken = ""  # why no more records can be written; empty while the log is usable
         self._lock = threading.RLock()
         self._tree = MerkleTree()
-        self._last = ZERO_HASH
-        self._name = ""
-        new = not path.exists()
+        self._last_hash = ZERO_HASH
+        self._origin = ""
+        self._end = 0  # the offset after the last complete record
 
+        is_new = not path.exists()
         try:
             self._file = opener(path)
         except OSError as error:
             raise store_error(path, error) from error
 
-        self._signed: _CheckpointFile | None = None
+        self._checkpoint_file: _CheckpointFile | None = None
         try:
             self._lock_file()
             if key is not None:
-                self._signed = _CheckpointFile(path.with_name(HEAD_FILE), key)
-            self._recover(new, opening or {})
+                self._checkpoint_file = _CheckpointFile(path.with_name(HEAD_FILE), key)
+            self._recover(is_new, opening or {})
         except BaseException:
             self._close_files()
             raise
@@ -203,8 +204,8 @@ class AuditLog:
     def checkpoint(self) -> str:
         """Return the signed checkpoint. The log must have been opened with a key."""
         with self._lock:
-            assert self._signed is not None
-            return self._signed.note
+            assert self._checkpoint_file is not None
+            return self._checkpoint_file.note
 
     def consistency(self, old: int, size: int) -> tuple[bytes, ...]:
         """Return the consistency proof between the trees of ``old`` and ``size`` records.
@@ -252,8 +253,8 @@ class AuditLog:
 
     def _close_files(self) -> None:
         self._file.close()
-        if self._signed is not None:
-            self._signed.close()
+        if self._checkpoint_file is not None:
+            self._checkpoint_file.close()
 
     def _lock_file(self) -> None:
         try:
@@ -263,22 +264,24 @@ class AuditLog:
                 f"{self.path}: another process writes this audit log, which allows only one writer"
             ) from error
 
-    def _recover(self, new: bool, opening: Mapping[str, object]) -> None:
+    def _recover(self, is_new: bool, opening: Mapping[str, object]) -> None:
+        """Verify the log, move a torn last line away, and record what a crash has left."""
         try:
-            self._end, torn = _tail(self._file.fileno(), self.path)
+            self._end, torn_line = _find_tail(self._file.fileno(), self.path)
             try:
-                unsigned_from = self._read()
+                unsigned_from = self._load_records()
             except AuditError as error:
                 raise AuditError(f"{error}; {_REMEDY}") from None
 
-            # Named by the record that will note it, which is never the first.
-            torn_path = self.path.with_name(f"{self.path.name}.torn-{max(len(self._tree), 1) + 1}")
-            if torn:
-                _set_aside(torn_path, torn)
+            # The file for a torn line is named after the record that will note it, which is never the first.
+            torn_record = max(len(self._tree), 1) + 1
+            torn_path = self.path.with_name(f"{self.path.name}.torn-{torn_record}")
+            if torn_line:
+                _set_aside(torn_path, torn_line)
                 os.ftruncate(self._file.fileno(), self._end)
                 fsync(self._file.fileno())
 
-            if new:
+            if is_new:
                 sync(self.path.parent)
 
             # The file also exists without its record if the previous open crashed between the two steps.
@@ -286,81 +289,91 @@ class AuditLog:
         except OSError as error:
             raise store_error(self.path, error) from error
 
-        if not len(self._tree):
+        # Writing any record signs all earlier ones, so the first new record must name those that were unsigned.
+        if len(self._tree) == 0:
             self._write("opened", {"format": FORMAT, "log": secrets.token_hex(16), **opening})
         elif unsigned_from is not None:
             if torn_bytes is None:  # otherwise the "torn" record names them, since its number is fixed
                 self._write("unsigned", {"unsigned_from": unsigned_from})
-        elif self._signed is not None:
-            self._signed.put(Checkpoint(self._name, len(self._tree), self._tree.root()))
+        elif self._checkpoint_file is not None:
+            self._checkpoint_file.put(Checkpoint(self._origin, len(self._tree), self._tree.root()))
 
         if torn_bytes is not None:
             fields = {
                 "bytes": len(torn_bytes),
                 "sha256": hashlib.sha256(torn_bytes).hexdigest(),
                 "kept": torn_path.name,
+                "unsigned_from": unsigned_from,
             }
-            self._write("torn", {**fields, "unsigned_from": unsigned_from})
+            self._write("torn", fields)
 
-    def _read(self) -> int | None:
+    def _load_records(self) -> int | None:
         """Verify the whole log against the last checkpoint, and return the number of the first record beyond it, if any."""
-        signed = None if self._signed is None else self._signed.last(self.path)
-        head = None if signed is None else Head(signed.size, signed.root.hex())
+        checkpoint = None if self._checkpoint_file is None else self._checkpoint_file.last(self.path)
+        signed_head = get_tree_head(checkpoint)
+
         for record, line in read(self.path, self._end):
             if record.kind == "opened" and record.fields.get("format") != FORMAT:
                 raise AuditError(f"{self.path}: line {record.n} opens a log of an unknown format")
             self._tree.append(line)
-            self._last, self._name = line_hash(line), name_of(record) or self._name
-            require(self.path, self._tree, head, "signed")
+            self._last_hash = line_hash(line)
+            self._origin = get_origin(record) or self._origin
+            require_root(self.path, self._tree, signed_head, "signed")
+        require_reached(self.path, len(self._tree), signed_head, "signed")
 
-        require_reached(self.path, len(self._tree), head, "signed")
-        if signed is None and self._signed is not None and len(self._tree) > 1:
-            raise AuditError(f"{self.path}: its signed checkpoint, {HEAD_FILE}, is missing")
-        if signed is not None and signed.origin != self._name:
-            raise AuditError(f"{self.path}: its signed checkpoint belongs to another log: {signed.origin!a}")
-        if signed is not None and signed.size < len(self._tree):
-            return signed.size + 1
+        if checkpoint is None:
+            if self._checkpoint_file is not None and len(self._tree) > 1:
+                raise AuditError(f"{self.path}: its signed checkpoint, {HEAD_FILE}, is missing")
+            return None
 
+        if checkpoint.origin != self._origin:
+            raise AuditError(f"{self.path}: its signed checkpoint belongs to another log: {checkpoint.origin!a}")
+        if checkpoint.size < len(self._tree):
+            return checkpoint.size + 1
         return None
 
     def _write(self, kind: str, fields: Mapping[str, object]) -> Head:
+        """Append a record, and then sign the new tree head."""
         with self._lock:
             self._require_usable()
-            values = {"n": len(self._tree) + 1, "time": _time(self._clock()), "previous": self._last, "kind": kind}
-            payload = {"fields": _clean_fields(fields)}
-            line = json.dumps(values | payload, allow_nan=False, separators=(",", ":")).encode()
+            record = {
+                "n": len(self._tree) + 1,
+                "time": _format_time(self._clock()),
+                "previous": self._last_hash,
+                "kind": kind,
+                "fields": _clean_fields(fields),
+            }
+            line = json.dumps(record, allow_nan=False, separators=(",", ":")).encode()
             if len(line) >= MAX_LINE:
                 raise AuditError(f"record too large: {len(line)} bytes, limit {MAX_LINE}")
 
-            end = self._end
+            previous_end = self._end
             try:
-                self._put(line + b"\n")
+                self._append_line(line + b"\n")
                 if self._durable:
                     self.sync()
             except StoreError:
-                self._roll_back(end)
+                self._roll_back(previous_end)
                 raise
 
             self._tree.append(line)
-            self._last = line_hash(line)
+            self._last_hash = line_hash(line)
             if kind in ("opened", "restored"):
-                self._name = f"hansa/audit/{fields['log']}"
+                self._origin = f"hansa/audit/{fields['log']}"
 
             root = self._tree.root()
-            if self._signed is not None:
+            if self._checkpoint_file is not None:
                 try:
-                    self._signed.put(Checkpoint(self._name, len(self._tree), root))
+                    self._checkpoint_file.put(Checkpoint(self._origin, len(self._tree), root))
                 except StoreError:
                     self._broken = "its checkpoint could not be signed"
                     raise
 
             return Head(len(self._tree), root.hex())
 
-    def _put(self, line: bytes) -> None:
-        remaining = memoryview(line)
+    def _append_line(self, line: bytes) -> None:
         try:
-            while remaining:
-                remaining = remaining[_require_progress(self._file.write(remaining)) :]
+            _write_all(self._file, line)
         except OSError as error:
             raise store_error(self.path, error) from error
 
@@ -463,13 +476,17 @@ class _CheckpointFile:
         os.close(self._file)
 
 
-def _require_progress(count: int | None) -> int:
-    if not count:
-        raise OSError(errno.EIO, "nothing was written")
-    return count
+def _write_all(file: LogFile, data: bytes) -> None:
+    """Write all of ``data`` to an unbuffered file, which may accept only a part at a time."""
+    remaining = memoryview(data)
+    while remaining:
+        written = file.write(remaining)
+        if not written:
+            raise OSError(errno.EIO, "nothing was written")
+        remaining = remaining[written:]
 
 
-def _time(seconds: float) -> str:
+def _format_time(seconds: float) -> str:
     try:
         return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
     except (ValueError, OverflowError, OSError):
@@ -484,6 +501,7 @@ def _clean_fields(fields: Mapping[str, object]) -> dict[str, object]:
 
 
 def _clean(value: object, name: str, depth: int) -> object:
+    """Return a field's value as it is recorded, or raise :class:`AuditError` if it cannot be."""
     if value is None or isinstance(value, bool):
         return value
     if isinstance(value, str):
@@ -505,19 +523,25 @@ def _clean(value: object, name: str, depth: int) -> object:
 
 
 def _clean_text(text: str) -> str:
-    raw = text.encode("utf-8", "replace")  # half a surrogate pair cannot be encoded
-    truncated = raw.decode()
-    if len(text) <= _MAX_STRING_LENGTH and len(json.dumps(truncated)) <= _MAX_STRING_LENGTH + 2:
-        return truncated
+    """Return a string that JSON can encode. A long one is truncated, and its length and hash are appended."""
 
-    truncated = truncated[:_MAX_STRING_LENGTH]
-    while len(json.dumps(truncated)) > _MAX_STRING_LENGTH + 2:
+    def fits(candidate: str) -> bool:
+        return len(json.dumps(candidate)) <= _MAX_STRING_LENGTH + len('""')
+
+    raw = text.encode("utf-8", "replace")  # half a surrogate pair cannot be encoded
+    encodable = raw.decode()
+    if len(text) <= _MAX_STRING_LENGTH and fits(encodable):
+        return encodable
+
+    # Escapes make the JSON longer than the text, so shorten the text until it fits.
+    truncated = encodable[:_MAX_STRING_LENGTH]
+    while not fits(truncated):
         truncated = truncated[: len(truncated) * 3 // 4]
 
     return f"{truncated}... [{len(text)} characters, SHA-256 {hashlib.sha256(raw).hexdigest()}]"
 
 
-def _tail(descriptor: int, path: Path) -> tuple[int, bytes]:
+def _find_tail(descriptor: int, path: Path) -> tuple[int, bytes]:
     """Return the end offset of the last complete line, and the bytes after it."""
     size = os.fstat(descriptor).st_size
     start = max(0, size - MAX_LINE)
@@ -530,21 +554,24 @@ def _tail(descriptor: int, path: Path) -> tuple[int, bytes]:
 
 
 def _pread(descriptor: int, count: int, start: int) -> bytes:
+    """Read ``count`` bytes from offset ``start``, or fewer if the file ends."""
     data = b""
-    while len(data) < count and (chunk := os.pread(descriptor, count - len(data), start + len(data))):
+    while len(data) < count:
+        chunk = os.pread(descriptor, count - len(data), start + len(data))
+        if not chunk:
+            break
         data += chunk
     return data
 
 
 def _set_aside(path: Path, torn: bytes) -> None:
+    """Durably append a torn line to the file that keeps it, unless it is there already."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "a+b", buffering=0) as file:
         # An earlier attempt may have ended after this, or have torn the record that was to note it.
         file.seek(0)
         if not file.read().endswith(torn):
-            remaining = memoryview(torn)
-            while remaining:
-                remaining = remaining[_require_progress(file.write(remaining)) :]
+            _write_all(file, torn)
         fsync(file.fileno())
 
     sync(path.parent)
