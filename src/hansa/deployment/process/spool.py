@@ -38,7 +38,9 @@ _SHARED: Final = ".shared"
 _PLAIN_NAME_LENGTH: Final = 32
 """Characters of a name without a checksum."""
 _FREE = ".free"
+"""The suffix of a removed frame's file that is kept for recycling."""
 _PART = ".part"
+"""The suffix of a frame that is still being written."""
 _MIN_RECYCLE_BYTES: Final = 1 << 20
 """Minimum size for recycling, in bytes; a smaller file is as fast to create as to reuse."""
 _MAX_WRITE_BYTES: Final = 1 << 24
@@ -235,6 +237,7 @@ class Spool:
             try:
                 # The mapping has a duplicate of the descriptor, and the lock lives until the last of them is closed.
                 fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                # The file may have been removed and recycled between opening and locking it.
                 if os.fstat(descriptor).st_ino != os.stat(path).st_ino:
                     raise StoreError(f"the spool's frame {name} was removed")
                 return mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ)
@@ -264,7 +267,8 @@ class Spool:
         if len(name) == _PLAIN_NAME_LENGTH or self._checksum_matches(name):
             return
 
-        if self.copies is not None:  # only this machine's file is damaged
+        # Only this machine's file may be damaged. Without it, the next check downloads the replica.
+        if self.copies is not None:
             self.path(name).unlink(missing_ok=True)
             if self._checksum_matches(name):
                 return
@@ -292,10 +296,12 @@ class Spool:
         path = self.path(name)
         try:
             size = path.stat().st_size
-            if (
-                size >= _MIN_RECYCLE_BYTES
-                and size + sum(spare_size for spare_size, _ in self._recyclable_files()) <= self.spare
-            ):
+            is_recycled = False
+            if size >= _MIN_RECYCLE_BYTES:
+                spare_in_use = sum(spare_size for spare_size, _ in self._recyclable_files())
+                is_recycled = spare_in_use + size <= self.spare
+
+            if is_recycled:
                 path.rename(path.with_name(name + _FREE))
             else:
                 path.unlink()
@@ -336,7 +342,9 @@ class Spool:
 
     def files(self) -> list[str]:
         """Return the names of all files, those of half-written and of removed frames too."""
-        names = {*os.listdir(self.folder), *(() if self.copies is None else self.copies.names())}
+        names = set(os.listdir(self.folder))
+        if self.copies is not None:
+            names.update(self.copies.names())
         return [name for name in names if _NAME.fullmatch(name.removesuffix(_FREE).removesuffix(_PART))]
 
     def sweep(self, keep: Container[str], files: Iterable[str]) -> int:
@@ -377,6 +385,7 @@ class Spool:
         return f"{checksum:08x}" == name[_PLAIN_NAME_LENGTH:]
 
     def _recyclable_files(self) -> list[tuple[int, str]]:
+        """Return the size and the path of each file that is kept for recycling."""
         files = []
         with os.scandir(self.folder) as entries:
             for entry in entries:

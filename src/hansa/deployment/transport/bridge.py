@@ -27,12 +27,13 @@ async def bridge(dialer: Dialer) -> AsyncIterator[str]:
         Unreachable: the block raised it. gRPC knows only that the socket closed, so the dialer's error replaces its own.
     """
     loop = asyncio.get_running_loop()
-    connections = dict[asyncio.Task[None], socket.socket]()
-    failure: HansaError | None = None
+    connections: dict[asyncio.Task[None], socket.socket] = {}
+    failure: HansaError | None = None  # why the dialer's last attempt failed
 
     async def forward(connection: socket.socket) -> None:
         nonlocal failure
-        local = SocketStream(*await asyncio.open_unix_connection(sock=connection, limit=READ_BYTES))
+        reader, writer = await asyncio.open_unix_connection(sock=connection, limit=READ_BYTES)
+        local = SocketStream(reader, writer)
         try:
             async with dialer.connect() as remote:
                 failure = None
@@ -65,9 +66,11 @@ async def bridge(dialer: Dialer) -> AsyncIterator[str]:
         try:
             yield f"unix:{path}"
         except Unreachable as error:
-            if failure is None and dialer.proxy is not None:
+            if failure is not None:
+                raise failure from None
+            if dialer.proxy is not None:
                 raise Unreachable(f"{error}; the connection goes through {dialer.proxy}") from None
-            raise failure or error from None
+            raise error from None
         finally:
             loop.remove_reader(listener)
             for task in connections:

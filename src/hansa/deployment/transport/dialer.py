@@ -115,7 +115,10 @@ class Dialer:
                             stream = await self._pass_proxy(stream, self.proxy)
 
                 if self.tunnel is not None:
-                    with _explaining(f"the ingress{f', reached through {self.proxy},' if self.proxy else ''}", seconds):
+                    ingress = "the ingress"
+                    if self.proxy is not None:
+                        ingress += f", reached through {self.proxy},"
+                    with _explaining(ingress, seconds):
                         async with asyncio.timeout_at(deadline):
                             stream = await self._open_tunnel(stream, self.tunnel)
             except Unreachable as error:
@@ -123,6 +126,7 @@ class Dialer:
             yield stream
 
     async def _open_socket(self, deadline: float, seconds: float) -> SocketStream:
+        """Connect to the proxy, or without one to the endpoint. ``seconds`` is the whole timeout, for the error."""
         first_hop = self.proxy or self.endpoint
         try:
             return await open_socket(first_hop.host, first_hop.port, deadline)
@@ -140,19 +144,23 @@ class Dialer:
                     "machine, its operator must set listen and address in hub.toml, and issue a new invitation"
                 )
         except (OSError, UnicodeError) as error:
-            reason = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
+            reason = str(error)
+            if isinstance(error, OSError) and error.errno:
+                reason = os.strerror(error.errno)
 
-        raise Unreachable(reason if self.proxy is None else f"{self.proxy}: {reason}")
+        if self.proxy is not None:
+            reason = f"{self.proxy}: {reason}"
+        raise Unreachable(reason)
 
     async def _pass_proxy(self, stream: Stream, proxy: Proxy) -> Stream:
+        """Ask the proxy to CONNECT to the endpoint, and return the stream that then leads there."""
         if proxy.tls:
             stream = await self._start_tls(stream, proxy.host)
 
         authority = str(self.endpoint)
-        headers = [
-            ("Host", authority),
-            *([("Proxy-Authorization", proxy.authorization)] if proxy.authorization else []),
-        ]
+        headers = [("Host", authority)]
+        if proxy.authorization:
+            headers.append(("Proxy-Authorization", proxy.authorization))
         response, _ = await _exchange(stream, h11.Request(method="CONNECT", target=authority, headers=headers))
         if not 200 <= response.status_code < 300:
             raise Unreachable(f"answered {_name_status(response)}{self._advise_on_proxy(response, proxy)}")
@@ -171,8 +179,10 @@ class Dialer:
         if response.status_code >= HTTPStatus.INTERNAL_SERVER_ERROR:
             return f": it cannot connect to {self.endpoint}; check the address, and that {self._peer} is running"
 
-        tunnel = f", or {USE_TUNNEL}" if self.tunnel is None and self._peer == "the hub" else ""
-        return f": ask its administrator to allow CONNECT to {self.endpoint}{tunnel}"
+        advice = f": ask its administrator to allow CONNECT to {self.endpoint}"
+        if self.tunnel is None and self._peer == "the hub":
+            advice += f", or {USE_TUNNEL}"
+        return advice
 
     async def _open_tunnel(self, stream: Stream, url: TunnelUrl) -> Stream:
         if url.secure:
@@ -192,7 +202,11 @@ class Dialer:
                 hint = "the ingress does not upgrade to WebSocket, or serves something else at this path"
             elif status < HTTPStatus.BAD_REQUEST:
                 hint = "redirects are not followed; use the final address, and exempt its path from any login"
-            raise Unreachable(f"answered {_name_status(response)}{f': {hint}' if hint else ''}")
+
+            reason = f"answered {_name_status(response)}"
+            if hint:
+                reason += f": {hint}"
+            raise Unreachable(reason)
 
         protocol.receive_data(received)
         if protocol.handshake_exc is not None or protocol.subprotocol != SUBPROTOCOL:
@@ -216,12 +230,16 @@ async def open_socket(host: str, port: int, deadline: float) -> SocketStream:
     """
     loop = asyncio.get_running_loop()
     async with asyncio.timeout_at(deadline):
-        candidates = [str(info[4][0]) for info in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
+        lookup = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    candidates = [str(sockaddr[0]) for *_, sockaddr in lookup]
 
     while True:
+        time_share = (deadline - loop.time()) / len(candidates)
+        address = candidates.pop(0)
         try:
-            async with asyncio.timeout((deadline - loop.time()) / len(candidates)):
-                return SocketStream(*await asyncio.open_connection(candidates.pop(0), port, limit=READ_BYTES))
+            async with asyncio.timeout(time_share):
+                reader, writer = await asyncio.open_connection(address, port, limit=READ_BYTES)
+                return SocketStream(reader, writer)
         except OSError:
             if not candidates:
                 raise
@@ -237,7 +255,8 @@ def load_outer_context(ca_file: str) -> ssl.SSLContext:
     try:
         # The context is cached because loading the system's CAs takes tens of milliseconds.
         modified = tuple(os.stat(file).st_mtime_ns for file in (ca_file, bundle) if os.path.exists(file))
-        return _build_context(ca_file, (bundle, os.environ.get("SSL_CERT_DIR"), modified))
+        cache_key = (bundle, os.environ.get("SSL_CERT_DIR"), modified)
+        return _build_context(ca_file, cache_key)
     except OSError as error:
         reason = "it holds no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
         raise ConfigError(f"ca_file {ca_file} cannot be loaded: {reason}") from None
@@ -257,9 +276,11 @@ def _build_context(ca_file: str, _cache_key: object) -> ssl.SSLContext:
 async def _exchange(stream: Stream, request: h11.Request) -> tuple[h11.Response | h11.InformationalResponse, bytes]:
     """Send a request without a body. Return the head of the response, and all bytes that were read."""
     connection = h11.Connection(h11.CLIENT, max_incomplete_event_size=FRAME_BYTES)
-    received = b""
-    stream.write((connection.send(request) or b"") + (connection.send(h11.EndOfMessage()) or b""))
+    head = connection.send(request) or b""
+    end = connection.send(h11.EndOfMessage()) or b""
+    stream.write(head + end)
 
+    received = b""
     while True:
         event = connection.next_event()
         if isinstance(event, h11.Response | h11.InformationalResponse):

@@ -123,8 +123,10 @@ async def _serve(
             await accepting
 
         reason = await link.serve(read, call.write, reply.lanes, protocol=reply.protocol)
-        if call.done() and (status := await _status(call)).code() is not grpc.StatusCode.OK:
-            raise rpc.from_grpc(status, address)
+        if call.done():
+            status = await _status(call)
+            if status.code() is not grpc.StatusCode.OK:
+                raise rpc.from_grpc(status, address)
         return reason
     except grpc.aio.AioRpcError as error:
         raise rpc.from_grpc(error, address) from None
@@ -135,5 +137,6 @@ async def _serve(
 
 
 async def _status(call: rpc.Stream) -> grpc.aio.AioRpcError:
+    """Return the final status of a call in the form that ``rpc.from_grpc`` takes, even if it is OK."""
     no_metadata = grpc.aio.Metadata()
     return grpc.aio.AioRpcError(await call.code(), no_metadata, no_metadata, details=await call.details())

@@ -122,7 +122,10 @@ class Caller:
             async def frames() -> AsyncIterator[bytes]:
                 nonlocal rejection
                 yield encode(request)
-                max_bytes = str(dict(await call.initial_metadata()).get(rpc.LARGEST, ""))
+
+                # The hub first answers with its limit for a file; see rpc.LARGEST.
+                metadata = dict(await call.initial_metadata())
+                max_bytes = str(metadata.get(rpc.LARGEST, ""))
                 if not max_bytes.isdecimal():
                     return  # the hub refuses the plan
 
@@ -176,10 +179,13 @@ class Caller:
                 part = decode(frame, api.FilePart, packets.MAX_PACKET)
                 if part.name not in FILES:
                     raise IdentityError(f"the hub sent an unexpected file name: {part.name[:80]!r}")
+
+                # The parts of a file arrive in order, and one file after the other.
                 path = folder / part.name
-                with path.open("ab" if written and written[-1] == path else "wb") as file:
+                is_first_part = not written or written[-1] != path
+                with path.open("wb" if is_first_part else "ab") as file:
                     file.write(part.data)
-                if not written or written[-1] != path:
+                if is_first_part:
                     written.append(path)
         finally:
             call.cancel()

@@ -16,7 +16,7 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, NamedTuple, final
 from urllib.parse import quote, unquote
 
 from hansa.deployment.process.address import parse_ip
@@ -26,8 +26,13 @@ from hansa.deployment.transport.tunnel import Origins
 CHECK_INTERVAL: Final = 0.1
 """Seconds between checks of the number of open file descriptors."""
 _FD_DIR: Final = "/dev/fd"
-Peer: TypeAlias = tuple[bytes, int]
-"""The remote address and port."""
+
+
+class Peer(NamedTuple):
+    """The remote end of a connection: an IPv4 address or the /64 of an IPv6 address, and the port."""
+
+    address: bytes
+    port: int
 
 
 @final
@@ -52,14 +57,17 @@ class IdleConnections:
     def address_of(self, context: Any) -> str:
         """Return a caller's address in gRPC's notation, without the port. For a tunnel it is the original client's."""
         address, _, port = str(context.peer()).rpartition(":")
-        if self.origins:
-            client = self.origins.get((parse_ip(unquote(address).partition(":")[2].strip("[]")), int(port)))
-            if client is not None:
-                if client.version == 4:
-                    return f"ipv4:{client}"
-                return f"ipv6:{quote(f'[{client}]', safe=':')}"
+        if not self.origins:
+            return address
 
-        return address
+        # gRPC writes "ipv4:10.0.0.1", or "ipv6:" and a percent-encoded address in brackets.
+        host = unquote(address).partition(":")[2].strip("[]")
+        client = self.origins.get((parse_ip(host), int(port)))
+        if client is None:
+            return address
+        if client.version == 4:
+            return f"ipv4:{client}"
+        return "ipv6:" + quote(f"[{client}]", safe=":")
 
     def count(self, context: Any) -> None:
         """Protect a call's connection from eviction until the call ends.
@@ -90,25 +98,26 @@ class IdleConnections:
     def _evict(self, port: int, busy: set[int], origins: Origins) -> None:
         """Evict the excess idle connections, starting with the oldest from the addresses that have the most."""
         descriptors = dict(_connections(port, origins))
-        order = [
-            *(peer for peer in self._seen if peer in descriptors),
-            *(peer for peer in descriptors if peer not in self._seen),
-        ]
-        self._seen = dict.fromkeys(order)
-        self._used.intersection_update([peer[1] for peer in descriptors])
+        known = [peer for peer in self._seen if peer in descriptors]
+        new = [peer for peer in descriptors if peer not in self._seen]
+        self._seen = dict.fromkeys(known + new)
+        self._used.intersection_update([peer.port for peer in descriptors])
 
-        newer = Counter[bytes]()
-        ranked = list[tuple[bool, int, Peer]]()
-        for peer in reversed(order):
-            if peer[1] not in busy:
-                ranked.append((peer[1] not in self._used, newer[peer[0]], peer))
-                newer[peer[0]] += 1
+        # An idle connection goes sooner if it never carried a call, and then the more newer idle ones its address has.
+        newer: Counter[bytes] = Counter()
+        priority: dict[Peer, tuple[bool, int]] = {}
+        for peer in reversed(known + new):
+            if peer.port not in busy:
+                is_unused = peer.port not in self._used
+                priority[peer] = (is_unused, newer[peer.address])
+                newer[peer.address] += 1
 
-        ranked.sort(key=lambda entry: entry[:2], reverse=True)
-        for _, _, peer in ranked[: max(0, len(descriptors) - self._max_connections)]:
-            with contextlib.suppress(OSError), _dup_socket(descriptors[peer]) as entry:
-                if _peer(entry, origins) == peer:  # the descriptor may have been reused
-                    entry.shutdown(socket.SHUT_RDWR)
+        ranked = sorted(priority, key=lambda peer: priority[peer], reverse=True)
+        excess = max(0, len(descriptors) - self._max_connections)
+        for peer in ranked[:excess]:
+            with contextlib.suppress(OSError), _dup_socket(descriptors[peer]) as sock:
+                if _peer(sock, origins) == peer:  # the descriptor may have been reused
+                    sock.shutdown(socket.SHUT_RDWR)
 
 
 def _connections(port: int, origins: Origins) -> Iterator[tuple[Peer, int]]:
@@ -138,4 +147,5 @@ def _peer(sock: socket.socket, origins: Origins) -> Peer:
     """Return the client's address and the remote port. An IPv6 address is reduced to its /64, which one subscriber has."""
     host, port = sock.getpeername()[:2]
     address = parse_ip(host)
-    return origins.get((address, port), address).packed[:8], port
+    client = origins.get((address, port), address)
+    return Peer(client.packed[:8], port)

@@ -69,7 +69,11 @@ class Ingress(Protocol):
 class _Outgoing:
     """The send state of a lane, including the large body in flight.
 
-    The peer has the first ``offset`` bytes of parcel number ``partial``, from this stream or an earlier one.
+    Args:
+        sent: the sequence number of the last parcel that was sent completely.
+        partial, offset: the peer has the first ``offset`` bytes of parcel number ``partial``, from this stream or an
+            earlier one.
+        parcel, data: the parcel whose large body is being sent, and that body; None between such parcels.
     """
 
     sent: int
@@ -116,11 +120,12 @@ class Link:
     send_slots: SendSlots = field(default_factory=SendSlots)
     _lanes: dict[str, _Outgoing] = field(default_factory=dict)
     _incoming: dict[str, _Incoming] = field(default_factory=dict)
+    # What waits to be written: lanes that may have parcels, transient messages, and the acknowledgement of each lane.
     _ready_lanes: deque[str] = field(default_factory=deque)
     _messages: deque[Message] = field(default_factory=deque)
     _received: dict[str, int] = field(default_factory=dict)
     _wake: asyncio.Event = field(default_factory=asyncio.Event)
-    _packets: int = 0
+    _packets: int = 0  # counts signs of life: every packet from the peer, and each with parcels that it accepted
     heard_farewell: bool = field(default=False, init=False)  # whether the peer ended the last stream in order
     connected: asyncio.Event = field(default_factory=asyncio.Event)
     probed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -160,34 +165,22 @@ class Link:
             LinkError, MalformedMessage: the peer violated the protocol.
             StoreError: there is no disk space for an incoming parcel.
         """
-        self.heard_farewell = False
-        self._messages.clear()
-        self._ready_lanes.clear()
-        self._lanes.clear()
-        self._received.clear()
-        for run in [run for run, transfer in self._incoming.items() if transfer.draft is None]:
-            del self._incoming[run]  # a rejected body is not resumed on a new stream
-
-        for lane in received:
-            if lane.received > (last := self.mailbox.sent(self.peer, lane.run)):
-                raise LinkError(
-                    f"sequence number mismatch: {self.peer} reports receiving {lane.received}, but the last sent was "
-                    f"{last}. One side was rolled back to an older copy of its home, or is malicious. After a rollback, "
-                    "run hansa backup on that home, then hansa restore."
-                )
-            self._lanes[lane.run] = _Outgoing(lane.received, lane.partial, lane.offset)
-            self.mailbox.acknowledge(self.peer, lane.run, lane.received)
-
-        self._ready_lanes.extend(self.mailbox.waiting(self.peer))
+        self._resume_lanes(received)
         self._wake.set()
         self.mailbox.listen(self.peer, self._ready)
         self.connected.set()
-        loops = self._read_loop(read), self._write_loop(write, batching=protocol >= 2)
 
-        tasks = [asyncio.ensure_future(loop) for loop in loops]
+        tasks = [
+            asyncio.ensure_future(self._read_loop(read)),
+            asyncio.ensure_future(self._write_loop(write, batching=protocol >= 2)),
+        ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            return next((text for task in done if (text := task.result())), "")
+            for task in done:
+                reason = task.result()
+                if reason:
+                    return reason
+            return ""
         finally:
             self.connected.clear()
             self.mailbox.listen(self.peer, None)
@@ -200,6 +193,32 @@ class Link:
                 for run, transfer in self._lanes.items():
                     transfer.data = None
                     self.send_slots.leave((self.peer, run))
+
+    def _resume_lanes(self, received: Iterable[Lane]) -> None:
+        """Drop the last stream's state, and continue each lane from the position that the peer reports."""
+        self.heard_farewell = False
+        self._messages.clear()
+        self._ready_lanes.clear()
+        self._lanes.clear()
+        self._received.clear()
+
+        # A rejected body is not resumed on a new stream.
+        rejected_runs = [run for run, transfer in self._incoming.items() if transfer.draft is None]
+        for run in rejected_runs:
+            del self._incoming[run]
+
+        for lane in received:
+            last = self.mailbox.sent(self.peer, lane.run)
+            if lane.received > last:
+                raise LinkError(
+                    f"sequence number mismatch: {self.peer} reports receiving {lane.received}, but the last sent was "
+                    f"{last}. One side was rolled back to an older copy of its home, or is malicious. After a rollback, "
+                    "run hansa backup on that home, then hansa restore."
+                )
+            self._lanes[lane.run] = _Outgoing(sent=lane.received, partial=lane.partial, offset=lane.offset)
+            self.mailbox.acknowledge(self.peer, lane.run, lane.received)
+
+        self._ready_lanes.extend(self.mailbox.waiting(self.peer))
 
     def send(self, message: Message) -> None:
         """Queue a transient message, which is lost if the stream breaks."""
@@ -243,12 +262,14 @@ class Link:
         self._wake.set()
 
     def _partial(self, run: str) -> tuple[int, int]:
+        """Return the sequence number of a lane's partly received body and its bytes so far; zeros if there is none."""
         transfer = self._incoming.get(run)
         if transfer is None or transfer.draft is None:
             return 0, 0
         return transfer.parcel.seq, transfer.offset
 
     async def _write_loop(self, write: Write, batching: bool) -> str:
+        """Write acknowledgements, messages and parcels, in that priority. End after a Farewell, with its reason."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -260,9 +281,12 @@ class Link:
                     self.database.commit()
                 else:
                     self.database.commit_if_due()
-                if batching and not self._messages and (batch := self._next_batch()) is not None:
+
+                batch = self._next_batch() if batching and not self._messages else None
+                if batch is not None:
                     await write(encode(batch))
-                    self._packets += bool(batch.parcels)
+                    if batch.parcels:
+                        self._packets += 1
                 elif self._received:
                     run, seq = self._received.popitem()
                     await write(encode(Received(run, seq)))
@@ -275,12 +299,15 @@ class Link:
                     await self._send_next(write)
 
     def _next_lane(self) -> str:
-        # Control goes first: its messages about a run must precede the run's own messages.
-        return self._ready_lanes[0] if "" not in self._ready_lanes else ""
+        # The control lane, whose name is empty, goes first: its messages about a run must precede the run's own.
+        if "" in self._ready_lanes:
+            return ""
+        return self._ready_lanes[0]
 
     def _next_batch(self) -> Batch | None:
         """Take the pending acknowledgements and the next lane's leading small parcels; None if there are none."""
-        acks = [Received(*self._received.popitem()) for _ in range(min(len(self._received), packets.MAX_BATCH))]
+        ack_count = min(len(self._received), packets.MAX_BATCH)
+        acks = [Received(*self._received.popitem()) for _ in range(ack_count)]
         headers = self._take_small_parcels(self._next_lane()) if self._ready_lanes else []
         return Batch(acks, headers) if acks or headers else None
 
@@ -314,7 +341,10 @@ class Link:
         self._ready_lanes.remove(run)
         lane = self._lanes.setdefault(run, _Outgoing(0))
 
-        packet = self._next_header(run, lane) if lane.parcel is None else self._next_piece(run, lane, lane.parcel)
+        if lane.parcel is None:
+            packet = self._next_header(run, lane)
+        else:
+            packet = self._next_piece(run, lane, lane.parcel)
         if packet is not None:
             self._ready_lanes.append(run)
             with self.send_slots.sending((self.peer, run)):
@@ -324,24 +354,26 @@ class Link:
     def _next_header(self, run: str, lane: _Outgoing) -> bytes | None:
         """Return the header packet of a lane's next parcel, with the body if it is inline; None if none can be sent."""
         parcel = self.mailbox.next(self.peer, run, lane.sent)
-        if parcel is None or parcel.body.inline is not None:
-            self.send_slots.leave((self.peer, run))  # its parcel was withdrawn
-        elif not self.send_slots.enter((self.peer, run), partial(self._ready, run)):
-            return None
 
+        # Only a large body needs a send slot. The lane may still hold one for a parcel that was withdrawn.
         if parcel is None:
+            self.send_slots.leave((self.peer, run))
+            return None
+        if parcel.body.inline is not None:
+            self.send_slots.leave((self.peer, run))
+            lane.sent = parcel.seq
+            return encode(_make_header(parcel, 0))
+
+        if not self.send_slots.enter((self.peer, run), partial(self._ready, run)):
             return None
 
-        body = parcel.body
-        if body.inline is None:
-            lane.parcel, lane.data = parcel, self.spool.map(body.blob)
-            if lane.partial != parcel.seq or lane.offset >= body.size:
-                lane.partial = parcel.seq
-                lane.offset = 0
-        else:
-            lane.sent = parcel.seq
-
-        return encode(_make_header(parcel, 0 if lane.parcel is None else lane.offset))
+        lane.data = self.spool.map(parcel.body.blob)
+        lane.parcel = parcel
+        is_resumed = lane.partial == parcel.seq and lane.offset < parcel.body.size
+        if not is_resumed:
+            lane.partial = parcel.seq
+            lane.offset = 0
+        return encode(_make_header(parcel, lane.offset))
 
     def _next_piece(self, run: str, lane: _Outgoing, parcel: Parcel) -> bytes:
         """Return the next piece of the large body in flight."""
@@ -352,7 +384,8 @@ class Link:
             packet = packets.piece(run, parcel.seq, start, part)
 
         # Sent pages are not read again, but would count as this process's memory for as long as the file is mapped.
-        lane.data.madvise(mmap.MADV_DONTNEED, start - start % mmap.PAGESIZE, end - start + start % mmap.PAGESIZE)
+        page_start = start - start % mmap.PAGESIZE
+        lane.data.madvise(mmap.MADV_DONTNEED, page_start, end - page_start)
         lane.offset = end
         if end == parcel.body.size:
             self._finish_send(run, lane)
@@ -367,6 +400,7 @@ class Link:
         self.send_slots.leave((self.peer, run))
 
     async def _read_loop(self, read: Read) -> str:
+        """Handle the peer's packets until the stream ends. Return the reason of its Farewell, or "" without one."""
         while True:
             packet = await read()
             if packet is None:
@@ -429,6 +463,7 @@ class Link:
             return self.mailbox.acknowledge(self.peer, run, seq)
 
     def _on_header(self, sending: Sending) -> None:
+        """Deliver a parcel whose body is inline, or prepare to receive its large body."""
         body = Body(sending.kind, sending.size, sending.inline)
         parcel = Parcel(sending.run, sending.seq, sending.sender, sending.receiver, sending.sealed, body)
         if sending.inline is not None:
@@ -437,10 +472,15 @@ class Link:
                     f"body size mismatch: header says {sending.size} bytes, got {len(sending.inline)}"
                 )
             refusal = self._check_header(sending)
-            with self.database.lazily if sending.run else contextlib.nullcontext():
+            # A run's parcel can be committed with its reply. One on the control lane is not delayed.
+            commit_mode = self.database.lazily if sending.run else contextlib.nullcontext()
+            with commit_mode:
                 self._deliver(parcel, refusal)
-            return
+        else:
+            self._on_large_header(parcel, sending)
 
+    def _on_large_header(self, parcel: Parcel, sending: Sending) -> None:
+        """Begin, resume or reject the transfer of a large body, whose pieces follow."""
         if sending.size < 1 or not sending.run:
             raise MalformedMessage("invalid large body: it is empty, or on the control lane")
 
@@ -465,7 +505,8 @@ class Link:
             raise LinkError(f"{self.peer} resumed an unknown transfer at offset {sending.offset}")
 
         self.mailbox.require_room(self.peer, sending.size, self.room, self.whole)
-        if sum(transfer.draft is not None for transfer in self._incoming.values()) >= _MAX_PARTIAL_BODIES:
+        in_flight = sum(transfer.draft is not None for transfer in self._incoming.values())
+        if in_flight >= _MAX_PARTIAL_BODIES:
             raise LinkError(f"{self.peer} has more than {_MAX_PARTIAL_BODIES} large bodies in flight")
 
         self._incoming[sending.run] = _Incoming(parcel, sending, self.spool.draft(sending.size))
@@ -547,7 +588,14 @@ class Link:
 
 
 def _make_header(parcel: Parcel, offset: int) -> Sending:
-    run = parcel.run
-    seq = parcel.seq
-    body = parcel.body
-    return Sending(run, seq, parcel.sender, parcel.receiver, parcel.sealed, body.tag, body.size, body.inline, offset)
+    return Sending(
+        run=parcel.run,
+        seq=parcel.seq,
+        sender=parcel.sender,
+        receiver=parcel.receiver,
+        sealed=parcel.sealed,
+        kind=parcel.body.tag,
+        size=parcel.body.size,
+        inline=parcel.body.inline,
+        offset=offset,
+    )

@@ -75,7 +75,8 @@ def parse_proxy(url: str, source: str) -> Proxy:
         pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}".encode(errors="surrogateescape"))
         authorization = f"Basic {base64.b64encode(pair).decode()}"
 
-    return Proxy(host, port or (443 if tls else 80), tls, source, authorization)
+    default_port = 443 if tls else 80
+    return Proxy(host=host, port=port or default_port, tls=tls, source=source, authorization=authorization)
 
 
 def find_proxy(target: Address, route: Route, environment: Mapping[str, str] = os.environ) -> Proxy | None:
@@ -86,8 +87,14 @@ def find_proxy(target: Address, route: Route, environment: Mapping[str, str] = o
     Raises:
         ConfigError: the proxy's URL is invalid. Connecting directly instead would bypass the site's policy.
     """
-    source, url = ("proxy in node.toml", route.proxy) if route.proxy else _first_set(PROXY_VARIABLES, environment)
-    exceptions = _first_set(NO_PROXY_VARIABLES, environment)[1].replace(",", " ").split()
+    if route.proxy:
+        source = "proxy in node.toml"
+        url = route.proxy
+    else:
+        source, url = _first_set(PROXY_VARIABLES, environment)
+
+    _, no_proxy = _first_set(NO_PROXY_VARIABLES, environment)
+    exceptions = no_proxy.replace(",", " ").split()
     if not url.strip() or is_exempt(target, (*route.no_proxy, *exceptions)):
         return None
     return parse_proxy(url, source)
@@ -120,9 +127,15 @@ def _matches(target: Address, pattern: str) -> bool:
         except ValueError:
             return False
 
+    # The leading dots make a domain match itself and its subdomains, but no other name that ends like it.
     domain = pattern.removeprefix("*").strip(".")
-    return bool(domain) and f".{target.host.lower().removesuffix('.')}".endswith(f".{domain}")
+    host = target.host.lower().removesuffix(".")
+    return bool(domain) and f".{host}".endswith(f".{domain}")
 
 
 def _first_set(names: Iterable[str], environment: Mapping[str, str]) -> tuple[str, str]:
-    return next(((name, environment[name]) for name in names if name in environment), ("", ""))
+    """Return the name and the value of the first variable that is set; empty strings if none is."""
+    for name in names:
+        if name in environment:
+            return name, environment[name]
+    return "", ""

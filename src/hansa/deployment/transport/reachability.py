@@ -28,6 +28,7 @@ STEP_TIMEOUT: Final = 5.0
 """Default timeout for each step, in seconds."""
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+"""What an HTTP/2 client sends first: the connection preface, and an empty SETTINGS frame."""
 _EXPIRED = 10
 _NOT_YET_VALID = 9
 _HOSTNAME_MISMATCH = 62
@@ -98,8 +99,11 @@ async def shown_certificate(
     dialer = Dialer(address, route)
     context = _context(authority_pem, certificate_pem, key_pem)
     async with dialer.connect() as stream:
-        der = (await _handshake(context, stream, dialer, STEP_TIMEOUT)).peer_certificate
-    return read_undated(ssl.DER_cert_to_PEM_cert(der).encode("ascii"), authority_pem)
+        secure = await _handshake(context, stream, dialer, STEP_TIMEOUT)
+        der = secure.peer_certificate
+
+    pem = ssl.DER_cert_to_PEM_cert(der).encode("ascii")
+    return read_undated(pem, authority_pem)
 
 
 def _context(authority_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl.SSLContext:
@@ -181,7 +185,7 @@ async def _read_foreign_issuer(dialer: Dialer, seconds: float) -> str:
     """Return the issuer of the server's certificate; "" if it cannot be read, or looks like a federation's CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
-    # nothing is sent, and the result is only shown
+    # Verification is off, which is safe because nothing is sent and the issuer is only shown.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2", "http/1.1"])
@@ -204,9 +208,10 @@ def _suggest_tunnel(dialer: Dialer) -> str:
 
 
 def _closed_error(dialer: Dialer) -> Unreachable:
+    suggestion = "" if dialer.proxy is None else _suggest_tunnel(dialer)
     return Unreachable(
         f"the server at {dialer} closed the connection during the TLS handshake: it is not a hub, or the "
-        f"hub is full or shutting down{'' if dialer.proxy is None else _suggest_tunnel(dialer)}"
+        f"hub is full or shutting down{suggestion}"
     )
 
 
@@ -244,5 +249,9 @@ async def _probe(secure: TlsStream, certificate: Certificate, dialer: Dialer, se
 
 
 def _alert(error: ssl.SSLError) -> str:
+    """Describe the TLS alert with which the hub rejected our certificate; "" if the error is no such alert."""
     reason = error.reason or ""
-    return next((refusal for name, refusal in _ALERTS.items() if reason.endswith(name)), "")
+    for name, description in _ALERTS.items():
+        if reason.endswith(name):
+            return description
+    return ""

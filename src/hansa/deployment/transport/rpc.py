@@ -34,7 +34,11 @@ from hansa.errors import (
 )
 
 SERVICE: Final = "hansa.Hub"
-CALL, SUBMIT, WATCH, FETCH, LINK = (f"/{SERVICE}/{name}" for name in ("Call", "Submit", "Watch", "Fetch", "Link"))
+CALL: Final = f"/{SERVICE}/Call"
+SUBMIT: Final = f"/{SERVICE}/Submit"
+WATCH: Final = f"/{SERVICE}/Watch"
+FETCH: Final = f"/{SERVICE}/Fetch"
+LINK: Final = f"/{SERVICE}/Link"
 
 MEMBER: Final = "hansa-member-bin"
 """Metadata key for the certificate of the member on whose behalf a console calls. A name could be reused after revocation."""
@@ -87,7 +91,10 @@ def reserve_connections(nodes: int, *, files_each: int = 1) -> int:
     """Return the connection limit for ``nodes`` nodes, after raising the open-file limit to ``files_each`` for each."""
     desired = nodes + 2 * EXTRA_CONNECTIONS
     files = raise_file_limit(desired * files_each + RESERVED_FILES)
-    return min(desired, max(files // 2, files - RESERVED_FILES) // files_each)
+
+    # Under a low limit, the reserve takes no more than half of the files.
+    files_for_connections = max(files // 2, files - RESERVED_FILES)
+    return min(desired, files_for_connections // files_each)
 
 
 def server_options(connections: int) -> tuple[tuple[str, Any], ...]:
@@ -154,7 +161,11 @@ def channel(
     require_tls13()
     dialer = Dialer(address, route, f"node '{node}'" if node else "the hub")
     credentials = grpc.ssl_channel_credentials(authority_pem, key_pem, certificate_pem)
-    options = dict(client_options(tls_name(node) if node else HUB_TLS_NAME)) | (_FAILOVER_KEEPALIVE if failover else {})
+
+    server_name = tls_name(node) if node else HUB_TLS_NAME
+    options = dict(client_options(server_name))
+    if failover:
+        options |= _FAILOVER_KEEPALIVE
     if failover or not dialer.direct:
         options |= _FIXED_WINDOW
 
@@ -166,10 +177,8 @@ async def _open_channel(
     dialer: Dialer, credentials: grpc.ChannelCredentials, options: list[tuple[str, Any]]
 ) -> AsyncIterator[grpc.aio.Channel]:
     # gRPC opens a direct connection itself, which saves copying every byte through Python.
-    async with (
-        contextlib.nullcontext(str(dialer.target)) if dialer.direct else bridge(dialer) as target,
-        grpc.aio.secure_channel(target, credentials, options=options) as opened,
-    ):
+    route = contextlib.nullcontext(str(dialer.target)) if dialer.direct else bridge(dialer)
+    async with route as target, grpc.aio.secure_channel(target, credentials, options=options) as opened:
         yield opened
 
 
@@ -276,8 +285,11 @@ def cancellable() -> Iterator[None]:
 
 def error_text(error: HansaError) -> str:
     """Serialize an error for the peer: its class name, if it is in :data:`ERRORS`, and its message."""
-    kind = next((name for name, kind in reversed(ERRORS.items()) if isinstance(error, kind)), "LinkError")
-    return f"{kind}: {error}"
+    # ERRORS lists a subclass after its base, so the search from its end finds the most specific class.
+    for name, kind in reversed(ERRORS.items()):
+        if isinstance(error, kind):
+            return f"{name}: {error}"
+    return f"LinkError: {error}"
 
 
 def parse_error(text: str) -> HansaError:

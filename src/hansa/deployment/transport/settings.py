@@ -122,8 +122,12 @@ def make_proxy_environment(route: Route, environment: Mapping[str, str]) -> dict
     >>> make_proxy_environment(Route(no_proxy=("lab.example",)), {"NO_PROXY": "localhost"})
     {'no_proxy': 'lab.example,localhost', 'NO_PROXY': 'lab.example,localhost'}
     """
-    variables = dict.fromkeys(("https_proxy", "HTTPS_PROXY"), route.proxy) if route.proxy else {}
+    variables = {}
+    if route.proxy:
+        variables["https_proxy"] = variables["HTTPS_PROXY"] = route.proxy
+
     if route.no_proxy:
         inherited = environment.get("no_proxy", environment.get("NO_PROXY", ""))
-        variables |= dict.fromkeys(("no_proxy", "NO_PROXY"), ",".join(filter(None, (*route.no_proxy, inherited))))
+        patterns = [pattern for pattern in (*route.no_proxy, inherited) if pattern]
+        variables["no_proxy"] = variables["NO_PROXY"] = ",".join(patterns)
     return variables

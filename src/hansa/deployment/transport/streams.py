@@ -33,6 +33,7 @@ FLUSH_TIMEOUT: Final = 5.0
 """Seconds for sending the last buffered bytes when a connection ends."""
 _EMPTY_FRAME_BURST = 100
 _EMPTY_FRAMES_PER_SECOND = 20
+_TLS_RECORD_BYTES: Final = 1 << 14
 
 WEBSOCKET_LOGGER: Final = logging.Logger("websockets", logging.CRITICAL)
 """A silent logger outside the hierarchy: the library would log every connection, and at debug level every frame."""
@@ -145,7 +146,7 @@ class TlsStream:
         records: list[bytes] = []
         while True:
             try:
-                while record := self._session.read(1 << 14):
+                while record := self._session.read(_TLS_RECORD_BYTES):
                     records.append(record)
                 return b"".join(records)  # close_notify
             except ssl.SSLWantReadError:
@@ -189,15 +190,19 @@ class WebSocketStream:
 
     async def read(self) -> bytes:
         """Return the payload of the next frames; empty at the end of the stream."""
-        while not (payload := self._take_payload()) and self._protocol.state is websocket.State.OPEN:
+        payload = self._take_payload()
+        while not payload and self._protocol.state is websocket.State.OPEN:
             data = await self._inner.read()
             if not data:
                 break
+
             self._protocol.receive_data(data)
             self._events = self._protocol.events_received()
             replies = b"".join(self._protocol.data_to_send())
             if not self.socket.backlog:  # a peer that pings without reading must not grow the backlog
                 self._inner.write(replies)
+            payload = self._take_payload()
+
         return payload
 
     def _take_payload(self) -> bytes:
@@ -212,7 +217,8 @@ class WebSocketStream:
                 self._empty_frames += 1
 
         # Frames without payload never reach gRPC, so its limits do not apply to them.
-        if self._empty_frames > _EMPTY_FRAME_BURST + _EMPTY_FRAMES_PER_SECOND * (time.monotonic() - self._opened):
+        age = time.monotonic() - self._opened
+        if self._empty_frames > _EMPTY_FRAME_BURST + _EMPTY_FRAMES_PER_SECOND * age:
             raise ConnectionAbortedError("too many WebSocket frames without payload")
         return b"".join(payloads)
 

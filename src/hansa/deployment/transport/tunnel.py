@@ -85,21 +85,25 @@ class _Endpoint:
             self._vacancies -= 1
             stack.callback(self._vacate)
 
+            deadline = asyncio.get_running_loop().time() + DIAL_TIMEOUT
             try:
-                hub = await open_socket(
-                    self._hub.host, self._hub.port, asyncio.get_running_loop().time() + DIAL_TIMEOUT
-                )
+                hub = await open_socket(self._hub.host, self._hub.port, deadline)
             except OSError:
                 return False
-
             stack.callback(hub.abort)
-            stand_in = parse_ip(hub.local_address[0]), hub.local_address[1]
+
+            # gRPC sees this end of the new connection as its peer, so record which client it stands for.
+            local_host, local_port = hub.local_address
+            stand_in = (parse_ip(local_host), local_port)
             self._origins[stand_in] = client
             stack.callback(self._origins.pop, stand_in, None)
+
             protocol.send_response(response)
             writer.write(b"".join(protocol.data_to_send()))
+
             tunnel = WebSocketStream(SocketStream(reader, writer), protocol, early)
-            stack.callback(asyncio.ensure_future(tunnel.keep_alive(self._keepalive)).cancel)
+            pinging = asyncio.ensure_future(tunnel.keep_alive(self._keepalive))
+            stack.callback(pinging.cancel)
             await splice(tunnel, hub)
 
         return True
@@ -130,8 +134,12 @@ def find_client(peer: IpAddress, forwarded: Sequence[str], trusted: Sequence[IPv
     hops = [hop.strip() for header in forwarded for hop in header.split(",")]
     while hops and any(client in network for network in trusted):
         hop = hops.pop()
-        if hop.startswith("[") or hop.count(":") == 1:  # some load balancers append the port
-            hop = hop[1:].partition("]")[0] if hop.startswith("[") else hop.partition(":")[0]
+
+        # Some load balancers append the port.
+        if hop.startswith("["):
+            hop = hop[1:].partition("]")[0]
+        elif hop.count(":") == 1:
+            hop = hop.partition(":")[0]
         try:
             client = parse_ip(hop)
         except ValueError:
