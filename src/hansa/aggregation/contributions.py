@@ -7,8 +7,7 @@ server, or after a stage that protects the updates.
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
@@ -21,7 +20,7 @@ from hansa.core.patterns.phase import Arrived, at_least, gather
 from hansa.core.protocol import CollectRequest, Numbered, RoundContext
 from hansa.core.tensor import HALF_DTYPES, MAX_NORM, Rows, Tensor, all_finite, dtype_of
 from hansa.core.update import Bounded, Encoded, Randomized, Update
-from hansa.errors import MessageError, QuorumNotReached
+from hansa.errors import MessageError, NonFinite, QuorumNotReached
 
 Weights: TypeAlias = Literal["examples", "uniform"] | Mapping[str, float]
 """The clients' weights in an average: by example count, uniform, or explicit by name."""
@@ -32,8 +31,8 @@ MAX_WEIGHT: Final = 2.0**53
 """The maximum weight. It exceeds any real example count; a larger one would only overflow the sum."""
 _MAX_SCALAR: Final = 1e280
 """The maximum magnitude of a scalar. It exceeds any real metric; a larger one could overflow once weighted."""
-_DIVERGED: Final = re.compile(r"\b(nan|inf|NaN|NonFinite)\b")
-"""Matches the rejection reasons that indicate divergent training."""
+_MAX_LISTED: Final = 5
+"""A quorum error lists this many silent parties, and this many reasons for rejections."""
 _MAX_QUOTED_CHARS: Final = 200
 """The number of characters of client-supplied text that an error quotes."""
 
@@ -78,6 +77,7 @@ def make_contribution(round: int, layout: Layout, value: Update | Bounded | Rand
     delta = update.delta if half is None else update.delta.cast(half)
     if half is not None and isinstance(value, Bounded) and delta.rows is None:  # a lazy row is checked unrounded
         delta = _shrink_to_bound(delta, value.bound, delta.shape[0] - (layout.size - layout.trained))
+
     return Contribution(round, delta, update.weight, update.scalars)
 
 
@@ -86,10 +86,17 @@ def _shrink_to_bound(delta: Tensor, bound: float, trained: int) -> Tensor:
 
     Rounding can lengthen a clipped update. The server would then reject an honest client because of its data.
     """
-    shrunk, margin = delta, 2.0**-10
+    shrunk = delta
+    margin = 2.0**-10
     while shrunk.norm(trained) > bound * (1 + _NORM_TOLERANCE) and margin <= 1:
-        shrunk, margin = delta.scaled(1 - margin, trained), 2 * margin
+        shrunk = delta.scaled(1 - margin, trained)
+        margin = 2 * margin
+
     return shrunk
+
+
+class _DivergedUpdate(MessageError):
+    """The rejection of a contribution that holds NaN or infinity, which suggests that the training diverges."""
 
 
 class ContributionSink(Protocol):
@@ -119,10 +126,14 @@ async def collect_contributions(
     Raises:
         QuorumNotReached: fewer clients than the quorum contributed by the deadline.
     """
-    rounds, codec = dict(gathering.invited), gathering.read
-    validator, required = _UpdateValidator(gathering), () if gathering.occasion is None else gathering.occasion.scalars
+    rounds = dict(gathering.invited)
+    codec = gathering.read
+    validator = _UpdateValidator(gathering)
+    required = () if gathering.occasion is None else gathering.occasion.scalars
+    diverged = False
 
     def take(sender: str, message: Contribution | Coded) -> str | None:
+        nonlocal diverged
         try:
             if codec is not None or isinstance(message, Coded):
                 message = _decode(message, gathering)
@@ -133,32 +144,48 @@ async def collect_contributions(
                 validator.check(message.delta)
             weight = get_weight(weights, sender, message.weight)
         except MessageError as error:
+            diverged = diverged or isinstance(error, _DivergedUpdate)
             return str(error)
+
         factor = 1.0 if gathering.factor is None else gathering.factor(message.round)
         sink.add(sender, message, weight, factor)
         if gathering.seen is not None:
             gathering.seen[sender,] = (message.delta.array, weight)
+
         return None
 
     def take_all(senders: Sequence[str], messages: Sequence[Contribution]) -> bool:
         if add_rows is None or codec is not None or gathering.factor is not None or gathering.seen is not None:
             return False
+
         reported = [message.weight for message in messages]
         if not (isinstance(weights, str) or all(sender in weights for sender in senders)):
             return False
         if not _are_valid_reports(messages, reported, required) or not validator.are_valid_rows(messages):
             return False
+
         if weights != "examples":
             reported = [get_weight(weights, sender, 0.0) for sender in senders]
+
         add_rows(messages, reported)
         return True
 
     kind: Any = Contribution if codec is None else Coded
-    arrived = await gather(me, kind, rounds, round=rounds, until=gathering.deadline, take=take, enough=gathering.enough,
-                           after=sink.settled, has_quorum=at_least(gathering.quorum), take_all=take_all)  # fmt: skip
+    arrived = await gather(
+        me,
+        kind,
+        rounds,
+        round=rounds,
+        until=gathering.deadline,
+        take=take,
+        enough=gathering.enough,
+        after=sink.settled,
+        has_quorum=at_least(gathering.quorum),
+        take_all=take_all,
+    )
     if len(arrived.parties) < max(gathering.quorum, 0 if gathering.fixed else 1):  # an empty mean is undefined
         waiting = {party: rounds[party] for party in arrived.silent}
-        raise make_quorum_error(me, gathering, list(arrived.parties), waiting, arrived.refused)
+        raise make_quorum_error(me, gathering, list(arrived.parties), waiting, arrived.refused, diverged=diverged)
     return arrived
 
 
@@ -183,11 +210,13 @@ def _decode(message: Contribution | Coded, gathering: CollectRequest) -> Contrib
         raise MessageError("an unencoded update, but the plan has a codec")
     if gathering.read is None:
         raise MessageError("an encoded update, but the plan has no codec")
+
     try:
         with np.errstate(over="ignore", invalid="ignore"):  # the decoded vector is validated later
             delta = gathering.read(message.parts, message.round)
     except (KeyError, ValueError, IndexError) as error:
         raise MessageError(f"a coded update that cannot be read: {error}") from None
+
     return Contribution(message.round, delta, message.weight, message.scalars)
 
 
@@ -198,11 +227,13 @@ def _check_scalars(message: Contribution, required: Sequence[str]) -> None:
         MessageError: one of them cannot be averaged.
     """
     if not 0 < message.weight <= MAX_WEIGHT:
-        raise MessageError(f"a weight of {message.weight}")
+        raise _reject_value(message.weight, f"a weight of {message.weight}")
+
     check_scalar_count(message.scalars)
     if not all(map(_MAX_SCALAR.__ge__, map(abs, message.scalars.values()))):
         name, value = next(item for item in message.scalars.items() if not abs(item[1]) <= _MAX_SCALAR)
-        raise MessageError(f"a value of {value} for '{name[:_MAX_QUOTED_CHARS]}'")
+        raise _reject_value(value, f"a value of {value} for '{name[:_MAX_QUOTED_CHARS]}'")
+
     for name in required:
         if name != "loss" and message.scalars.get(name, 0.0) < 0:
             raise MessageError(f"a value of {message.scalars[name]} for '{name}'")
@@ -214,6 +245,7 @@ def _are_valid_reports(messages: Sequence[Contribution], weights: Sequence[float
     names = set(chain.from_iterable(tables))
     if len(names) > MAX_SCALARS or max(map(len, names), default=0) > MAX_SCALAR_NAME_LENGTH:
         return False
+
     # An L2 norm bounds every magnitude and, unlike max, propagates NaN.
     if not (math.hypot(*weights) <= MAX_WEIGHT / 2 and min(weights) > 0):
         return False
@@ -229,7 +261,8 @@ class _UpdateValidator:
         self.size = gathering.size
         self.trained = gathering.size - gathering.statistics
         self.dtypes = [dtype_of(name) for name in ([gathering.dtype] if gathering.dtype else ["float32", "float64"])]
-        self.bound, self.accepts_model = gathering.bound, gathering.accepts_model
+        self.bound = gathering.bound
+        self.accepts_model = gathering.accepts_model
         self.max_norm = math.inf if gathering.bound is None else gathering.bound * (1 + _NORM_TOLERANCE)
         self.rows: Rows | None = None
         self.norms: Sequence[float] = ()
@@ -254,10 +287,11 @@ class _UpdateValidator:
                     norms = np.where(rows.finite(), norms, np.nan)
                 self.norms = norms.tolist()
             norm = abs(delta.scale) * self.norms[delta.index]
+
         if norm <= self.max_norm:
             return
         if not math.isfinite(norm):
-            raise MessageError(_describe_invalid(delta))
+            raise _reject_update(delta)
         raise MessageError(f"an update of norm {norm:.6g}, above the bound {self.bound:g} of the plan")
 
     def are_valid_rows(self, messages: Sequence[Contribution]) -> bool:
@@ -265,15 +299,19 @@ class _UpdateValidator:
         rows = messages[0].delta.rows
         if rows is None:
             return False
+
         try:
             self.check(messages[0].delta)
         except MessageError:
             return False
-        norms, limit = self.norms, self.max_norm
+
+        norms = self.norms
+        limit = self.max_norm
         for message in messages:
             delta = message.delta
             if message.is_model or delta.rows is not rows or not -limit <= delta.scale * norms[delta.index] <= limit:
                 return False
+
         return True
 
     def check_model(self, model: Tensor) -> None:
@@ -286,7 +324,7 @@ class _UpdateValidator:
             raise MessageError("a model, but the server asked for an update")
         self._check_shape_and_dtype(model)
         if not all_finite(model.array):
-            raise MessageError(_describe_invalid(model))
+            raise _reject_update(model)
 
     def _check_shape_and_dtype(self, delta: Tensor) -> None:
         if delta.shape != (self.size,):
@@ -301,11 +339,20 @@ class _UpdateValidator:
         return 0.0 if self.bound is None else delta.norm(self.trained)
 
 
-def _describe_invalid(delta: Tensor) -> str:
-    """Describe an update that is not finite, or whose norm is too large to be summed."""
+def _reject_value(value: float, reason: str) -> MessageError:
+    """Return the error for a contribution with a number that is out of range."""
+    return MessageError(reason) if math.isfinite(value) else _DivergedUpdate(reason)
+
+
+def _reject_update(delta: Tensor) -> MessageError:
+    """Return the error for an update that is not finite, or whose norm is too large to be summed."""
     if not all_finite(delta.array):
-        return "an update with NaN or infinity"
-    return f"an update of norm {delta.norm():.3g}, which exceeds the limit of {MAX_NORM:g} and would overflow the mean"
+        return _DivergedUpdate("an update with NaN or infinity")
+
+    norm = delta.norm()
+    return _reject_value(
+        norm, f"an update of norm {norm:.3g}, which exceeds the limit of {MAX_NORM:g} and would overflow the mean"
+    )
 
 
 def make_quorum_error(
@@ -314,32 +361,48 @@ def make_quorum_error(
     contributors: list[str],
     waiting: Mapping[str, int],
     refused: Mapping[str, str],
+    *,
+    diverged: bool = False,
 ) -> QuorumNotReached:
-    """Build the error for a round that ended with fewer contributions than the quorum."""
-    silent = ", ".join(list(waiting)[:5]) + (", ..." if len(waiting) > 5 else "")
+    """Build the error for a round that ended with fewer contributions than the quorum.
+
+    ``diverged`` is whether a contribution was rejected for NaN or infinity.
+    """
+    # The error names only the first few parties of each kind, and `missing` has exactly those.
+    silent = list(waiting)[:_MAX_LISTED]
+    missing = dict.fromkeys(silent, "")
+    if len(waiting) > _MAX_LISTED:
+        silent.append("...")
+
     by_reason: dict[str, list[str]] = {}
     for party, reason in refused.items():
         by_reason.setdefault(reason, []).append(party)
-    rejections = "; ".join(f"{_abbreviate(parties)}: {reason}" for reason, parties in list(by_reason.items())[:5])
-    message = f"{len(contributors)} of {len(gathering.invited)} invited parties contributed, the quorum is {max(1, gathering.quorum)}"
-    message += f"; silent: {silent}" if waiting else ""
-    message += f"; refused: {rejections}" if refused else ""
+
+    rejections = []
+    for reason, parties in list(by_reason.items())[:_MAX_LISTED]:
+        listed = parties if len(parties) <= 4 else parties[:3]
+        more = f" and {len(parties) - len(listed)} more" if len(listed) < len(parties) else ""
+        rejections.append(f"{', '.join(listed)}{more}: {reason}")
+        missing |= dict.fromkeys(listed, reason)
+
+    quorum = max(1, gathering.quorum)
+    message = f"{len(contributors)} of {len(gathering.invited)} invited parties contributed, the quorum is {quorum}"
+    if silent:
+        message += f"; silent: {', '.join(silent)}"
+    if rejections:
+        message += f"; refused: {'; '.join(rejections)}"
+
+    remedies = []
+    if waiting or not refused:
+        remedies.append("raise the deadline, lower the quorum, or invite more parties")
+    # A party withdraws with the name of its error's class, and an edge server passes on its children's.
+    if diverged or any(NonFinite.__name__ in reason for reason in by_reason):
+        remedies.append("the training diverges: lower the learning rate, or clip the gradients")
+
     return QuorumNotReached(
         message,
         party=me.name,
         round=max(gathering.invited.values(), default=None),
-        remedy=_suggest_remedy(bool(waiting), by_reason),
+        remedy=", and ".join(remedies) or "the owners of these parties see the whole errors",
+        missing=missing,
     )
-
-
-def _abbreviate(parties: Sequence[str]) -> str:
-    more = f" and {len(parties) - 3} more" if len(parties) > 4 else ""
-    return ", ".join(parties[: 3 if more else 4]) + more
-
-
-def _suggest_remedy(silent: bool, reasons: Collection[str]) -> str:
-    """Suggest remedies for dropouts and for each recognized rejection reason."""
-    remedies = ["raise the deadline, lower the quorum, or invite more parties"] if silent or not reasons else []
-    if any(_DIVERGED.search(reason) for reason in reasons):
-        remedies.append("the training diverges: lower the learning rate, or clip the gradients")
-    return ", and ".join(remedies) or "the owners of these parties see the whole errors"

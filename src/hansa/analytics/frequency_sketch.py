@@ -34,6 +34,7 @@ from hansa.analytics.query import Answer, Query, State, Sums, get_weighted
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import KINDS, mix_bits
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
@@ -43,7 +44,7 @@ from hansa.errors import RunError
 THREAT_MODEL: Final = ThreatModel(
     "From the sketch, the server can estimate the count of any value that it guesses. Every party receives the second"
     " round's candidates, some of which may occur in a single row. The server learns the text of the frequent strings."
-    " ``row_noise`` protects each row."
+    " ``record_level_dp`` protects each row."
 )
 
 _BYTES: Final = 8
@@ -56,25 +57,26 @@ _MAX_PREFIXES: Final = 1024
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class FrequencySketch(Query):
-    """Heavy hitters by Count Sketch: the values that occur in at least ``least`` rows, most frequent first, in two rounds.
+    """Heavy hitters by Count Sketch: the values that occur in at least ``min_count`` rows, most frequent first, in two rounds.
 
     :class:`~hansa.analytics.FrequentValues` finds all of them in about eight rounds. This query may miss a value whose count
     is below a few times the sketch's error, sqrt(sum of squared counts / ``width``), where values that share their
-    leading bytes count as one. The reported counts are exact. Under ``row_noise``, the other query is more accurate.
+    leading bytes count as one. The reported counts are exact. Under ``record_level_dp``, the other query is more accurate.
 
     Args:
         column: the column's name.
-        least: the minimum count.
-        most: the maximum number of values in the answer.
+        min_count: the minimum count.
+        max_values: the maximum number of values in the answer.
         width: buckets per sketch row. A party sends 40 times as many numbers.
         seed: the public hash seed.
     """
 
     column: str
-    least: int
-    most: int = 100
+    min_count: int
+    max_values: int = 100
     width: int = 2048
     seed: int = 0
 
@@ -84,7 +86,7 @@ class FrequencySketch(Query):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        for setting in ("least", "most", "width"):
+        for setting in ("min_count", "max_values", "width"):
             validation.count(f"FrequencySketch.{setting}", getattr(self, setting))
 
     @property
@@ -106,7 +108,9 @@ class FrequencySketch(Query):
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         if "counts" in state:
             return list_spelling_shapes(state)
-        return {"count": state["keys"].shape} if state else {"sketch": (_BYTES, _ROWS, self.width)}
+        if state:
+            return {"count": state["keys"].shape}
+        return {"sketch": (_BYTES, _ROWS, self.width)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": state["keys"].shape} if state and "counts" not in state else {}
@@ -118,30 +122,38 @@ class FrequencySketch(Query):
     def sums(self, table: Table, state: State) -> Sums:
         if "counts" in state:
             return spell_strings(table, self.column, state)
+
         rows = KeyedRows.read(table, self.column)
         if state:
             return count_indices(table, rows.find(state["kinds"], state["keys"]), rows.weights, len(state["keys"]))
+
         sketch = np.zeros((_BYTES, _ROWS, self.width))
         for size, row in np.ndindex(_BYTES, _ROWS):
             buckets, signs = self._hash(rows.kinds, rows.keys >> np.uint64(8 * (_BYTES - 1 - size)), size, row)
             sketch[size, row] = np.bincount(buckets, signs * rows.weights, self.width)
+
         return {"sketch": sketch}
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         if not state:
             return self._find_candidates(total["sketch"])
+
         if "counts" in state:
             result: State | Answer = list_heavy_hitters(state, total)
         else:
-            self._require_candidates(frequent := reaches(total, self.least))
-            kinds, keys, counts = state["kinds"][frequent], state["keys"][frequent], get_weighted(total)[frequent]
-            result = rank_heavy_hitters(kinds, keys, counts, total, self.most)
+            self._require_candidates(frequent := reaches(total, self.min_count))
+            kinds = state["kinds"][frequent]
+            keys = state["keys"][frequent]
+            counts = get_weighted(total)[frequent]
+            result = rank_heavy_hitters(kinds, keys, counts, total, self.max_values)
+
         remark = "The sketch may have missed values; FrequentValues finds all."
         return result.with_remarks(remark) if isinstance(result, Answer) else result
 
     def _find_candidates(self, sketch: Array) -> State:
-        kinds, prefixes = np.array(KINDS), np.zeros(len(KINDS), np.uint64)
+        kinds = np.array(KINDS)
+        prefixes = np.zeros(len(KINDS), np.uint64)
         for size, table in enumerate(sketch):
             kinds = np.repeat(kinds, 256)
             extended = (prefixes[:, None] << np.uint64(8) | np.arange(256, dtype=np.uint64)).ravel()
@@ -149,13 +161,16 @@ class FrequencySketch(Query):
             count = np.median(
                 [counters[buckets] * signs for counters, (buckets, signs) in zip(table, rows, strict=True)], axis=0
             )
+
             # Standard error of one row's estimate. The exact counts of the next round remove false positives.
             error = math.sqrt((table**2).sum() / _ROWS / self.width)
-            likely = count > self.least - 0.5 - error
+            likely = count > self.min_count - 0.5 - error
             self._require_candidates(likely)
-            limit = _MAX_PREFIXES if size < _BYTES - 1 else _CANDIDATES_PER_VALUE * self.most
+            limit = _MAX_PREFIXES if size < _BYTES - 1 else _CANDIDATES_PER_VALUE * self.max_values
             top = np.argsort(np.where(likely, -count, np.inf), kind="stable")[: min(limit, likely.sum())]
-            kinds, prefixes = kinds[np.sort(top)], extended[np.sort(top)]
+            kinds = kinds[np.sort(top)]
+            prefixes = extended[np.sort(top)]
+
         return {"kinds": kinds, "keys": prefixes}
 
     def _require_candidates(self, candidates: Array) -> None:
@@ -166,13 +181,14 @@ class FrequencySketch(Query):
         """
         if not candidates.any():
             raise RunError(
-                f"the sketch shows no value of '{self.column}' that is in {self.least} rows",
-                remedy="lower least, or raise width",
+                f"the sketch shows no value of '{self.column}' that is in {self.min_count} rows",
+                remedy="lower min_count, or raise width",
             )
 
     def _hash(self, kinds: Array, keys: Array, size: int, row: int) -> tuple[Array, Array]:
         """Return each key's bucket and sign in one sketch row, by pairwise independent multiply-shift hashing."""
         key = Key.root(self.seed).child("frequency sketch", size, row)
+
         # The raw words of a bit generator are the same in every version of NumPy; those of its distributions are not.
         factor, term, sign_factor, sign_term = key.generator().bit_generator.random_raw(4)
         keys = mix_bits(mix_bits(keys ^ term) ^ kinds.astype(np.uint64)) >> np.uint64(
@@ -180,4 +196,5 @@ class FrequencySketch(Query):
         )  # multiply-shift takes 32 bits
         buckets = ((keys * factor + term) >> np.uint64(32)) * np.uint64(self.width) >> np.uint64(32)
         signs = (keys * sign_factor + sign_term) >> np.uint64(63)
+
         return buckets.astype(np.int64), np.where(signs, 1.0, -1.0)

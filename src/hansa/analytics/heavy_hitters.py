@@ -23,6 +23,7 @@ from hansa.analytics.query import NOISY, WEIGHTED, Answer, Query, State, Sums, g
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import KINDS, TEXT, encode_text, encode_values, format_key
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.table import ColumnError
@@ -32,7 +33,7 @@ from hansa.errors import RunError
 THREAT_MODEL: Final = ThreatModel(
     "Unless the plan lists the values, the server also sees the count of every candidate prefix, even a count of one,"
     " against which it can test a guessed value. It learns the text of the frequent strings; a server that deviates from"
-    " the protocol could spell rare ones too. ``row_noise`` protects each row."
+    " the protocol could spell rare ones too. ``record_level_dp`` protects each row."
 )
 
 _KEY_BITS: Final = 64
@@ -54,7 +55,8 @@ class KeyedRows(NamedTuple):
     @staticmethod
     def read(table: Table, name: str) -> KeyedRows:
         """Read a column."""
-        column, weights = table.read_column(name), get_weights(table)
+        column = table.read_column(name)
+        weights = get_weights(table)
         kept = column.valid & (weights > 0)
         kinds, keys = encode_values(column)
         return KeyedRows(kinds[kept], keys[kept], weights[kept])
@@ -64,11 +66,13 @@ class KeyedRows(NamedTuple):
         own = self.keys >> np.uint64(_KEY_BITS - bits) if bits else np.zeros_like(self.keys)
         matches = np.full(len(own), -1)
         for kind in KINDS:
-            rows, candidates = np.flatnonzero(self.kinds == kind), np.flatnonzero(kinds == kind)
+            rows = np.flatnonzero(self.kinds == kind)
+            candidates = np.flatnonzero(kinds == kind)
             if len(candidates):
                 candidates = candidates[np.argsort(prefixes[candidates])]
                 index = candidates[np.searchsorted(prefixes[candidates], own[rows]).clip(max=len(candidates) - 1)]
                 matches[rows] = np.where(prefixes[index] == own[rows], index, -1)
+
         return matches
 
 
@@ -80,23 +84,24 @@ def count_indices(table: Table, indices: Array, weights: Array, size: int) -> Su
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class FrequentValues(Query):
-    """A frequency table, or heavy hitters: the values that occur in at least ``least`` rows, most frequent first.
+    """A frequency table, or heavy hitters: the values that occur in at least ``min_count`` rows, most frequent first.
 
     The column may hold numbers, dates or strings. A value in fewer than ``min_rows`` rows is neither counted nor named.
 
     Args:
         column: the column's name.
-        least: the minimum count. Under DP noise, set it well above the noise level to avoid false positives.
-        most: the maximum number of values in the answer.
+        min_count: the minimum count. Under DP noise, set it well above the noise level to avoid false positives.
+        max_values: the maximum number of values in the answer.
         values: the values to count, if they are public. The answer then lists them all, in this order, after one
             round that needs no secure aggregation. Strings under DP noise require it.
     """
 
     column: str
-    least: int = 1
-    most: int = 100
+    min_count: int = 1
+    max_values: int = 100
     values: tuple[Label, ...] = field(default=(), kw_only=True)
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
@@ -105,8 +110,8 @@ class FrequentValues(Query):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.count("FrequentValues.least", self.least)
-        validation.count("FrequentValues.most", self.most)
+        validation.count("FrequentValues.min_count", self.min_count)
+        validation.count("FrequentValues.max_values", self.max_values)
         object.__setattr__(self, "values", normalize_labels("FrequentValues: values", self.values))
 
     @property
@@ -152,36 +157,49 @@ class FrequentValues(Query):
     def sums(self, table: Table, state: State) -> Sums:
         if "counts" in state:
             return spell_strings(table, self.column, state)
+
         (size,) = self.shapes(state)["count"]
         if self.values:
             return count_indices(table, encode_levels(table, self.column, self.values), get_weights(table), size)
-        rows, bits, step = KeyedRows.read(table, self.column), int(state["bits"]), int(state["step"])
+
+        rows = KeyedRows.read(table, self.column)
+        bits = int(state["bits"])
+        step = int(state["step"])
         parents = rows.find(state["kinds"], state["keys"], bits)
         digits = (rows.keys >> np.uint64(_KEY_BITS - bits - step)).astype(np.int64) & ((1 << step) - 1)
+
         return count_indices(table, np.where(parents < 0, -1, (parents << step) + digits), rows.weights, size)
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         if "counts" in state:
             return list_heavy_hitters(state, total)
+
         count = get_weighted(total)
         if self.values:
-            labels = [*map(format_level, self.values)]
+            labels = list(map(format_level, self.values))
             return Answer.of(labels, {"count": count.tolist()}, remarks=[WEIGHTED] * ("weight" in total))
-        step, bits = int(state["step"]), int(state["bits"] + state["step"])
-        frequent = np.flatnonzero(reaches(total, self.least))
+
+        step = int(state["step"])
+        bits = int(state["bits"] + state["step"])
+        frequent = np.flatnonzero(reaches(total, self.min_count))
         if not len(frequent):
             raise RunError(
-                f"no value of '{self.column}' is in {self.least} rows and outside a small cell",
-                remedy="lower least or min_rows",
+                f"no value of '{self.column}' is in {self.min_count} rows and outside a small cell",
+                remedy="lower min_count or min_rows",
             )
+
         if NOISY in total:
             frequent = np.sort(frequent[np.argsort(-count[frequent], kind="stable")[:_MAX_NOISY_PREFIXES]])
+
         kinds = state["kinds"][frequent >> step]
         keys = state["keys"][frequent >> step] << np.uint64(step) | (frequent & ((1 << step) - 1)).astype(np.uint64)
         suppressed = np.asarray(state.get("suppressed", False) | np.isnan(count).any())
         if bits == _KEY_BITS:
-            return rank_heavy_hitters(kinds, keys, count[frequent], total, self.most, bool(suppressed))
+            return rank_heavy_hitters(
+                kinds, keys, counts=count[frequent], total=total, most=self.max_values, suppressed=bool(suppressed)
+            )
+
         is_wide = bits % 8 == 0 and (NOISY in total or len(keys) <= _MAX_WIDE_PREFIXES)
         return {
             "kinds": kinds,
@@ -193,8 +211,14 @@ class FrequentValues(Query):
 
 
 def reaches(total: Sums, least: int) -> Array:
-    """Return the mask of the counts that reach ``least``. With weights, a ``least`` of 1 accepts any weight."""
-    slack = 0.5 if "weight" not in total else 1e-9 if least > 1 else 1.0
+    """Return the mask of the counts that reach ``min_count``. With weights, a ``min_count`` of 1 accepts any weight."""
+    if "weight" not in total:
+        slack = 0.5
+    elif least > 1:
+        slack = 1e-9
+    else:
+        slack = 1.0
+
     mask: Array = get_weighted(total) > least - slack
     return mask
 
@@ -207,14 +231,14 @@ def require_spellable(table: Table, name: str) -> None:
     """
     if table.noisy and any(encode_text(text)[0] == TEXT for text in table.read_column(name).categories):
         raise ColumnError(
-            f"the column '{name}' holds strings, which row_noise hides; list them in FrequentValues(values=...)"
+            f"the column '{name}' holds strings, which record_level_dp hides; list them in FrequentValues(values=...)"
         )
 
 
 def rank_heavy_hitters(
     kinds: Array, keys: Array, counts: Array, total: Sums, most: int, suppressed: bool = False
 ) -> State | Answer:
-    """Return the ``most`` frequent values as the answer or, if some are strings, as the state of the round that spells them.
+    """Return the ``max_values`` frequent values as the answer or, if some are strings, as the state of the round that spells them.
 
     Raises:
         RunError: there are only strings, and DP noise hides them.
@@ -223,9 +247,12 @@ def rank_heavy_hitters(
     order = np.flatnonzero((kinds != TEXT) | (NOISY not in total))
     if not len(order):
         raise RunError("DP noise hides the frequent strings", remedy="list them in FrequentValues(values=...)")
-    omitted, order = max(len(order) - most, 0), order[np.argsort(-counts[order], kind="stable")[:most]]
+
+    omitted = max(len(order) - most, 0)
+    order = order[np.argsort(-counts[order], kind="stable")[:most]]
     flags = np.array([omitted, suppressed, "weight" in total], np.int64)
     state = {"kinds": kinds[order], "keys": keys[order], "counts": counts[order], "flags": flags}
+
     return state if (state["kinds"] == TEXT).any() else list_heavy_hitters(state, {})
 
 
@@ -239,13 +266,17 @@ def spell_strings(table: Table, name: str, state: State) -> Sums:
     sums = {name: np.zeros(shape) for name, shape in list_spelling_shapes(state).items()}
     if table.noisy:  # the noise is not calibrated for these sums
         return sums
+
     matches = KeyedRows.read(table, name).find(state["kinds"], state["keys"])
     sums["count"] += np.bincount(matches[matches >= 0], minlength=len(state["keys"]))
+
     positions = {pair: at for at, pair in enumerate(zip(state["kinds"].tolist(), state["keys"].tolist(), strict=True))}
     for text in table.read_column(name).categories:
-        if (at := positions.get(encode_text(text))) is not None:
+        at = positions.get(encode_text(text))
+        if at is not None:
             spelled = np.frombuffer(text.encode(errors="replace")[:_TEXT_BYTES], np.uint8)
             sums["bytes"][at, : len(spelled)] = sums["count"][at] * spelled
+
     return sums
 
 
@@ -259,8 +290,12 @@ def list_heavy_hitters(state: State, total: Sums) -> Answer:
         spelled = np.rint(total["bytes"][at] / total["count"][at]).astype(np.uint8).tobytes()
         text = spelled.rstrip(b"\0").decode(errors="ignore")
         labels.append(text if encode_text(text) == (kind, key) else f"{text}... ({key:x})")
-    kinds, counts, (omitted, suppressed, weighted) = state["kinds"], state["counts"], state["flags"].tolist()
+
+    kinds = state["kinds"]
+    counts = state["counts"]
+    omitted, suppressed, weighted = state["flags"].tolist()
     order = sorted(range(len(labels)), key=lambda at: (-counts[at], kinds[at], labels[at] if kinds[at] == TEXT else ""))
     remarks = [*[WEIGHTED] * weighted, *["Values in fewer than min_rows rows are not listed."] * suppressed]
-    remarks += [f"{omitted} further values are not listed; raise most."] * bool(omitted)
+    remarks += [f"{omitted} further values are not listed; raise max_values."] * bool(omitted)
+
     return Answer.of([labels[at] for at in order], {"count": counts[order].tolist()}, remarks=remarks)

@@ -29,6 +29,7 @@ from hansa.analytics.query import (
 )
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import from_sort_keys, to_sort_keys
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
@@ -36,7 +37,7 @@ from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
     "The search's counts converge on the value of one row. Secure aggregation hides which party holds it; with"
-    " ``mean()`` the local counts reveal that too. ``row_noise`` protects each row."
+    " ``mean()`` the local counts reveal that too. ``record_level_dp`` protects each row."
 )
 _KEY_DIGITS: Final = 16
 _REMAINDER_DIGITS: Final = 3
@@ -48,6 +49,7 @@ _THRESHOLDS: Final = 15
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Quantiles(Query):
     """The exact quantiles of the pooled columns.
@@ -57,12 +59,12 @@ class Quantiles(Query):
 
     Args:
         columns: the column names.
-        shares: the quantile levels q, each in (0, 1].
+        q: the quantile levels q, each in (0, 1].
         method: as in ``numpy.quantile``. ``"linear"`` interpolates between two rows, as pandas and R do by default.
     """
 
     columns: tuple[str, ...]
-    shares: tuple[float, ...] = (0.25, 0.5, 0.75)
+    q: tuple[float, ...] = (0.25, 0.5, 0.75)
     method: Literal["inverted_cdf", "linear"] = field(default="inverted_cdf", kw_only=True)
 
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "below", "above"})
@@ -73,8 +75,8 @@ class Quantiles(Query):
     def __post_init__(self) -> None:
         coerce_fields(self)
         require_columns(self, self.columns)
-        if not self.shares or not all(0 < share <= 1 for share in self.shares):
-            raise ConfigError(f"Quantiles: shares must be above 0 and at most 1, not {self.shares}")
+        if not self.q or not all(0 < share <= 1 for share in self.q):
+            raise ConfigError(f"Quantiles: q must be above 0 and at most 1, not {self.q}")
         if self.method not in ("inverted_cdf", "linear"):
             raise ConfigError(f"Quantiles: method must be 'inverted_cdf' or 'linear', not {self.method!r}")
 
@@ -93,7 +95,7 @@ class Quantiles(Query):
 
     def first(self) -> State:
         """Return the initial public state."""
-        shape = (len(self.columns), len(self.shares) * (2 if self.method == "linear" else 1))
+        shape = (len(self.columns), len(self.q) * (2 if self.method == "linear" else 1))
         start = {"key": np.zeros(shape, np.uint64), "remainder": np.zeros(shape, np.int64)}
         return {**start, "digits": np.array(0), "ended": np.array(False)}
 
@@ -109,7 +111,11 @@ class Quantiles(Query):
 
     def sums(self, table: Table, state: State) -> Sums:
         keys, remainders = _list_thresholds(state)
-        rows, weight, up_to, above = [], [], [], []
+        rows = []
+
+        weight = []
+        up_to = []
+        above = []
         for name, key, remainder in zip(self.columns, keys, remainders, strict=True):
             column = _SortedColumn(table, name)
             rows.append(len(column.keys))
@@ -117,6 +123,7 @@ class Quantiles(Query):
             positions = column.count_up_to(key, remainder)
             up_to.append(positions if state["ended"] else column.cumulative[positions])
             above += [len(column.keys) - column.count_up_to(key, remainder - 1)] * bool(state["ended"])
+
         counts = {"below": np.array(up_to), "above": np.array(above)} if state["ended"] else {"up to": np.array(up_to)}
         return {
             "rows": np.array(rows),
@@ -131,34 +138,46 @@ class Quantiles(Query):
         ranks, fractions = self._compute_ranks(total)
         if state["ended"]:
             return self._build_answer(state, total, fractions)
+
         counts = total["up to"] if "weight" in total else np.rint(total["up to"])
-        digit, digits = (counts < ranks[..., None] * (1 - 1e-12)).sum(axis=-1), int(state["digits"]) + 1
-        key, remainder, ended = state["key"], state["remainder"], digits == _KEY_DIGITS + _REMAINDER_DIGITS
+        digit = (counts < ranks[..., None] * (1 - 1e-12)).sum(axis=-1)
+        digits = int(state["digits"]) + 1
+        key = state["key"]
+        remainder = state["remainder"]
+        ended = digits == _KEY_DIGITS + _REMAINDER_DIGITS
+
         if digits > _KEY_DIGITS:
             remainder = remainder | digit << 4 * (_KEY_DIGITS + _REMAINDER_DIGITS - digits)
         else:
             key = key | digit.astype(np.uint64) << np.uint64(4 * (_KEY_DIGITS - digits))
+
         if NOISY in total and digits == _NOISY_DIGITS:
             # Take the roundest value of the interval, whose last bits are zero; those of a negative one are inverted.
             key = np.where(key >> np.uint64(63), key, key | np.uint64(16 ** (_KEY_DIGITS - digits) - 1))
             key = key.clip(*to_sort_keys(np.array([np.finfo(np.float64).min, np.finfo(np.float64).max])))
-            ended, remainder = True, remainder + _NO_REMAINDER
+            ended = True
+            remainder = remainder + _NO_REMAINDER
         elif (
             digits == _KEY_DIGITS
             and not ((np.abs(from_sort_keys(key)) >= 2**53) & (np.abs(from_sort_keys(key)) <= 2**63)).any()
         ):
-            ended, remainder = True, remainder + _NO_REMAINDER
+            ended = True
+            remainder = remainder + _NO_REMAINDER
+
         return {"key": key, "remainder": remainder, "digits": np.array(digits), "ended": np.array(ended)}
 
     def _compute_ranks(self, total: Sums) -> tuple[Array, Array]:
         """Return the cumulative weight that each search must reach, and the interpolation weights of ``"linear"``."""
         rows = np.rint(total["rows"])[:, None]
-        weight, shares = get_weighted(total, "rows")[:, None] if "weight" in total else rows, np.array(self.shares)
+        weight = get_weighted(total, "rows")[:, None] if "weight" in total else rows
+        shares = np.array(self.q)
         if self.method == "inverted_cdf":
             return weight * shares, np.zeros((len(rows), len(shares)))
+
         with np.errstate(divide="ignore", invalid="ignore"):
             unit = np.where(weight < 2, weight / rows, 1)  # as in Statistics
             position = (weight / unit - 1) * shares
+
         lower = np.floor(position + 1e-9)
         ranks = np.minimum(np.hstack([lower + 1, lower + 2]) * unit, weight)
         return ranks, np.where(position - lower > 1e-9, position - lower, 0)
@@ -166,31 +185,38 @@ class Quantiles(Query):
     def _build_answer(self, state: State, total: Sums, fractions: Array) -> Answer:
         hidden = np.isnan(total["below"] + total["above"]) | ~(total["rows"][:, None] > 0.5)
         located = np.where(hidden, np.nan, from_sort_keys(state["key"]))
-        values, upper = located[:, : len(self.shares)], located[:, -len(self.shares) :]
+        values = located[:, : len(self.q)]
+        upper = located[:, -len(self.q) :]
         with np.errstate(invalid="ignore"):
             values = np.where(fractions > 0, values + fractions * (upper - values), values)
+
         texts = np.full(values.shape, "", object)
         for at in np.ndindex(values.shape):
             if "dates" in total and total["dates"][at[0]]:
                 texts[at] = format_date(float(values[at]))
             elif 2**53 <= abs(values[at]) <= 2**63:
-                ends = (at, (at[0], at[1] + len(self.shares)) if fractions[at] else at)
+                ends = (at, (at[0], at[1] + len(self.q)) if fractions[at] else at)
                 low, high = (int(located[end]) + int(state["remainder"][end]) - _NO_REMAINDER for end in ends)
                 texts[at] = str(low + round(float(fractions[at]) * (high - low)))
-        names = [f"{share:g}" for share in self.shares]
+
+        names = [f"{share:g}" for share in self.q]
         columns = dict(zip(names, values.T.tolist(), strict=True))
-        return Answer.of([*self.columns], columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
+        return Answer.of(list(self.columns), columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
 
 
 def _list_thresholds(state: State) -> tuple[Array, Array]:
     """Return the keys and remainders up to which the parties count: the largest under each next digit, or the result."""
-    key, remainder, digits = state["key"], state["remainder"], int(state["digits"]) + 1
+    key = state["key"]
+    remainder = state["remainder"]
+    digits = int(state["digits"]) + 1
     if state["ended"]:
         return key, remainder
+
     if digits > _KEY_DIGITS:
         step = 16 ** (_KEY_DIGITS + _REMAINDER_DIGITS - digits)
         remainders = remainder[..., None] + step * np.arange(1, _THRESHOLDS + 1) - 1
         return np.broadcast_to(key[..., None], remainders.shape), remainders
+
     keys = (
         key[..., None]
         + np.uint64(16 ** (_KEY_DIGITS - digits)) * np.arange(1, _THRESHOLDS + 1, dtype=np.uint64)
@@ -203,20 +229,26 @@ class _SortedColumn:
     """A column's values with positive weight, sorted, as float64 sort keys and the remainders of large integers."""
 
     def __init__(self, table: Table, name: str) -> None:
-        column, (values,), weights = table.read_column(name), table.columns([name]).T, get_weights(table)
+        column = table.read_column(name)
+        (values,) = table.columns([name]).T
+        weights = get_weights(table)
         kept = np.flatnonzero(~np.isnan(values) & (weights > 0))
         kept = kept[np.argsort((column.values if column.kind == "integer" else values)[kept])]
-        self.keys, self.remainders = to_sort_keys(values[kept]), np.full(len(kept), _NO_REMAINDER)
+        self.keys = to_sort_keys(values[kept])
+        self.remainders = np.full(len(kept), _NO_REMAINDER)
         if column.kind == "integer":  # modulo 2^64, since the largest int64 rounds to 2^63
             nearest = np.where(values[kept] < 2.0**63, values[kept], -(2.0**63)).astype(np.int64)
             self.remainders += column.values[kept] - nearest
+
         self.cumulative = np.concatenate([[0.0], np.cumsum(weights[kept])])
 
     def count_up_to(self, keys: Array, remainders: Array) -> Array:
         """Count the values that are at most each threshold."""
-        start, counts = np.searchsorted(self.keys, keys), np.searchsorted(self.keys, keys, side="right")
+        start = np.searchsorted(self.keys, keys)
+        counts = np.searchsorted(self.keys, keys, side="right")
         for at in zip(*np.nonzero(counts > start), strict=True):
             counts[at] = start[at] + np.searchsorted(
                 self.remainders[start[at] : counts[at]], remainders[at], side="right"
             )
+
         return counts

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, final
 
-from hansa.config.respell import existing_key
-from hansa.config.spellings import COMPONENTS
+from hansa.config.respell import match_spelling, to_canonical, to_standard
+from hansa.config.spellings import Spelling, renames_in
 from hansa.config.text_files import STRING_OR_COMMENT, explain_syntax_error, read_text, reject_escaped_paths
 from hansa.errors import ConfigError
 
@@ -43,9 +43,11 @@ def tables_of(text: str) -> dict[str, Any]:
     """
     if len(text) > MOST:
         raise ConfigError(f"has {len(text):,} characters, but the limit is {MOST:,}")
+
     text = text.removeprefix("\ufeff")
     if _LONG_KEY.search(STRING_OR_COMMENT.sub("_", text)):
         raise ConfigError(f"has a key of more than {_MAX_KEY_SEGMENTS} parts; quote it if its dots are not separators")
+
     try:
         text = _NULL.sub(lambda match: f"= {_NULL_FLOAT}" if match[0].startswith("=") else match[0], text)
         tables = tomllib.loads(text, parse_float=lambda number: None if number == _NULL_FLOAT else float(number))
@@ -117,18 +119,19 @@ class Lines:
                     counts[name] = index + 1
                     numbers.setdefault(name, number)
                     name = f"{name}[{index}]"
+
                 prefix = f"{name}."
                 numbers.setdefault(name, number)
                 continue
+
             assignment = _ASSIGNMENT.match(line)
             if assignment:
                 numbers.setdefault(prefix + assignment[1].strip().replace('"', "").replace("'", ""), number)
+
         # Errors name a setting by its standard spelling, whichever one the file has.
         for path, number in list(numbers.items()):
-            table, _, key = path.rpartition(".")
-            for renames in COMPONENTS.values():
-                if renames.table == table and key != renames.standard(key):
-                    numbers.setdefault(f"{table}.{renames.standard(key)}", number)
+            numbers.setdefault(_to_standard_path(path), number)
+
         return Lines(source, numbers)
 
     def find(self, place: str) -> int:
@@ -145,6 +148,17 @@ class Lines:
         return f"{self.source} line {line}" if line else self.source
 
 
+def _to_standard_path(path: str) -> str:
+    """Return a dotted path in a hub's or node's file, or in a plan's ``[deployment]``, in the standard spelling."""
+    renames = renames_in("hub.toml") | renames_in("node.toml")
+    parts = []
+    for part in path.split("."):
+        key, bracket, index = part.partition("[")
+        parts.append(renames.standard(key) + bracket + index)
+        renames = renames_in(renames.former(key))
+    return ".".join(parts)
+
+
 def put(data: dict[str, Any], path: str, value: Any) -> None:
     """Set a dotted key in parsed TOML, in whichever spelling the file uses, creating missing tables.
 
@@ -156,14 +170,17 @@ def put(data: dict[str, Any], path: str, value: Any) -> None:
     Raises:
         ConfigError: the path is malformed or passes through a value that is not a table.
     """
-    *tables, key = [part.strip() for part in path.split(".")]
-    if not key or not all(tables):
+    keys = [key.strip() for key in path.split(".")]
+    if not all(keys):
         raise ConfigError(f"{path!r} names no setting; expected TABLE.SETTING")
+
+    *tables, setting = match_spelling(data, keys)
     for name in tables:
         data = data.setdefault(name, {})
         if not isinstance(data, dict):
             raise ConfigError(f"{path}: {name!r} is not a table; write the setting in the plan")
-    data[existing_key(tables[-1] if tables else "", data, key)] = value
+
+    data[setting] = value
 
 
 def to_toml(table: Mapping[str, Any]) -> str:
@@ -174,7 +191,29 @@ def to_toml(table: Mapping[str, Any]) -> str:
             blocks.append(f"[{key}]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in value.items()))
         elif not _is_scalar(value):
             blocks += [f"[[{key}]]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in item.items()) for item in value]
+
     return "\n".join(block for block in blocks if block)
+
+
+def respell_text(text: str, spelling: Spelling) -> str:
+    """Return a plan's TOML in the standard or the canonical spelling; comments are lost if anything changes.
+
+    Text that is not valid TOML, or that cannot be written back faithfully, is returned as it is.
+
+    >>> respell_text('aggregation = [{ name = "clip", bound = 1.0 }]', "standard").splitlines()
+    ['[[aggregation]]', 'name = "clip"', 'clip_norm = 1.0']
+    """
+    try:
+        tables = tables_of(text)
+        respelled = to_standard(tables) if spelling == "standard" else to_canonical(tables)
+        if respelled == tables:
+            return text
+
+        # The text may be a stranger's, and an owner approves what is shown, so check that it means the same.
+        written = to_toml(respelled)
+        return written if tables_of(written) == respelled else text
+    except (ConfigError, AttributeError, TypeError):  # to_toml expects a plan's types, and no dates
+        return text
 
 
 def _is_scalar(value: Any) -> bool:
@@ -187,10 +226,12 @@ def inline(value: Any) -> str:
     """Format plain data as an inline TOML value."""
     if value is None:
         return NONE
+
     if isinstance(value, Mapping):
         if not value:
             return "{}"
         return "{ " + ", ".join(f"{_format_key(k)} = {inline(v)}" for k, v in value.items()) + " }"
+
     if isinstance(value, list | tuple):
         return "[" + ", ".join(inline(item) for item in value) + "]"
     if isinstance(value, bool):
@@ -199,6 +240,7 @@ def inline(value: Any) -> str:
         return {"inf": "inf", "-inf": "-inf", "nan": "nan"}.get(repr(value), repr(value))
     if isinstance(value, int):
         return str(value)
+
     return _quote(value)
 
 

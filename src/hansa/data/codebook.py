@@ -16,6 +16,7 @@ from unicodedata import normalize
 from urllib.parse import parse_qsl
 
 from hansa.config import schema
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.config.text_files import explain_syntax_error
 from hansa.config.toml import read_toml_text, tables_of
@@ -24,6 +25,7 @@ from hansa.errors import ConfigError, DataError
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class Code:
     """The encoding of one column.
@@ -31,21 +33,21 @@ class Code:
     Args:
         categories: all categories that the column may contain, in code order; empty for a numeric column.
         fill: the imputation value, used when the table is read with ``missing=mean``.
-        mean, deviation: a value ``v`` is standardized to ``(v - mean) / deviation``.
+        mean, std: a value ``v`` is standardized to ``(v - mean) / std``.
 
     Raises:
-        DataError: a number is not finite, ``deviation`` is not positive, or a category is duplicated.
+        DataError: a number is not finite, ``std`` is not positive, or a category is duplicated.
     """
 
     categories: tuple[str, ...] = ()
     fill: float | None = None
     mean: float = 0.0
-    deviation: float = 1.0
+    std: float = 1.0
 
     def __post_init__(self) -> None:
-        if not all(map(isfinite, (self.fill or 0.0, self.mean, self.deviation))) or self.deviation <= 0:
+        if not all(map(isfinite, (self.fill or 0.0, self.mean, self.std))) or self.std <= 0:
             raise DataError(
-                f"fill and mean must be finite, and deviation positive; got {self.fill}, {self.mean} and {self.deviation}"
+                f"fill and mean must be finite, and std positive; got {self.fill}, {self.mean} and {self.std}"
             )
         if len(set(self.categories)) < len(self.categories):
             raise DataError("duplicate category; list each category once")
@@ -54,7 +56,7 @@ class Code:
 def read(value: str | Mapping[str, Any]) -> dict[str, Code]:
     """Parse a codebook, from a TOML or JSON file or from an equivalent mapping, into codes by column.
 
-    >>> read({"dose": {"mean": 2.5}})["dose"].deviation
+    >>> read({"dose": {"mean": 2.5}})["dose"].std
     1.0
 
     Raises:
@@ -63,6 +65,7 @@ def read(value: str | Mapping[str, Any]) -> dict[str, Code]:
     table: Any = value
     if isinstance(value, str | Path):
         table = _read_file(Path(value)) if value else {}
+
     errors: list[str] = []
     codes = schema.read(
         Mapping[str, Code], table, "codebook", lambda path, message: errors.append(f"{path}: {message}")
@@ -76,7 +79,9 @@ def _read_file(path: Path) -> Any:
     text = ""
     try:
         text = normalize("NFC", read_toml_text(path))  # as the cells of a table are
-        return json.loads(text) if text.lstrip().startswith("{") or path.suffix.lower() == ".json" else tables_of(text)
+        if text.lstrip().startswith("{") or path.suffix.lower() == ".json":
+            return json.loads(text)
+        return tables_of(text)
     except json.JSONDecodeError as error:
         raise DataError(
             f"cannot read codebook {path}: is not JSON: {error}{explain_syntax_error(text, error.lineno)}"
@@ -110,14 +115,17 @@ def codebook_of(dataset: Dataset) -> dict[str, dict[str, Any]]:
         raise DataError(
             dataset.raw.error or f"{dataset.name} is not a table; a codebook needs a table source such as csv:"
         )
+
     codebook: dict[str, dict[str, Any]] = {}
-    x, positions = dataset.raw.restore_offsets(dataset.x)[0], {name: at for at, name in enumerate(dataset.features)}
+    x = dataset.raw.restore_offsets(dataset.x)[0]
+    positions = {name: at for at, name in enumerate(dataset.features)}
     for column in dataset.codes:
         if column in dataset.mappings:
             codebook[column] = {"categories": list(dataset.mappings[column])}
         else:
             mean, std = moments(x[:, [positions[column]]])
             codebook[column] = {"fill": float(mean[0]), "mean": float(mean[0]), "deviation": float(std[0])}
+
     return codebook
 
 
@@ -129,6 +137,7 @@ def add_plan_codebook(source: str, options: Mapping[str, Any], codebook: Mapping
     """
     scheme, _, query = split_source(source)
     has_codebook = "codebook" in options or "codebook" in dict(parse_qsl(query))
+
     return {
         **options,
         **(

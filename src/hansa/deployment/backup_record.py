@@ -21,20 +21,22 @@ def record_backup(home: Path) -> None:
     Raises:
         HansaError: the daemon is running but unreachable, or the log cannot be written.
     """
-    path, credentials = home / LOG_FILE, Credentials.load(home, time.time(), even_expired=True)
+    path = home / LOG_FILE
+    credentials = Credentials.load(home, time.time(), even_expired=True)
     recover_upgrade(home, credentials.identity.kind)
     if not path.exists():
         return  # a user's home, or a machine that never ran
     if is_legacy(path):
         return  # a backup must leave a home of 0.1.0 usable by that release
+
     try:
         with AuditLog(path, time.time, key=credentials.sealing.sign) as audit:
             audit.append("backed-up", by="the owner of the home")
-    except StoreError as closed:  # the daemon is running and holds the log, so ask it to append
+    except StoreError as log_error:  # presumably the daemon is running and holds the log, so ask it to append
         try:
             if credentials.identity.kind == "hub":
                 ask(credentials_at(home), api.RecordBackup(), api.Done)
             else:
                 owner_socket.ask(home, api.RecordBackup(), api.Done)
         except Unreachable:
-            raise closed from None
+            raise log_error from None

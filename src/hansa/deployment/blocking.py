@@ -79,7 +79,9 @@ class BlockingCall:
         deadline = None if timeout is None else time.monotonic() + timeout
         with _SHARED.use() as loop:
             future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+            # An empty callback wakes the waiting thread as soon as the coroutine ends.
             future.add_done_callback(lambda _: self._callbacks.put(lambda: None))
+
             try:
                 while not (future.done() and self._callbacks.empty()):
                     remaining = _POLL_INTERVAL if deadline is None else deadline - time.monotonic()

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from hansa import plan as plans
 from hansa.artifacts.run_files import read_text
+from hansa.config.respell import to_canonical
 from hansa.config.toml import tables_of
 from hansa.deployment import fetching
 from hansa.deployment.identity.credentials import Credentials
@@ -40,6 +41,7 @@ def build_request(credentials: Credentials, training: api.RunView, data: str) ->
     """
     if training.status != "completed":
         raise ConfigError(f"run {training.run} is {training.status}; only a completed run has a model")
+
     results = locate_results(credentials, training.run)
     if not results:
         raise ConfigError(
@@ -53,22 +55,36 @@ def build_request(credentials: Credentials, training: api.RunView, data: str) ->
         )
     if not is_split_model(results):
         raise ConfigError(f"only the submitter of run {training.run}, or an operator, can start a prediction with it")
-    roles = {
-        result.role: api.RolePlacement(result.hosts, data if result.role == "guest" else result.data)
-        for result in results
-        if result.holds == MODEL_PART
-    }
-    name = f"{training.name[:100]}-prediction"
+
+    roles = {}
+    for result in results:
+        if result.holds == MODEL_PART:
+            dataset = data if result.role == "guest" else result.data
+            roles[result.role] = api.RolePlacement(result.hosts, dataset)
+
     with TemporaryDirectory(prefix="hansa-") as scratch:
-        fetching.fetch(credentials, training.run, Path(scratch, "run"), model=False)
-        trained = tables_of(read_text(Path(scratch, "run", "plan.toml")))
-    return api.Submit(plans.to_toml(_derive_plan(trained, name, training.run)), name, data, roles=roles)
+        folder = Path(scratch, "run")
+        fetching.fetch(credentials, training.run, folder, model=False)
+        training_plan = to_canonical(tables_of(read_text(folder / "plan.toml")))
+
+    name = f"{training.name[:100]}-prediction"
+    plan = _derive_plan(training_plan, name, training.run)
+    return api.Submit(plan=plans.to_toml(plan), name=name, data=data, roles=roles)
 
 
-def _derive_plan(trained: dict[str, Any], name: str, run: str) -> dict[str, Any]:
-    settings = trained["protocol"]
-    align = {key: value for key, value in settings.get("align", {}).items() if key in _ID_SETTINGS}
-    protocol = {"name": "joint_prediction"} | ({"align": align} if align else {})
-    protocol |= {key: settings[key] for key in ("deadline", "label_epsilon") if key in settings}
-    codebook = {"codebook": trained["codebook"]} if trained.get("codebook") else {}
-    return {"name": name, "protocol": protocol, "inputs": {"model": f"run:{run}"}, **codebook}
+def _derive_plan(training_plan: dict[str, Any], name: str, run: str) -> dict[str, Any]:
+    """Return the tables of a prediction plan that matches IDs and codes columns as the training did."""
+    training_protocol = training_plan["protocol"]
+    protocol: dict[str, Any] = {"name": "joint_prediction"}
+
+    align = {key: value for key, value in training_protocol.get("align", {}).items() if key in _ID_SETTINGS}
+    if align:
+        protocol["align"] = align
+    for key in ("deadline", "label_epsilon"):
+        if key in training_protocol:
+            protocol[key] = training_protocol[key]
+
+    plan = {"name": name, "protocol": protocol, "inputs": {"model": f"run:{run}"}}
+    if training_plan.get("codebook"):
+        plan["codebook"] = training_plan["codebook"]
+    return plan

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.names import HUB
+from hansa.deployment.wire.events import join_names
 from hansa.deployment.wire.results import ListResults, ResultList, RoleResult
-from hansa.deployment.wire.waiting import join_names
 from hansa.errors import MessageError
 
 
@@ -46,15 +46,23 @@ def describe_remainder(results: Sequence[RoleResult], run: str, here: str = "") 
         run: the run ID.
         here: the node whose own results were just written, if any.
     """
-    sentences, nodes_by_kind = list[str](), dict[str, list[str]]()
+    sentences = list[str]()
+    nodes_by_kind = dict[str, list[str]]()
     for result in results:
         if result.holds and HUB not in result.hosts:
             nodes_by_kind.setdefault(result.holds, []).extend(result.hosts)
         elif result.holds and not result.fetchable:
             sentences.append(f"the {result.holds} stays on the hub: you are not authorized to fetch it")
+
     for kind, nodes in nodes_by_kind.items():
         others = [node for node in dict.fromkeys(nodes) if node != here]
-        where = f"{kind}{' stays' if len(others) == 1 else 's stay'} on {join_names(others)}" if others else ""
-        if where:
-            sentences.append(f"the other {where}" if here in nodes else f"the {where}: run hansa fetch {run[:6]} there")
+        if not others:
+            continue
+
+        subject = f"{kind} stays" if len(others) == 1 else f"{kind}s stay"
+        if here in nodes:
+            sentences.append(f"the other {subject} on {join_names(others)}")
+        else:
+            sentences.append(f"the {subject} on {join_names(others)}: run hansa fetch {run[:6]} there")
+
     return sentences

@@ -31,15 +31,17 @@ def load_public_dataset(me: Party, generated: int) -> Array:
     local = me.data.train if len(me.data.train) else me.data.test
     if generated:
         return _SYNTHETIC_KEY.generator().standard_normal((generated, *local.shape), np.float32)
+
     public = me.data.public
     if public is None or not len(public):
         raise DataError(
-            f"'{me.name}' has no public examples: set public= in its data, or generated= in the plan to synthesize them"
+            f"'{me.name}' has no public examples: set public= in its data, or synthetic_examples= in the plan to synthesize them"
         )
     if len(local) and public.shape != local.shape:
         raise DataError(
             f"public dataset shape mismatch: its examples have shape {public.shape}, but '{me.name}' has {local.shape}"
         )
+
     return public.x
 
 

@@ -29,6 +29,7 @@ from typing import Final, final
 
 import numpy as np
 
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.privacy.events import Correlation, Floats
 from hansa.errors import ConfigError
 
@@ -64,24 +65,33 @@ class Tree(Correlation):
         # The state is a binary counter: the noise of each maximal complete subtree, keyed by its height.
         heights = {} if (round - 1) % self.restart == 0 else dict(state)
         previous = list(heights.values())
-        noise, height, variance = next(fresh), 0, 1.0
+
+        noise = next(fresh)
+        height = 0
+        variance = 1.0
         while str(height) in heights:
             children = heights.pop(str(height)) + noise
             # Honaker's estimator: combine the node with the sum of its children by inverse-variance weighting.
             weight = 2 * variance / (2 * variance + 1)
-            noise, height, variance = weight * next(fresh) + (1 - weight) * children, height + 1, weight
+            noise = weight * next(fresh) + (1 - weight) * children
+            height = height + 1
+            variance = weight
+
         heights[str(height)] = noise
         return sum(heights.values()) - sum(previous, np.zeros_like(noise)), heights
 
 
 def _bound_squared_sensitivity(leaves: int, separation: int) -> int:
     """Bound one tree's squared sensitivity: the sum over complete subtrees of (the party's leaves in it)^2."""
-    participations, size, squared_sensitivity = -(-leaves // separation), 1, 0
+    participations = -(-leaves // separation)
+    size = 1
+    squared_sensitivity = 0
     while size <= leaves:
         per_subtree = -(-size // separation)
         full, rest = divmod(min(participations, leaves // size * per_subtree), per_subtree)
         squared_sensitivity += full * per_subtree**2 + rest**2
         size *= 2
+
     return squared_sensitivity
 
 
@@ -133,24 +143,25 @@ class Banded(Toeplitz):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class BLT(Toeplitz):
     """A buffered linear Toeplitz (BLT) matrix: four geometric series that approximate the prefix-sum matrix's square root.
 
     The state is four model-sized buffers, however many rounds are correlated. The parameters are in closed form. If
-    ``reach`` equals the run's minimum separation, the prefix-sum error is within 7 % of a BLT optimized for the run.
+    ``min_separation`` equals the run's minimum separation, the prefix-sum error is within 7 % of a BLT optimized for the run.
 
     Args:
-        reach: the number of rounds over which noise cancels; ideally the minimum separation.
+        min_separation: the number of rounds over which noise cancels; ideally the minimum separation.
     """
 
-    reach: int
+    min_separation: int
 
     def __post_init__(self) -> None:
-        _require_positive("buffered", "reach", self.reach)
+        _require_positive("blt", "min_separation", self.min_separation)
 
     def __str__(self) -> str:
-        return f"a BLT matrix over {self.reach} rounds"
+        return f"a BLT matrix over {self.min_separation} rounds"
 
     def weights(self, rounds: int) -> Floats:
         decays, scales = self._buffer_parameters()
@@ -173,7 +184,7 @@ class BLT(Toeplitz):
         The coefficients of the square root are the moments of the arcsine distribution. Each buffer takes the
         probability mass around its decay.
         """
-        logits = np.linspace(math.log(self.reach) + _MAX_LOGIT_OFFSET, 0.0, _BUFFERS)
+        logits = np.linspace(math.log(self.min_separation) + _MAX_LOGIT_OFFSET, 0.0, _BUFFERS)
         decays = 1 / (1 + np.exp(-logits))
         edges = 1 / (1 + np.exp(-(logits[1:] + logits[:-1]) / 2))
         cdf = np.concatenate([[1.0], 2 / math.pi * np.arcsin(np.sqrt(edges)), [0.0]])

@@ -31,7 +31,7 @@ from hansa.errors import ConfigError
 from hansa.privacy.secure_sampling import add_noise_on_grid, normal
 
 THREAT_MODEL: Final = ThreatModel(
-    "Like ``gaussian``, ``correlated_gaussian`` trusts the server. The server's saved state contains the noise of"
+    "Like ``gaussian``, ``dp_ftrl`` trusts the server. The server's saved state contains the noise of"
     " earlier rounds: an attacker with that state and the models can recover the noiseless aggregates.",
     extends="hansa.aggregation.dp.gaussian",
 )
@@ -41,8 +41,8 @@ _ROUND: Final = "round"
 
 @final
 @dataclass(frozen=True)
-class CorrelatedGaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
-    """DP-FTRL: Gaussian noise on the aggregates, correlated across rounds. See :func:`correlated_gaussian`."""
+class DPFTRL(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
+    """DP-FTRL: Gaussian noise on the aggregates, correlated across rounds. See :func:`dp_ftrl`."""
 
     noise_multiplier: float
     correlation: Correlation
@@ -54,7 +54,7 @@ class CorrelatedGaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noi
     )
 
     def __post_init__(self) -> None:
-        check_multiplier("correlated_gaussian", self.noise_multiplier)
+        check_multiplier("dp_ftrl", self.noise_multiplier)
 
     def guarantee(self) -> events.Correlated:
         """Return the privacy event of one release, before the plan's participation schedule is applied."""
@@ -63,33 +63,38 @@ class CorrelatedGaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noi
     def check(self, terms: Terms) -> None:
         if terms.drawing != "turns":
             raise ConfigError(
-                "correlated_gaussian: DP-FTRL needs a minimum separation between a client's participations;"
-                " set sampling = 'turns' with over_selection = 1, or use 'gaussian'"
+                "dp_ftrl: DP-FTRL needs a minimum separation between a client's participations;"
+                " set sampling = 'round_robin' with over_selection = 1, or use 'gaussian'"
             )
 
     def on_server(
         self, value: Mean[Bounded] | Mean[Encoded[Bounded]], turn: StageContext, memory: StageState
     ) -> tuple[Noised, StageState]:
-        require_bounded("correlated_gaussian", turn.occasion)
+        require_bounded("dp_ftrl", turn.occasion)
         if value.bound is None or value.share is None:
-            raise ConfigError("correlated_gaussian: this protocol does not declare its expected cohort size")
+            raise ConfigError("dp_ftrl: this protocol does not declare its expected cohort size")
+
         state = {name: tensor.array for name, tensor in memory.items()}
-        last_round, noise = int(state.pop(_ROUND, np.zeros(1))[0]), np.zeros(value.delta.size)
+        last_round = int(state.pop(_ROUND, np.zeros(1))[0])
+        noise = np.zeros(value.delta.size)
         secret = turn.draws.secret
         normals = (normal(subkey(secret, "draw", index), noise.size) for index in count())
+
         # A round without an aggregate still advances the correlation; its noise is added to the next aggregate.
         for round in range(last_round + 1, turn.occasion.round + 1):
             round_noise, state = self.correlation.step(normals, round, state)
             noise += round_noise
+
         # The state holds noise in units of the clip norm, so the clip norm may change between rounds.
         delta = add_noise_on_grid(value.delta, self.noise_multiplier * value.bound * value.share, noise)
         next_state = {name: Tensor(array) for name, array in state.items()}
+
         return Noised(replace(value, delta=delta, scalars={})), next_state | {
             _ROUND: Tensor(np.array([turn.occasion.round]))
         }
 
 
-def correlated_gaussian(
+def dp_ftrl(
     noise_multiplier: float, correlation: Correlation
 ) -> ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]:
     """Add Gaussian noise that is correlated across rounds and mostly cancels over time (DP-FTRL).
@@ -103,7 +108,7 @@ def correlated_gaussian(
 
     >>> import hansa as hs
     >>> from hansa.privacy import BLT
-    >>> pipeline = hs.clip(1.0) | hs.mean("uniform") | hs.correlated_gaussian(5.0, BLT(reach=20))
+    >>> pipeline = hs.clip(1.0) | hs.mean("uniform") | hs.dp_ftrl(5.0, BLT(min_separation=20))
 
     Args:
         noise_multiplier: the standard deviation of each round's fresh noise on the sum, divided by the clip norm.
@@ -113,4 +118,4 @@ def correlated_gaussian(
     Raises:
         ConfigError: ``noise_multiplier`` is not positive and finite.
     """
-    return CorrelatedGaussian(noise_multiplier, correlation)
+    return DPFTRL(noise_multiplier, correlation)

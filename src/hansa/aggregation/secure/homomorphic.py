@@ -41,6 +41,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     check_roster,
 )
 from hansa.aggregation.secure.side_values import get_summed_layout
+from hansa.config.aliases import accepts_spellings_of
 from hansa.core.message import Message, encode
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
@@ -59,7 +60,7 @@ from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt, survivor_
 from hansa.errors import ConfigError, QuorumNotReached, RunError, SealError
 
 THREAT_MODEL: Final = ThreatModel(
-    "A malicious server that colludes with up to a fraction ``corrupt`` of the plan's cohort (at least one client),"
+    "A malicious server that colludes with up to a fraction ``max_colluding_fraction`` of the plan's cohort (at least one client),"
     " key holders or not, whichever roster it sends (:mod:`hansa.crypto.secagg.thresholds`). It learns who participated"
     " and the sum over the honest survivors: more than half of the roster's honest clients, and at least two. It may"
     " equivocate, but cannot collect enough signatures for two sums of one roster. If the quorum allows, it can split"
@@ -77,7 +78,8 @@ _PHASE_ENDS: Final = (0.7, 0.85, 0.92, 1.0)
 """Each phase's deadline as a fraction of the round; the first phase includes local training."""
 _LIMBS: Final = 4
 """The number of 16-bit limbs per 64-bit metadata word. Each limb is encrypted separately, so its sum cannot overflow."""
-_KEYS_LABEL, _SURVIVORS_LABEL = "encrypted-sum/keys/2", "encrypted-sum/survivors"
+_KEYS_LABEL = "encrypted-sum/keys/2"
+_SURVIVORS_LABEL = "encrypted-sum/survivors"
 
 
 class SealingKey(Numbered, frozen=True):
@@ -158,7 +160,7 @@ class EncryptedSum(SecureSumBase[S]):
     called: ClassVar[str] = "encrypted_sum"
     effect: ClassVar[str] = (
         "secure aggregation: the server adds encrypted updates and cannot decrypt an individual one, even if"
-        " {corrupt:.0%} of the cohort collude with it"
+        " {max_colluding_fraction:.0%} of the cohort collude with it"
     )
 
     def __post_init__(self) -> None:
@@ -190,18 +192,20 @@ class EncryptedSum(SecureSumBase[S]):
                 f"encrypted_sum: a cohort of {cohort} is too large for one sum; lower it to {MAX_COHORT},"
                 " or use secure_sum, which splits it into groups"
             )
+
         committee_size = min(cohort, self.key_holders or cohort)
-        if signature_quorum(committee_size, cohort, self.corrupt) > committee_size:
+        if signature_quorum(committee_size, cohort, self.max_colluding_fraction) > committee_size:
             raise ConfigError(
                 f"encrypted_sum: {committee_size} key holders among {cohort} clients could all collude; set key_holders ="
-                f" {count_corrupt(cohort, self.corrupt) + 1} or more"
+                f" {count_corrupt(cohort, self.max_colluding_fraction) + 1} or more"
             )
 
     async def take_part(
         self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
     ) -> None:
         """Run a client's side of one round."""
-        round, to = occasion.round, answers.aggregator
+        round = occasion.round
+        to = answers.aggregator
         secrets = Secrets(*(me.secret(name, round) for name in ("sealing", "key", "shares", "rounding")))
         local_key = public_key(secrets.sealing)
         await me.send(to, SealingKey(round, local_key, await me.sign(_KEYS_LABEL, occasion.binding() + local_key)))
@@ -210,12 +214,12 @@ class EncryptedSum(SecureSumBase[S]):
         check_roster(
             me,
             occasion,
-            _KEYS_LABEL,
-            keys.names,
-            keys.signatures,
-            (keys.sealing,),
-            (local_key,),
-            self.min_summands(occasion),
+            label=_KEYS_LABEL,
+            names=keys.names,
+            signatures=keys.signatures,
+            keys=(keys.sealing,),
+            local_keys=(local_key,),
+            min_size=self.min_summands(occasion),
         )
         holders = self.holders(occasion, keys)
         if holders.witnesses > holders.count:
@@ -231,7 +235,7 @@ class EncryptedSum(SecureSumBase[S]):
 
         key_shares: dict[str, bytes] = (await answers.next(KeyShares)).shares
         min_size = max(self.fewest(holders), occasion.quorum)
-        check_group(me.name, [*key_shares], holders.parties, min_size, "survivors")
+        check_group(me.name, list(key_shares), holders.parties, min_size, "survivors")
         try:
             total = await me.compute(holders.add, me.name, secrets.sealing, key_shares, self.dimension)
         except SealError as error:
@@ -241,12 +245,20 @@ class EncryptedSum(SecureSumBase[S]):
         await me.send(to, Witnessed(round, await me.sign(_SURVIVORS_LABEL, statement)))
 
         signatures = (await answers.next(Witnesses)).signatures
-        check_consistency(me, round, _SURVIVORS_LABEL, statement, signatures, holders.names, holders.witnesses)
+        check_consistency(
+            me,
+            round,
+            label=_SURVIVORS_LABEL,
+            statement=statement,
+            signatures=signatures,
+            signers=holders.names,
+            threshold=holders.witnesses,
+        )
         await me.send(to, KeySum(round, Tensor(total)))
 
     def fewest(self, holders: KeyHolders) -> int:
         """Return the minimum number of survivors, such that the sum includes more than half of the honest clients."""
-        return survivor_threshold(len(holders.parties), holders.cohort, self.corrupt)
+        return survivor_threshold(len(holders.parties), holders.cohort, self.max_colluding_fraction)
 
     @property
     def plain_bits(self) -> int:
@@ -262,8 +274,14 @@ class EncryptedSum(SecureSumBase[S]):
         """Return the round's key committee, bound to this key roster and round context."""
         binding = blake2b(occasion.binding() + encode(keys), digest_size=32, person=b"hansa.encrypted").digest()
         count = min(len(keys.names), self.key_holders or len(keys.names))
+
         return KeyHolders(
-            tuple(keys.names), tuple(keys.sealing), count, binding, self.corrupt, max(occasion.cohort, len(keys.names))
+            parties=tuple(keys.names),
+            sealing=tuple(keys.sealing),
+            count=count,
+            binding=binding,
+            corrupt=self.max_colluding_fraction,
+            cohort=max(occasion.cohort, len(keys.names)),
         )
 
     def words_of(self, size: int) -> int:
@@ -285,12 +303,14 @@ def encrypt_input(
     layout: Layout | None = None,
 ) -> tuple[Tensor, dict[str, bytes]]:
     """Encode and encrypt a client's input; return the ciphertext and an encrypted key share for each key holder."""
-    bits, size = stage.plain_bits, stage.dimension
+    bits = stage.plain_bits
+    size = stage.dimension
     words, codes = stage.numbers(value, len(holders.parties), scalars, secrets.rounding, layout)
     limbs = _split_words(words, bits, len(holders.parties), subkey(secrets.rounding, "word carries"))
     plaintext = np.concatenate([limbs, pack_slots(codes, stage.bits)]) & np.uint64(2**bits - 1)
     ciphertext = encrypt(plaintext, bits, secrets.key, holders.binding, size)
     shares = holders.deal(me, secrets.sealing, draw_key(secrets.key, size), secrets.coins)
+
     return Tensor(pack(ciphertext, bits + 16)), shares
 
 
@@ -301,11 +321,13 @@ def _split_words(words: Array, bits: int, parties: int, seed: bytes) -> Array:
     limb j gains r_j 2^16 and limb j + 1 loses r_j, for a random r_j; the last carry vanishes modulo 2^64.
     """
     limbs = words.view("<u2").astype(np.int64).reshape(-1, _LIMBS)
+
     # Keeps |r_j| 2^16 <= 2^(bits - 2) / parties.
     carries = np.frombuffer(keystream(seed, 8 * limbs.size), "<i8").reshape(limbs.shape)
     carries = carries >> (64 - (bits - 17 - parties.bit_length()))
     limbs += carries << 16
     limbs[:, 1:] -= carries[:, :-1]
+
     return limbs.ravel().view(np.uint64)
 
 
@@ -332,19 +354,20 @@ def decrypt_sum(
     return EncodedInput(_join_words(limbs, stage.plain_bits), unpack_slots(plaintext[limbs.size :], stage.bits, size))
 
 
+@accepts_spellings_of(EncryptedSum)
 def encrypted_sum(
-    corrupt: float = 0.2,
+    max_colluding_fraction: float = 0.2,
     key_holders: int | None = None,
     *,
     bits: int = 32,
     security: Level = "128-bit",
     weights: Literal["uniform", "examples"] = "uniform",
-    most_examples: float | None = None,
+    max_weight: float | None = None,
 ) -> Aggregation[S, Mean[S]]:
     """Average the clients' updates under additively homomorphic encryption, with threshold decryption.
 
     *Guarantees*: those of :func:`~hansa.aggregation.secure_sum`. A malicious server that colludes with up to
-    ``corrupt`` of the plan's cohort learns only the sum of the other clients' updates. The sum is exact in fixed point.
+    ``max_colluding_fraction`` of the plan's cohort learns only the sum of the other clients' updates. The sum is exact in fixed point.
 
     Key holders may drop out down to the number in the table. Below it the round aborts with ``QuorumNotReached``; it
     never returns a wrong sum. A single holder that returns a wrong share is identified and excluded if another can
@@ -368,19 +391,19 @@ def encrypted_sum(
     >>> pipeline = hs.clip(1.0) | hs.encrypted_sum()
 
     Args:
-        corrupt: the fraction of the plan's cohort that may collude with the server; at least one client, unless 0.
+        max_colluding_fraction: the fraction of the plan's cohort that may collude with the server; at least one client, unless 0.
         key_holders: the size of the key committee; all clients by default. Its members are the first responders in
             invitation order.
         bits: the bits per coordinate: 16, 24 or 32.
         security: the security level per the Homomorphic Encryption Standard: ``"128-bit"``, ``"192-bit"`` or
             ``"256-bit"``.
         weights: ``"uniform"`` or ``"examples"``.
-        most_examples: with ``"examples"``, the cap on a client's example count.
+        max_weight: with ``"examples"``, the cap on a client's example count.
 
     Raises:
         ConfigError: the settings are inconsistent.
     """
-    return EncryptedSum(corrupt, bits, weights, most_examples, key_holders, security)
+    return EncryptedSum(max_colluding_fraction, bits, weights, max_weight, key_holders, security)
 
 
 @final
@@ -390,7 +413,8 @@ class _Server:
     holders: KeyHolders
 
     def __init__(self, stage: EncryptedSum[Any], steps: ServerRound) -> None:
-        self.stage, self.steps = stage, steps
+        self.stage = stage
+        self.steps = steps
         self.keys: dict[str, SealingKey] = {}
         self.shares: dict[str, dict[str, bytes]] = {}
         self.signatures: dict[str, bytes] = {}
@@ -404,8 +428,12 @@ class _Server:
         Raises:
             QuorumNotReached: too few clients survived, or one corrupted the decryption.
         """
-        steps, stage, round, me = self.steps, self.stage, self.steps.round, self.steps.me
-        invited, enough = list(steps.gathering.invited), steps.gathering.enough
+        steps = self.steps
+        stage = self.stage
+        round = self.steps.round
+        me = self.steps.me
+        invited = list(steps.gathering.invited)
+        enough = steps.gathering.enough
         names = await steps.run_phase(
             _PHASE_ENDS[0], SealingKey, invited, self._accept_key, lambda: len(self.keys) >= enough
         )
@@ -414,10 +442,11 @@ class _Server:
         self.holders = holders = stage.holders(steps.occasion, keys)
         if holders.witnesses > holders.count:
             raise steps.abort(f"all {holders.count} key holders could collude; raise key_holders")
+
         await broadcast(me, names, keys)
 
         def has_threshold(names: Sequence[str]) -> bool:
-            return len(names) >= stage.fewest(holders) and len({*names} & {*holders.names}) >= holders.witnesses
+            return len(names) >= stage.fewest(holders) and len(set(names) & set(holders.names)) >= holders.witnesses
 
         names = await steps.run_phase(
             _PHASE_ENDS[1], Encrypted, names, self._accept_ciphertext, has_threshold=has_threshold
@@ -426,6 +455,7 @@ class _Server:
         live_holders = [name for name in holders.names if name in self.shares]
         if len(live_holders) < holders.witnesses:
             raise steps.abort(f"{len(live_holders)} key holders remain, but {holders.witnesses} are required")
+
         for holder in live_holders:
             await me.send(holder, KeyShares(round, {name: self.shares[name][holder] for name in names}))
 
@@ -438,6 +468,7 @@ class _Server:
             _PHASE_ENDS[3], KeySum, live_holders, self._accept_key_sum, lambda: len(self.sums) >= holders.threshold
         )
         total = await self._recover_sum(len(names), live_holders)
+
         return Collected(
             stage.mean(steps, [(total, len(holders.parties))], len(names)), names, steps.refused, notes=steps.notes
         )
@@ -448,18 +479,22 @@ class _Server:
         Raises:
             QuorumNotReached: no attempt decrypts the sum.
         """
-        steps, holders = self.steps, self.holders
+        steps = self.steps
+        holders = self.holders
 
         async def decrypt_with(sums: Mapping[str, Array]) -> EncodedInput:
             size = steps.gathering.size
             return await steps.me.compute(decrypt_sum, self.stage, holders, sums, self.total, size)
 
-        total, used = await decrypt_with(self.sums), list(self.sums)
+        total = await decrypt_with(self.sums)
+        used = list(self.sums)
         if total.words[0] == count:
             return total
+
         with suppress(QuorumNotReached):  # some holders may have dropped out
             late = [name for name in live_holders if name not in self.sums]
             await steps.confirm(_PHASE_ENDS[3], KeySum, late, self._accept_key_sum, lambda: False)
+
         for name in used:
             others = {other: share for other, share in self.sums.items() if other != name}
             if len(others) < holders.threshold:
@@ -468,6 +503,7 @@ class _Server:
             if total.words[0] == count:
                 steps.refused[name] = "a wrong sum of key shares"
                 return total
+
         raise steps.abort("a client shared a key other than its encryption key, or key holders sent wrong sums")
 
     def _accept_key(self, sender: str, message: SealingKey) -> str | None:
@@ -478,12 +514,14 @@ class _Server:
         return reason
 
     def _accept_ciphertext(self, sender: str, message: Encrypted) -> str | None:
-        vector, bits = message.vector, self.stage.plain_bits + 16
+        vector = message.vector
+        bits = self.stage.plain_bits + 16
         expected = pack(self.total[:0], bits).dtype
         if vector.dtype != expected or vector.shape != (self.total.size * bits // 8 // expected.itemsize,):
             return f"an encrypted vector of dtype {vector.dtype} and shape {vector.shape}"
         if message.shares.keys() != frozenset(self.holders.names):
             return "key share recipients do not match the key holders"
+
         self.total += unpack(vector.array, bits, 8)
         self.shares[sender] = message.shares
         return None

@@ -26,6 +26,7 @@ import numpy as np
 from hansa.aggregation.secure.fixed_point import pack, unpack
 from hansa.aggregation.secure.secure_sum_base import ClientInbox, EncodedInput, M, S, SecureSumBase, ServerRound
 from hansa.aggregation.secure.side_values import get_summed_layout
+from hansa.config.aliases import accepts_spellings_of
 from hansa.core.message import Message
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
@@ -39,7 +40,7 @@ from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt
 from hansa.errors import ConfigError, DeadlineExpired, IdentityError, RunError, SealError
 
 THREAT_MODEL: Final = ThreatModel(
-    "One of the two servers is malicious and colludes with up to a fraction ``corrupt`` of the plan's cohort (at least"
+    "One of the two servers is malicious and colludes with up to a fraction ``max_colluding_fraction`` of the plan's cohort (at least"
     " one client). The first server learns the sum over the other clients and who participated. The second server"
     " learns who participated. **Together they can recover every update**, so they must be run by non-colluding"
     " operators. A federation rejects both on one machine, but cannot tell who owns two machines. The second server"
@@ -55,7 +56,8 @@ SECOND: Final = "second_server"
 """The name of the second server's role, and of its party."""
 _PHASE_ENDS: Final = (0.7, 0.9)
 """Each client phase's deadline as a fraction of the round; the first phase includes local training."""
-_KEYS_LABEL, _SECOND_KEY_LABEL = "two-server-sum/keys/2", "two-server-sum/second server/2"
+_KEYS_LABEL = "two-server-sum/keys/2"
+_SECOND_KEY_LABEL = "two-server-sum/second server/2"
 
 
 class Opening(Numbered, frozen=True):
@@ -149,7 +151,7 @@ class TwoServerSum(SecureSumBase[S]):
     called: ClassVar[str] = "two_server_sum"
     effect: ClassVar[str] = (
         "secure aggregation: the server adds masked updates and second_server adds the masks. Neither sees an"
-        " individual update, even if {corrupt:.0%} of the cohort collude with it, but together they could see every one"
+        " individual update, even if {max_colluding_fraction:.0%} of the cohort collude with it, but together they could see every one"
     )
 
     @property
@@ -165,12 +167,12 @@ class TwoServerSum(SecureSumBase[S]):
     def honest(self, contributions: int) -> int:
         """Return the minimum number of honest clients among ``contributions``."""
         min_size = max(contributions, MIN_CLIENTS)
-        return min_size - count_corrupt(min_size, self.corrupt)
+        return min_size - count_corrupt(min_size, self.max_colluding_fraction)
 
     def count_honest(self, occasion: RoundContext) -> int:
         """Return the minimum number of honest clients in this round's sum."""
         min_size = self.min_summands(occasion)
-        return min_size - count_corrupt(max(min_size, occasion.cohort), self.corrupt)
+        return min_size - count_corrupt(max(min_size, occasion.cohort), self.max_colluding_fraction)
 
     def roles(self, protocol: Mapping[str, Role], contributor: str, collector: str) -> Mapping[str, Role]:
         senders = (contributor, SECOND)
@@ -179,6 +181,7 @@ class TwoServerSum(SecureSumBase[S]):
             MaskSum: (SECOND,),
             Withdraw: senders,
         }
+
         return {
             **protocol,
             collector: replace(protocol[collector], receives={**protocol[collector].receives, **server_receives}),
@@ -197,7 +200,9 @@ class TwoServerSum(SecureSumBase[S]):
         self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
     ) -> None:
         """Run a client's side of one round."""
-        round, to, binding = occasion.round, answers.aggregator, occasion.binding()
+        round = occasion.round
+        to = answers.aggregator
+        binding = occasion.binding()
         secret = me.secret("masking", round)
         local_key = public_key(secret)
         await me.send(
@@ -212,7 +217,8 @@ class TwoServerSum(SecureSumBase[S]):
         second = await answers.next(SecondKey)
         me.verify(SECOND, _SECOND_KEY_LABEL, _server_statement(round, second.masking), second.signature)
         key = _derive_mask_key(secret, second.masking, binding, me.name, second.parties)
-        rounding, layout = me.secret("rounding", round), get_summed_layout(occasion)
+        rounding = me.secret("rounding", round)
+        layout = get_summed_layout(occasion)
         masked = await me.compute(_mask_input, self, value, second.parties, occasion.scalars, rounding, key, layout)
         await me.send(to, MaskedShare(round, *masked))
 
@@ -229,7 +235,9 @@ class TwoServerSum(SecureSumBase[S]):
         first, opening = await me.recv(Opening, within=None)
         if isinstance(me.saved, Answered) and me.saved.agreement == me.agreement and opening.round <= me.saved.round:
             return  # a repeated announcement: a second key would not match the clients' masks
-        round, secret, deadline = opening.round, me.secret("masking", opening.round), me.now() + opening.seconds
+        round = opening.round
+        secret = me.secret("masking", opening.round)
+        deadline = me.now() + opening.seconds
         await me.save(Answered(round, me.agreement))
         local_key = public_key(secret)
         await me.send(
@@ -316,6 +324,7 @@ def _check_query(me: Party, query: MaskQuery, contributors: Sequence[str]) -> No
     min_size = max(MIN_CLIENTS, query.quorum)
     if not min_size <= len(query.keys) <= query.parties:
         reject(f"it lists {len(query.keys)} clients, expected {min_size} to {query.parties}")
+
     for name, key in query.keys.items():
         if name not in contributors:
             reject(f"'{name}' is not a party in this role")
@@ -327,12 +336,13 @@ def _check_query(me: Party, query: MaskQuery, contributors: Sequence[str]) -> No
             reject(f"'{name}' did not sign this key for this round and model")
 
 
+@accepts_spellings_of(TwoServerSum)
 def two_server_sum(
-    corrupt: float = 0.2,
+    max_colluding_fraction: float = 0.2,
     *,
     bits: int = 32,
     weights: Literal["uniform", "examples"] = "uniform",
-    most_examples: float | None = None,
+    max_weight: float | None = None,
 ) -> Aggregation[S, Mean[S]]:
     """Average the clients' updates by additive secret sharing between two non-colluding servers.
 
@@ -356,15 +366,15 @@ def two_server_sum(
     >>> pipeline = hs.clip(1.0) | hs.two_server_sum()
 
     Args:
-        corrupt: the fraction of the plan's cohort that may collude with a server; at least one client, unless 0.
+        max_colluding_fraction: the fraction of the plan's cohort that may collude with a server; at least one client, unless 0.
         bits: the bits sent per coordinate: 16, 24 or 32.
         weights: ``"uniform"`` or ``"examples"``.
-        most_examples: with ``"examples"``, the cap on a client's example count.
+        max_weight: with ``"examples"``, the cap on a client's example count.
 
     Raises:
         ConfigError: the settings are inconsistent.
     """
-    return TwoServerSum(corrupt, bits, weights, most_examples)
+    return TwoServerSum(max_colluding_fraction, bits, weights, max_weight)
 
 
 @final
@@ -372,7 +382,8 @@ class _FirstServer:
     """The first server's side of one round."""
 
     def __init__(self, stage: TwoServerSum[Any], steps: ServerRound) -> None:
-        self.stage, self.steps = stage, steps
+        self.stage = stage
+        self.steps = steps
         self.keys: dict[str, MaskingKey] = {}
         self.codes: Array = np.zeros(steps.gathering.size, np.uint32)
         self.words: Array = np.zeros(steps.n_words, np.uint64)
@@ -383,8 +394,12 @@ class _FirstServer:
         Raises:
             QuorumNotReached: too few clients survived, the second server did not respond, or the masks did not cancel.
         """
-        steps, stage, me = self.steps, self.stage, self.steps.me
-        round, gathering, occasion = steps.round, steps.gathering, steps.occasion
+        steps = self.steps
+        stage = self.stage
+        me = self.steps.me
+        round = steps.round
+        gathering = steps.gathering
+        occasion = steps.occasion
         await me.send(SECOND, Opening(round, gathering.deadline - me.now()))
         second = await self._receive_from_second(MaskingKey)
         reason = steps.validate_keys(
@@ -427,12 +442,14 @@ class _FirstServer:
         Raises:
             QuorumNotReached: it timed out or withdrew.
         """
-        me, until = self.steps.me, self.steps.gathering.deadline
+        me = self.steps.me
+        until = self.steps.gathering.deadline
         while True:
             try:
                 _, answer = await me.recv((kind, Withdraw), within=until - me.now(), sender=SECOND)
             except DeadlineExpired:
                 raise self.steps.abort("the second server timed out") from None
+
             if answer.round != self.steps.round:
                 continue
             if isinstance(answer, Withdraw):
@@ -445,6 +462,7 @@ class _FirstServer:
         reason = self.steps.validate_keys(sender, _KEYS_LABEL, signed, message.signature, (message.masking,))
         if reason is None:
             self.keys[sender] = message
+
         return reason
 
     def _accept_share(self, sender: str, message: MaskedShare) -> str | None:
@@ -456,10 +474,13 @@ class _FirstServer:
 
     def _validate_share(self, share: MaskedShare | MaskSum) -> str | None:
         """Return the reason to reject a share with the wrong dtype or length, or None."""
-        vector, numbers, bits = share.vector, share.numbers, self.stage.bits
+        vector = share.vector
+        numbers = share.numbers
+        bits = self.stage.bits
         empty = pack(self.codes[:0], bits)
         if vector.dtype != empty.dtype or vector.shape != (self.codes.size * bits // 8 // empty.itemsize,):
             return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
         if len(numbers) != self.words.nbytes:
             return f"masked metadata of {len(numbers)} bytes"
+
         return None

@@ -34,6 +34,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     check_roster,
     encode_weight,
 )
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.message import Message, encode
 from hansa.core.party import Party, broadcast
@@ -76,7 +77,8 @@ _ROUNDING_TAIL: Final = 12.0
 """The tail parameter of the norm bound after stochastic rounding, for a failure probability below 10^-31."""
 _MIN_LINF_FRACTION: Final = 1e-3
 """The minimum L-infinity bound as a fraction of the clip norm; a smaller one leaves too few quantization levels."""
-_KEYS_LABEL, _DIGEST_LABEL = "proven-sum/keys/2", "proven-sum/digest"
+_KEYS_LABEL = "proven-sum/keys/2"
+_DIGEST_LABEL = "proven-sum/digest"
 
 
 class Committed(Numbered, frozen=True):
@@ -157,7 +159,8 @@ class Session:
     """
 
     def __init__(self, occasion: RoundContext, roster: KeyRoster, size: int, largest: float | None = None) -> None:
-        self.roster, self.scalars = roster, occasion.scalars
+        self.roster = roster
+        self.scalars = occasion.scalars
         self.binding = blake2b(occasion.binding() + encode(roster), digest_size=32, person=b"hansa.proven-sum").digest()
         self.committed = CommittedSum(self.binding.hex(), occasion.round, tuple(roster.names), size)
         steps = FixedPoint(32, len(roster.names)).steps
@@ -183,11 +186,13 @@ class Session:
             me, secrets.masking, self.roster.masking, mask_binding, "proven-sum/mask"
         ).items():
             add_keystream(encoded, key, subtract=me > peer)
+
         return Tensor(encoded.codes), encoded.words.tobytes()
 
     def _encode_input(self, stage: SecureSumBase[Bounded], secrets: Secrets, value: Bounded) -> EncodedInput:
         encoded = stage.numbers(value, len(self.roster.names), self.scalars, secrets.rounding)
-        if (largest := self.bound.largest) is None:
+        largest = self.bound.largest
+        if largest is None:
             return encoded
         return encoded._replace(codes=encoded.codes.view(np.int32).clip(-largest, largest).view(np.uint32))
 
@@ -201,19 +206,20 @@ class Session:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class VerifiableSum(SecureSumBase[Bounded], Verified):
     """Verifiable secure aggregation with zero-knowledge proofs of each update's norm. See :func:`verifiable_sum`.
 
     Args:
-        largest: the L-infinity bound to which each update is clamped; None for the L2 clip norm alone.
+        linf_bound: the L-infinity bound to which each update is clamped; None for the L2 clip norm alone.
     """
 
-    largest: float | None = None
-    corrupt: float = field(default=0.2, init=False, repr=False)
+    linf_bound: float | None = None
+    max_colluding_fraction: float = field(default=0.2, init=False, repr=False)
     bits: int = field(default=32, init=False, repr=False)
     weights: Literal["uniform", "examples"] = field(default="uniform", init=False, repr=False)
-    most_examples: float | None = field(default=None, init=False, repr=False)
+    max_weight: float | None = field(default=None, init=False, repr=False)
 
     needs: ClassVar[str] = (
         "each client proves that its update is within the clip norm, so a clip must come first, with no noise or"
@@ -222,13 +228,13 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
     called: ClassVar[str] = "verifiable_sum"
     sums_statistics: ClassVar[bool] = False  # no proof would cover them
     effect: ClassVar[str] = (
-        "verifiable secure aggregation: no party sees another's update, even if {corrupt:.0%} of the cohort collude with"
+        "verifiable secure aggregation: no party sees another's update, even if {max_colluding_fraction:.0%} of the cohort collude with"
         " the server. Each client proves to the server that its update is within the clip norm (L-infinity bound:"
-        " {largest}) and verifies the sum, which all clients see"
+        " {linf_bound}) and verifies the sum, which all clients see"
     )
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "largest")
+        coerce_fields(self, "linf_bound")
         SecureSumBase.__post_init__(self)
         is_commitment(b"")  # a missing library should fail at plan time, not in the first round
 
@@ -243,22 +249,28 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
             if isinstance(stage, Projection) and not (stage.linear and stage.bound_after(1.0) == 1.0):
                 raise ConfigError(
                     f"verifiable_sum: after '{type(stage).__name__}', one client's contribution to the model can exceed"
-                    " the proved clip norm; remove it, or use random_k(share, feedback = true), which preserves the bound"
+                    " the proved clip norm; remove it, or use random_k(fraction, error_feedback = true), which preserves the bound"
                 )
+
         bound = Pipeline((*before, self)).bound
-        if self.largest is not None and bound is not None and not _MIN_LINF_FRACTION * bound <= self.largest < bound:
+        if (
+            self.linf_bound is not None
+            and bound is not None
+            and not _MIN_LINF_FRACTION * bound <= self.linf_bound < bound
+        ):
             raise ConfigError(
-                f"verifiable_sum: largest must be below the clip norm of {bound:g}, and at least a thousandth of it,"
-                f" not {self.largest:g}"
+                f"verifiable_sum: linf_bound must be below the clip norm of {bound:g}, and at least a thousandth of it,"
+                f" not {self.linf_bound:g}"
             )
 
     def check_size(self, size: int, parties: int, seconds: float) -> None:
-        per_coordinate = self.largest is not None
-        proof_time, max_size = proof_seconds(size, parties, each=per_coordinate), max_proof_size(each=per_coordinate)
+        per_coordinate = self.linf_bound is not None
+        proof_time = proof_seconds(size, parties, each=per_coordinate)
+        max_size = max_proof_size(each=per_coordinate)
         if size > max_size:
             raise ConfigError(
                 f"verifiable_sum: the proofs for {size:,} coordinates would take about {proof_time:,.0f} s per round; the"
-                f" maximum is {max_size:,}. Train an adapter, or put random_k(share, feedback = true) before it"
+                f" maximum is {max_size:,}. Train an adapter, or put random_k(fraction, error_feedback = true) before it"
             )
         if _TIME_MARGIN * proof_time > seconds:
             raise ConfigError(
@@ -268,7 +280,7 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
 
     def share(self, bound: float) -> float | None:
         """Return the L-infinity bound as a fraction of the clip norm ``bound``."""
-        return None if self.largest is None else self.largest / bound
+        return None if self.linf_bound is None else self.linf_bound / bound
 
     @property
     def messages(self) -> tuple[type[Message], ...]:
@@ -284,7 +296,8 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
         self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
     ) -> None:
         """Run a client's side of one round."""
-        round, to = occasion.round, answers.aggregator
+        round = occasion.round
+        to = answers.aggregator
 
         def reject(reason: str) -> NoReturn:
             raise RunError(f"server message rejected: {reason}", party=me.name, round=round)
@@ -298,7 +311,14 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
         roster = await answers.next(KeyRoster)
         keys = roster.masking, roster.sealing
         check_roster(
-            me, occasion, _KEYS_LABEL, roster.names, roster.signatures, keys, local_keys, self.min_summands(occasion)
+            me,
+            occasion,
+            label=_KEYS_LABEL,
+            names=roster.names,
+            signatures=roster.signatures,
+            keys=keys,
+            local_keys=local_keys,
+            min_size=self.min_summands(occasion),
         )
         assert isinstance(value, Bounded)
         session = Session(occasion, roster, value.update.delta.array.size, self.share(value.bound))
@@ -308,7 +328,7 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
 
         published = await answers.next(Digests)
         digests = published.digests
-        if not {*roster.names} == digests.keys() == published.signatures.keys():
+        if not set(roster.names) == digests.keys() == published.signatures.keys():
             reject("the digests do not match the roster")
         for name, signature in published.signatures.items():
             try:
@@ -332,12 +352,13 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
         return await _Server(self, steps).run()
 
 
-def verifiable_sum(*, largest: float | None = None) -> Aggregation[Bounded, Mean[Bounded]]:
+@accepts_spellings_of(VerifiableSum)
+def verifiable_sum(*, linf_bound: float | None = None) -> Aggregation[Bounded, Mean[Bounded]]:
     """Average the clients' updates by secure aggregation, with zero-knowledge norm proofs and a verifiable sum.
 
     **Experimental**: no cryptographer has reviewed the proofs.
 
-    With ``largest``, each client also clamps every coordinate to that magnitude and proves this L-infinity bound, which
+    With ``linf_bound``, each client also clamps every coordinate to that magnitude and proves this L-infinity bound, which
     limits its influence on any single coordinate of the sum.
 
     *Guarantees*:
@@ -346,7 +367,7 @@ def verifiable_sum(*, largest: float | None = None) -> Aggregation[Bounded, Mean
       most 20% of the cohort, or two fewer than the plan's quorum. The server chooses who is in the sum, so tolerating
       all but two clients needs ``quorum = 1`` and no client sampling.
     - The server accepts no update above the clip norm, apart from rounding (0.1% for up to 1,000 clients), and none
-      with a coordinate above ``largest``. The soundness error is below 2^-126 per hash query.
+      with a coordinate above ``linf_bound``. The soundness error is below 2^-126 per hash query.
     - Each client verifies that the published sum is the sum of all committed updates. Otherwise it withdraws, and an
       honest server then outputs no sum.
 
@@ -359,16 +380,16 @@ def verifiable_sum(*, largest: float | None = None) -> Aggregation[Bounded, Mean
 
     >>> import hansa as hs
     >>> pipeline = hs.clip(1.0) | hs.verifiable_sum()
-    >>> limited = hs.clip(1.0) | hs.verifiable_sum(largest=0.05)
+    >>> limited = hs.clip(1.0) | hs.verifiable_sum(linf_bound=0.05)
 
     Args:
-        largest: the L-infinity bound, in the units of the parameters. It makes proofs five times as expensive.
+        linf_bound: the L-infinity bound, in the units of the parameters. It makes proofs five times as expensive.
 
     Raises:
-        ConfigError: ``largest`` is not a number.
+        ConfigError: ``linf_bound`` is not a number.
         MissingExtra: the elliptic-curve library is not installed.
     """
-    return VerifiableSum(largest=largest)
+    return VerifiableSum(linf_bound=linf_bound)
 
 
 @final
@@ -378,7 +399,9 @@ class _Server:
     session: Session
 
     def __init__(self, stage: VerifiableSum, steps: ServerRound) -> None:
-        self.stage, self.steps, self.me = stage, steps, steps.me
+        self.stage = stage
+        self.steps = steps
+        self.me = steps.me
         self.keys: dict[str, Keys] = {}
         self.committed: dict[str, Committed] = {}
         self.proven: dict[str, Proven] = {}
@@ -389,8 +412,12 @@ class _Server:
         Raises:
             QuorumNotReached: a client dropped out or sent no valid proof.
         """
-        steps, round, me, gathering = self.steps, self.steps.round, self.me, self.steps.gathering
-        invited, enough = list(gathering.invited), gathering.enough
+        steps = self.steps
+        round = self.steps.round
+        me = self.me
+        gathering = self.steps.gathering
+        invited = list(gathering.invited)
+        enough = gathering.enough
         names = await steps.run_phase(
             _PHASE_ENDS[0], Keys, invited, self._accept_keys, lambda: len(self.keys) >= enough
         )
@@ -398,7 +425,9 @@ class _Server:
         masking, blinding, signatures = zip(
             *((advert.masking, advert.sealing, advert.signature) for advert in adverts), strict=True
         )
-        roster = KeyRoster(round, names, [*masking], [*blinding], [*signatures])
+        roster = KeyRoster(
+            round=round, names=names, masking=list(masking), sealing=list(blinding), signatures=list(signatures)
+        )
         assert gathering.bound is not None
         self.session = session = Session(steps.occasion, roster, gathering.size, self.stage.share(gathering.bound))
         await broadcast(me, names, roster)
@@ -427,17 +456,21 @@ class _Server:
         Raises:
             QuorumNotReached: a proof is invalid, or the masks do not cancel.
         """
-        steps, count = self.steps, len(names)
+        steps = self.steps
+        count = len(names)
+
         try:
             await self.me.compute(
                 self.session.bound.verify_all, points, {name: self.proven[name].proof for name in names}
             )
         except AuditError as error:
             raise steps.abort(str(error)) from None
+
         total = EncodedInput(np.zeros(steps.n_words, np.uint64), np.zeros(steps.gathering.size, np.uint32))
         for name in names:
             np.add(total.codes, self.proven[name].vector.array, out=total.codes)
             np.add(total.words, np.frombuffer(self.proven[name].numbers, "<u8"), out=total.words)
+
         if total.words[:2].tolist() != [count, count * encode_weight(1.0, count)]:
             raise steps.abort("the masks do not cancel, or a client inflated its weight")
         return total
@@ -448,24 +481,29 @@ class _Server:
         reason = self.steps.validate_keys(sender, _KEYS_LABEL, signed, message.signature, keys)
         if reason is None:
             self.keys[sender] = message
+
         return reason
 
     def _accept_digest(self, sender: str, message: Committed) -> str | None:
         if len(message.digest) != len(self.session.binding):
             return f"a digest of {len(message.digest)} bytes"
+
         try:
             self.me.verify(sender, _DIGEST_LABEL, self.session.binding + message.digest, message.signature)
         except IdentityError as error:
             return str(error)
+
         self.committed[sender] = message
         return None
 
     def _accept_proof(self, sender: str, message: Proven) -> str | None:
-        vector, size = message.vector, self.steps.gathering.size
+        vector = message.vector
+        size = self.steps.gathering.size
         if vector.dtype != np.uint32 or vector.shape != (size,):
             return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
         if len(message.numbers) != 8 * self.steps.n_words:
             return f"masked metadata of {len(message.numbers)} bytes"
+
         self.proven[sender] = message
         return None
 

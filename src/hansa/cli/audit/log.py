@@ -17,6 +17,11 @@ from hansa.errors import AuditError, ConfigError
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+    from hansa.deployment.audit_log.reader import Head
+
+
+_MAX_RECORD_DIGITS = 18
+
 
 def verify(
     head: Annotated[
@@ -38,6 +43,7 @@ def verify(
     if log:
         log_mirror.verify(log, key, head, home, json)
         return
+
     reject_key_without_mirror("verify", key)
     path = require_log(home)
     from hansa.deployment.audit_log import reader
@@ -46,45 +52,64 @@ def verify(
     earlier = reader.Head.parse(read_inline_or_file(head)) if head else None
     signer = _load_public_key(home)
     count = reader.verify(path, earlier, signer=signer)
+
     for first, last in reader.find_unsigned(path, signer):
         hint(
             f"records {first:,} to {last:,} were not signed when written: a crash, or someone without the key wrote them"
         )
+
     cosignatures = reader.verify_cosignatures(path, Credentials.load(home, 0.0, even_expired=True).authority_pem)
     if json:
         rows = [{"member": entry.member, "head": str(entry.head), "time": entry.time} for entry in cosignatures]
         emit({"records": count, "head": str(reader.read_head(path)), "countersigned": rows})
         return
+
     show(f"{count:,} records, log intact{', consistent with the given head' if earlier else ''}")
     for entry in cosignatures:
         show(f"cosigned by {entry.member} up to record {entry.head.n:,}, {date(entry.time)} UTC")
 
 
-def print_head(home: Home = None, json: Json = False) -> None:
-    """Print the log's head: its record count and hash.
-
-    Store it on another machine, and pass it to 'hansa audit verify --head' later.
-    """
-    path = require_log(home_of(home, "hansa audit"))
-    from hansa.deployment.audit_log.reader import read_head
-
-    head = str(read_head(path))
-    emit({"head": head}) if json else show(head)
-
-
-def print_hub_head(
-    head: Annotated[
-        str, typer.Option(metavar="HEAD|FILE", help="The head that another node was shown, to detect a split view.")
+def print_head(
+    hub: Annotated[
+        bool, typer.Option("--hub", help="On a node: print the hub's latest log head that this node cosigned.")
+    ] = False,
+    compare: Annotated[
+        str,
+        typer.Option(
+            metavar="HEAD|FILE", help="With --hub: the head that another node was shown, to detect a split view."
+        ),
     ] = "",
     home: Home = None,
     json: Json = False,
 ) -> None:
-    """Print the hub's latest log head that this node cosigned.
+    """Print the log's head: its record count and hash.
 
-    Fails if the hub has shown inconsistent logs to this node, or to this node and the one that --head comes from.
+    Store it on another machine, and pass it to 'hansa audit verify --head' later.
+
+    With --hub, fails if the hub has shown inconsistent logs to this node, or to this node and the one that --compare
+    comes from.
     """
+    if compare and not hub:
+        raise ConfigError("--compare requires --hub; to check this machine's own log, use: hansa audit verify --head")
+
     home = home_of(home, "hansa audit")
-    require_log(home)
+    path = require_log(home)
+    from hansa.deployment.audit_log.reader import read_head
+
+    head = _read_hub_head(home, compare) if hub else read_head(path)
+    if json:
+        emit({"head": str(head)})
+    else:
+        show(str(head))
+
+
+def _read_hub_head(home: Path, compare: str) -> Head:
+    """Return the hub's latest head that this node cosigned, after checking for a split view.
+
+    Args:
+        home: the node's home.
+        compare: the head that another node was shown, or a file that holds it; may be empty.
+    """
     from hansa.deployment.audit_log.reader import Head
     from hansa.deployment.node.witness import HEADS, OTHER, SEEN, explain_restores
 
@@ -93,16 +118,24 @@ def print_hub_head(
             f"split view: the hub signed the inconsistent log heads {home / SEEN} and {home / OTHER}. Share both "
             f"with the other members. Once the operator has explained the fork, remove both files and {home / HEADS}"
         )
-    if restores := explain_restores(home):
+
+    restores = explain_restores(home)
+    if restores:
         hint(restores)
+
     if not (home / HEADS).exists():
         raise ConfigError(f"{home} has no hub log head yet: a node receives the first within a minute of starting")
+
     cosigned = [Head.parse(line) for line in (home / HEADS).read_text(encoding="ascii").splitlines()]
-    if head and (peer_head := Head.parse(read_inline_or_file(head))) not in cosigned:
-        if any(entry.n == peer_head.n for entry in cosigned):
-            raise AuditError(f"split view: the hub showed this node a different log head at {peer_head.n} records")
-        raise ConfigError(f"this node has no hub log head at {peer_head.n} records; compare a head from {home / HEADS}")
-    emit({"head": str(cosigned[-1])}) if json else show(str(cosigned[-1]))
+    if compare:
+        peer_head = Head.parse(read_inline_or_file(compare))
+        if peer_head not in cosigned:
+            size = peer_head.n
+            if any(head.n == size for head in cosigned):
+                raise AuditError(f"split view: the hub showed this node a different log head at {size} records")
+            raise ConfigError(f"this node has no hub log head at {size} records; compare a head from {home / HEADS}")
+
+    return cosigned[-1]
 
 
 def watch(
@@ -163,17 +196,22 @@ def prove(
     if log:
         log_mirror.prove(log, key, record, home, json)
         return
+
     reject_key_without_mirror("prove", key)
     path = require_log(home)
     from hansa.deployment.audit_log.export import prove as prove_inclusion
 
-    if not record.isdecimal() or len(record) > 18:
+    if not record.isdecimal() or len(record) > _MAX_RECORD_DIGITS:
         raise ConfigError(f"invalid record number {record!r}: expected an integer from 1")
+
     proof = prove_inclusion(path, int(record), _load_public_key(home))
-    emit({"proof": proof}) if json else show(proof.rstrip("\n"))
+    if json:
+        emit({"proof": proof})
+    else:
+        show(proof.rstrip("\n"))
 
 
-def check_proof(
+def verify_proof(
     file: Annotated[
         str, typer.Argument(metavar="FILE", help="A proof from 'hansa audit prove'; with --ethereum, a timestamp.")
     ],
@@ -195,6 +233,7 @@ def check_proof(
     if ethereum:
         check_on_chain(Path(file), ethereum, json)
         return
+
     require_log(home)
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
@@ -203,10 +242,13 @@ def check_proof(
     from hansa.deployment.identity.names import HUB
 
     proof = read_text(Path(file))
-    hub = Credentials.load(home, 0.0, even_expired=True).pins().get(HUB)
-    owner, key = "this machine's", _load_public_key(home)
-    if hub is not None and not _is_signed_by(proof, key):
-        owner, key = "the hub's", Ed25519PublicKey.from_public_bytes(hub.sign)
+    hub_keys = Credentials.load(home, 0.0, even_expired=True).pins().get(HUB)
+    owner = "this machine's"
+    key = _load_public_key(home)
+    if hub_keys is not None and not _is_signed_by(proof, key):
+        owner = "the hub's"
+        key = Ed25519PublicKey.from_public_bytes(hub_keys.sign)
+
     line, index, checkpoint = open_proof(proof, key)
     record = line.decode("ascii", "backslashreplace")
     if json:
@@ -235,6 +277,7 @@ def _is_signed_by(proof: str, key: Ed25519PublicKey) -> bool:
         open_checkpoint(proof.partition("\n\n")[2], key)
     except AuditError:
         return False
+
     return True
 
 

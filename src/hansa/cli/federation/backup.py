@@ -32,15 +32,20 @@ def backup(
 
     if has_identity(home_dir) and not file.exists():
         record_backup(home_dir)
+
     result = archive.take(home_dir, file, time.time())
     if json:
         emit({"file": str(file), "bytes": result.size, **_manifest_to_json(result.manifest), "results": result.results})
         return
-    keys = "the private keys of the hub, the operator and the federation's CA"
-    keys = keys if result.manifest.kind == "hub" else "its private keys"
+
+    manifest = result.manifest
+    if manifest.kind == "hub":
+        keys = "the private keys of the hub, the operator and the federation's CA"
+    else:
+        keys = "its private keys"
     show(
-        f"wrote {file}, {result.size:,} bytes: {_describe(result.manifest)}, {len(result.manifest.files)} files; it contains {keys}: "
-        f"protect it like the home itself"
+        f"wrote {file}, {result.size:,} bytes: {_describe(manifest)}, {len(manifest.files)} files; "
+        f"it contains {keys}: protect it like the home itself"
     )
 
 
@@ -57,17 +62,27 @@ def restore(
     from hansa.deployment.machine import restore as restoration
 
     restored = restoration.restore(file, home_dir, time.time())
-    recovered = restored.left
     if json:
-        emit(
-            {"home": str(home_dir), **_manifest_to_json(restored.manifest),
-             "failed": [] if recovered is None else [record.run for record in recovered.failed],
-             "lost": [] if recovered is None else recovered.lost, "invitations": 0 if recovered is None else recovered.invitations}
-        )  # fmt: skip
+        emit({"home": str(home_dir), **_manifest_to_json(restored.manifest), **_losses_to_json(restored)})
         return
+
     show(f"restored {_describe(restored.manifest)} into {home_dir}")
     _print_recovered_runs(restored)
-    home_option = same_home(home)
+    _print_next_steps(restored, same_home(home))
+
+
+def _losses_to_json(restored: Restored) -> dict[str, object]:
+    """Return the runs and the number of invitations that did not survive the restore."""
+    recovered = restored.left
+    if recovered is None:
+        return {"failed": [], "lost": [], "invitations": 0}
+
+    failed = [record.run for record in recovered.failed]
+    return {"failed": failed, "lost": recovered.lost, "invitations": recovered.invitations}
+
+
+def _print_next_steps(restored: Restored, home_option: str) -> None:
+    recovered = restored.left
     if restored.manifest.kind == "hub":
         if recovered is not None and recovered.invitations:
             show(f"open invitations invalidated: {recovered.invitations}; issue new ones")
@@ -76,6 +91,7 @@ def restore(
         show("members that joined since the backup need a new invitation, and can keep their homes")
     elif restored.expires < time.time():
         show("its certificate has expired: ask the operator for a new invitation, then run in this home: hansa join -")
+
     if restored.manifest.kind in ("hub", "node"):
         show("the old home must never run again: machines that have connected to the restored one will reject it")
         show(f"next: hansa {restored.manifest.kind}{home_option}")
@@ -85,12 +101,15 @@ def _print_recovered_runs(restored: Restored) -> None:
     recovered = restored.left
     if recovered is None:
         return
+
     if restored.manifest.kind == "hub":
         show(f"it has {recovered.members} members and {recovered.runs} runs, {recovered.results} of them with results")
+
     if recovered.failed:
         show(f"runs in progress that are now failed (hansa resume restarts them from scratch): {len(recovered.failed)}")
         for record in recovered.failed[:20]:
             show(f"      {record.run}  {record.name}")
+
     if recovered.lost:
         show(
             f"runs in progress whose local state is lost: {len(recovered.lost)}; the hub ends those runs, or continues without this node"
@@ -104,5 +123,8 @@ def _describe(manifest: Manifest) -> str:
 
 def _manifest_to_json(manifest: Manifest) -> dict[str, object]:
     return {
-        "kind": manifest.kind, "federation": manifest.federation, "name": manifest.name, "time": manifest.time,
-    }  # fmt: skip
+        "kind": manifest.kind,
+        "federation": manifest.federation,
+        "name": manifest.name,
+        "time": manifest.time,
+    }

@@ -1,4 +1,4 @@
-"""``hansa runs``, ``stop``, ``resume``, ``forget``, ``fetch``: a federation's runs."""
+"""``hansa runs``, ``stop``, ``resume``, ``delete``, ``fetch``: a federation's runs."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import typer
 from hansa.cli.home import Home, date, hint, home_of, same_home, table, terminal
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
-from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
     from hansa.deployment.identity import Credentials
     from hansa.deployment.wire.api import RunView
+    from hansa.remote.download import Download
 
 DEFAULT_LIMIT = 20
 """The number of runs listed without ``--all``."""
@@ -26,6 +26,9 @@ _RESULT_FILES = {
     "part-*": "this party's part of the model",
     "result-*": "result",
 }
+_UNKNOWN_LOCATION = (
+    "no result was fetched, and a hub of release 0.2.0 does not record where it is: try hansa fetch on each node"
+)
 Run = Annotated[str, typer.Argument(metavar="RUN", help="A run ID, a unique prefix of it, or a unique name.")]
 
 
@@ -40,7 +43,8 @@ def list_runs(
     home_dir = home_of(home, "hansa runs")
     from hansa.deployment import client
 
-    runs, older = client.list_runs(client.credentials_at(home_dir), None if list_all else DEFAULT_LIMIT)
+    limit = None if list_all else DEFAULT_LIMIT
+    runs, older = client.list_runs(client.credentials_at(home_dir), limit)
     if json:
         emit([_run_to_json(view) for view in runs])
     else:
@@ -49,19 +53,26 @@ def list_runs(
             for view in runs
         ]
         show(table(rows, ("run", "name", "status", "round", "owner", "submitted", "cause"), terminal()))
+
     if older:
         hint(f"{older} older runs not shown; list them with: hansa runs --all{same_home(home)}")
 
 
 def _format_round(run: RunView) -> str:
-    return "" if run.round is None else f"{run.round}/{run.rounds}" if run.rounds else str(run.round)
+    if run.round is None:
+        return ""
+    return f"{run.round}/{run.rounds}" if run.rounds else str(run.round)
 
 
 def _format_cause(run: RunView) -> str:
     """Return why a run ended, or what it is waiting for."""
     from hansa.deployment.wire.waiting import describe_wait, name_party
 
-    return ": ".join(filter(None, [name_party(run, run.party), run.cause])) if run.cause else describe_wait(run)
+    if not run.cause:
+        return describe_wait(run)
+
+    party = name_party(run, run.party)
+    return f"{party}: {run.cause}" if party else run.cause
 
 
 def _run_to_json(run: RunView) -> dict[str, object]:
@@ -69,9 +80,8 @@ def _run_to_json(run: RunView) -> dict[str, object]:
     from hansa.deployment.wire.waiting import find_waits
 
     data: dict[str, object] = {name: getattr(run, name) for name in run.__struct_fields__}
-    participants = [
-        {name: getattr(participant, name) for name in participant.__struct_fields__} for participant in run.participants
-    ]
+    keys = ("party", "host", "answer", "reason", "connected")
+    participants = [{key: getattr(participant, key) for key in keys} for participant in run.participants]
     return {**data, "participants": participants, "waiting": [wait._asdict() for wait in find_waits(run)]}
 
 
@@ -82,90 +92,50 @@ def stop(run: Run, home: Home = None, json: Json = False) -> None:
     from hansa.deployment.wire import api
 
     credentials = client.credentials_at(home_dir)
-    name = client.find_run(credentials, run).run
-    client.ask(credentials, api.StopRun(name), api.Done)
+    run_id = client.find_run(credentials, run).run
+    client.ask(credentials, api.StopRun(run_id), api.Done)
+
     if json:
-        emit({"stopped": name})
+        emit({"stopped": run_id})
     else:
-        show(f"stopped {name}; resume it with: hansa resume {name[:6]}{same_home(home)}")
+        show(f"stopped {run_id}; resume it with: hansa resume {run_id[:6]}{same_home(home)}")
 
 
-def resume(
-    run: Run,
-    party: Annotated[
-        str,
-        typer.Option(
-            metavar="NAME", help="Instead, release this party from quarantine in a running run. Operators only."
-        ),
-    ] = "",
-    home: Home = None,
-    json: Json = False,
-) -> None:
+def resume(run: Run, home: Home = None, json: Json = False) -> None:
     """Resume a stopped or failed run from its last checkpoint.
 
     The nodes are asked to accept the run again.
     """
     home_dir = home_of(home, "hansa resume")
-    if party:
-        from hansa.cli.federation.quarantine import show_quarantine
-
-        show_quarantine(home_dir, run, json, party)
-        return
     from hansa.deployment import client
     from hansa.deployment.wire import api
 
     credentials = client.credentials_at(home_dir)
-    name = client.find_run(credentials, run).run
-    resumed = client.ask(credentials, api.ResumeRun(name), api.Submitted).run
+    run_id = client.find_run(credentials, run).run
+    resumed = client.ask(credentials, api.ResumeRun(run_id), api.Submitted).run
     if json:
-        emit({"resumed": name, "run": resumed})
+        emit({"resumed": run_id, "run": resumed})
         return
-    if resumed != name:
-        show(f"{name} cannot be resumed because a machine was restored from a backup; restarting it as run {resumed}")
+
+    if resumed != run_id:
+        show(f"{run_id} cannot be resumed because a machine was restored from a backup; restarting it as run {resumed}")
+
     show(f"resumed {resumed}; watch it: hansa watch {resumed[:6]}{same_home(home)}")
 
 
-def forget(
-    run: Annotated[
-        str,
-        typer.Argument(
-            metavar="RUN", help="A run ID or a unique prefix of it; with --party, the folder of a simulated run."
-        ),
-    ],
-    party: Annotated[str, typer.Option(metavar="NAME", help="Unlearn this party from a simulated run.")] = "",
-    out: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="With --party: the new run folder. Default: RUN-without-PARTY.")
-    ] = None,
-    epochs: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            help="With --party: local calibration epochs for a 'federaser' run. This unlearning is approximate.",
-        ),
-    ] = None,
-    home: Home = None,
-    json: Json = False,
-) -> None:
-    """Delete a run from the hub, or unlearn a party in a simulation.
+def delete(run: Run, home: Home = None, json: Json = False) -> None:
+    """Delete a finished run from the hub.
 
-    Deletes the run's model, metrics and checkpoints from the hub. Nodes, fetched folders and backups keep their copies.
-
-    With --party, retrains without that party into a new folder. Delete the old folder and all copies of its model yourself.
+    Deletes the run's model, metrics and checkpoints. Nodes, fetched folders and backups keep their copies.
     """
-    if party:
-        from hansa.cli.model.unlearn import unlearn_from_run
-
-        unlearn_from_run(Path(run), party, out, epochs, json)
-        return
-    if out is not None or epochs is not None:
-        raise ConfigError("--out and --epochs require --party")
-    home_dir = home_of(home, "hansa forget")
+    home_dir = home_of(home, "hansa delete")
     from hansa.deployment import client
     from hansa.deployment.wire import api
 
     credentials = client.credentials_at(home_dir)
     view = client.find_run(credentials, run)
     client.ask(credentials, api.ForgetRun(view.run), api.Done)
+
     if json:
         emit({"forgotten": view.run})
     else:
@@ -185,8 +155,6 @@ def fetch(
     columns and classes. Says where the run's other results are.
     """
     home_dir = home_of(home, "hansa fetch")
-    from hansa.artifacts.result_table import describe_answer, get_answer
-    from hansa.artifacts.saved_run import read_tail
     from hansa.deployment import client
     from hansa.monitoring.run_folder import numbered
     from hansa.remote.download import download, to_folder_name
@@ -195,23 +163,40 @@ def fetch(
     view = client.find_run(credentials, run)
     folder = numbered(out or Path("runs", f"{to_folder_name(view.name)}-*"))
     fetched = download(home_dir, credentials, view.run, folder, hint)
-    written, tables, here = fetched.files, fetched.tables, fetched.here
     if json:
-        emit({"folder": str(folder), "files": sorted(path.name for path in written)})
-        return
-    show(f"wrote {len(written)} files into {folder}")
-    results = [(label, path) for path in written for pattern, label in _RESULT_FILES.items() if path.match(pattern)]
-    for label, path in results:
-        show(f"{label}: {path}")
-    answer = get_answer(read_tail(folder).status, "text") if folder / "status.json" in written else ""
-    for line in (answer or describe_answer(tables.get("server")).get("text", "")).splitlines():
+        emit({"folder": str(folder), "files": sorted(path.name for path in fetched.files)})
+    else:
+        _print_download(credentials, view, folder, fetched)
+
+
+def _print_download(credentials: Credentials, view: RunView, folder: Path, fetched: Download) -> None:
+    """Print what was written, the answer of an analysis, where the other results are, and the privacy guarantees."""
+    from hansa.artifacts.result_table import describe_answer, get_answer
+    from hansa.artifacts.saved_run import read_tail
+
+    show(f"wrote {len(fetched.files)} files into {folder}")
+    labels = []
+    for path in fetched.files:
+        for pattern, label in _RESULT_FILES.items():
+            if path.match(pattern):
+                show(f"{label}: {path}")
+                labels.append(label)
+
+    tail = read_tail(folder) if folder / "status.json" in fetched.files else None
+    answer = "" if tail is None else get_answer(tail.status, "text")
+    if not answer:
+        answer = describe_answer(fetched.tables.get("server")).get("text", "")
+    for line in answer.splitlines():
         show(printable(line, 4000))
-    for sentence in _explain_remainder(credentials, view, here, [label for label, _ in results]):
+
+    for sentence in _explain_remainder(credentials, view, fetched.here, labels):
         show(printable(sentence, 1000))
-    statement = read_tail(folder).statement if folder / "status.json" in written else None
-    for guarantee in () if statement is None else statement.model_guarantees:
-        show(f"model guarantee: {printable(str(guarantee), 4000)}")
-    if folder / "report.html" in written:
+
+    if tail is not None and tail.statement is not None:
+        for guarantee in tail.statement.model_guarantees:
+            show(f"model guarantee: {printable(str(guarantee), 4000)}")
+
+    if folder / "report.html" in fetched.files:
         show(f"report: {folder / 'report.html'}")
 
 
@@ -224,23 +209,32 @@ def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> No
     hint(f"get {printable(describe_download(results))}: hansa fetch {run[:6]}{same_home(home)}")
     for sentence in describe_remainder(results, run):
         hint(printable(sentence, 1000))
+
     if is_split_model(results):
         hint(f"predict the rows that the guest binds as NAME: hansa predict {run[:6]} --data NAME{same_home(home)}")
 
 
-def _explain_remainder(credentials: Credentials, view: RunView, here: str, fetched: Sequence[str]) -> list[str]:
-    """Return sentences about the results that were not fetched; ``here`` is the node whose own results were read."""
+def _explain_remainder(credentials: Credentials, view: RunView, node: str, labels: Sequence[str]) -> list[str]:
+    """Return sentences about the results that were not fetched.
+
+    Args:
+        credentials: the fetching member's credentials.
+        view: the run.
+        node: the node whose own results were read.
+        labels: the kinds of result that were fetched, as ``_RESULT_FILES`` calls them.
+    """
     from hansa.deployment.results import describe_remainder, locate_results
 
     if view.status != "completed":
-        return [] if fetched else [f"no result was fetched: the run is {view.status}"]
-    if results := locate_results(credentials, view.run):
-        sentences = describe_remainder(results, view.run, here)
-        if _PERSONAL not in fetched and any(result.holds == _PERSONAL and here in result.hosts for result in results):
-            reason = "this party has no state from any round" if "model" in fetched else "it needs the global model"
-            sentences.append(f"no {_PERSONAL} was written: {reason}")
-        return sentences
-    unknown = (
-        "no result was fetched, and a hub of release 0.2.0 does not record where it is: try hansa fetch on each node"
-    )
-    return [] if fetched else [unknown]
+        return [] if labels else [f"no result was fetched: the run is {view.status}"]
+
+    results = locate_results(credentials, view.run)
+    if not results:
+        return [] if labels else [_UNKNOWN_LOCATION]
+
+    sentences = describe_remainder(results, view.run, node)
+    expects_personal_model = any(result.holds == _PERSONAL and node in result.hosts for result in results)
+    if expects_personal_model and _PERSONAL not in labels:
+        reason = "this party has no state from any round" if "model" in labels else "it needs the global model"
+        sentences.append(f"no {_PERSONAL} was written: {reason}")
+    return sentences

@@ -10,7 +10,6 @@ import typer
 
 from hansa.artifacts.strict_json import dumps
 from hansa.cli.federation.runs import Run, fetch, show_next_steps
-from hansa.cli.federation.watch_view import WatchView, event_to_json, format_event
 from hansa.cli.home import Home, date, hint, home_of, same_home
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
@@ -18,9 +17,11 @@ from hansa.core.patterns.progress import decode_progress
 from hansa.errors import Unreachable
 
 if TYPE_CHECKING:
+    from hansa.core.protocol import Progress
     from hansa.deployment.identity import Credentials
     from hansa.deployment.wire.api import Event, RunView
 
+_LOGGED_METRICS = 3
 Trackers = Annotated[
     list[str] | None,
     typer.Option("--tracker", metavar="NAME", help="Also log the rounds to tensorboard, mlflow or wandb. Repeatable."),
@@ -66,14 +67,17 @@ def follow(
     except Unreachable:
         hint(f"this does not end the run; once the hub is back: hansa watch {view.run[:6]}{same_home(home)}")
         raise
+
     if json:
         _emit_end_event(view)
+
     if view.status == "completed" and download:
         fetch(view.run, home=home, json=json)
     elif view.status == "completed" and not json:
         show_next_steps(credentials, view.run, home)
     elif view.remedy and not json:
         hint(f"hint: {printable(view.remedy, 4000)}")
+
     raise typer.Exit(0 if view.status == "completed" else 1)
 
 
@@ -85,12 +89,14 @@ def watch_until_end(
     Args:
         credentials, view, json, trackers: as in :func:`follow`.
     """
+    from hansa.cli.federation.watch_view import WatchView
     from hansa.deployment import client
     from hansa.remote.tracking import TrackerFeed, get_tracker_folder
 
     feed = TrackerFeed(credentials, view, trackers)
-    if {"tensorboard", "wandb"} & {*trackers}:
+    if {"tensorboard", "wandb"} & set(trackers):
         hint(f"tracker files: {get_tracker_folder(view)}")
+
     display = WatchView(view, json)
 
     def on_event(event: Event) -> None:
@@ -106,6 +112,7 @@ def watch_until_end(
         display.leave()
         feed.leave()
         raise
+
     view = client.find_run(credentials, view.run)
     display.end(view)
     feed.end(view)
@@ -114,41 +121,42 @@ def watch_until_end(
 
 def _emit_end_event(view: RunView) -> None:
     """Print how a run ended, as the last line of its events."""
-    ended = {"event": "end", "run": view.run, "status": view.status, "cause": view.cause, "party": view.party}
-    print(dumps({**ended, "remedy": view.remedy}), flush=True)
+    end_event = {
+        "event": "end",
+        "run": view.run,
+        "status": view.status,
+        "cause": view.cause,
+        "party": view.party,
+        "remedy": view.remedy,
+    }
+    print(dumps(end_event), flush=True)
 
 
-def logs(
-    run: Run,
-    quarantine: Annotated[
-        bool, typer.Option("--quarantine", help="List only the quarantined parties, with the round and the evidence.")
-    ] = False,
-    home: Home = None,
-    json: Json = False,
-) -> None:
+def logs(run: Run, home: Home = None, json: Json = False) -> None:
     """Print a run's event log."""
     home_dir = home_of(home, "hansa logs")
-    if quarantine:
-        from hansa.cli.federation.quarantine import show_quarantine
-
-        show_quarantine(home_dir, run, json)
-        return
+    from hansa.cli.federation.watch_view import event_to_json, format_event
     from hansa.deployment import client
 
     credentials = client.credentials_at(home_dir)
-    history: list[Event] = []
-    client.watch(credentials, client.find_run(credentials, run).run, history.append, follow=False)
-    events = [(event, None if event.progress is None else decode_progress(event.progress)) for event in history]
+    run_id = client.find_run(credentials, run).run
+    events: list[Event] = []
+    client.watch(credentials, run_id, events.append, follow=False)
+
+    reports = [None if event.progress is None else decode_progress(event.progress) for event in events]
     if json:
-        emit([event_to_json(event, progress) for event, progress in events])
+        emit([event_to_json(event, progress) for event, progress in zip(events, reports, strict=True)])
         return
-    for event, progress in events:
-        # The hub states the epsilon with its scope when the run completes.
-        shown = [] if progress is None else [m for m in progress.metrics.items() if not m[0].startswith("epsilon")]
-        metrics = "  ".join(f"{printable(name)} {value:.4f}" for name, value in shown[:3])
-        line = (
-            f"round {event.round}  {metrics}  {printable(event.text, 4000)}"
-            if progress is not None
-            else format_event(event)
-        )
+
+    for event, progress in zip(events, reports, strict=True):
+        line = format_event(event) if progress is None else _format_round(event, progress)
         show(f"{date(event.time)}  {line}".rstrip())
+
+
+def _format_round(event: Event, progress: Progress) -> str:
+    """Return the log line of a round, with its first few metrics."""
+    # Epsilon is omitted, because the hub states it with its scope when the run completes.
+    metrics = [
+        f"{printable(name)} {value:.4f}" for name, value in progress.metrics.items() if not name.startswith("epsilon")
+    ]
+    return f"round {event.round}  {'  '.join(metrics[:_LOGGED_METRICS])}  {printable(event.text, 4000)}"

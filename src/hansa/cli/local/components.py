@@ -103,10 +103,13 @@ def list_components(kind: str) -> list[Component]:
     """Return the entries of a registry group in the registry's order, without importing any."""
     described = catalog.describe(kind)
     positions = {name: position for position, name in enumerate(described)}
-    return [
-        Component(kind, name, location, *described.get(name, (THIRD_PARTY, "")), positions.get(name, len(positions)))
-        for name, location in registry.names(kind).items()
-    ]
+
+    components = []
+    for name, location in registry.names(kind).items():
+        family, summary = described.get(name, (THIRD_PARTY, ""))
+        position = positions.get(name, len(positions))  # Third-party entries come last.
+        components.append(Component(kind, name, location, family=family, catalog_summary=summary, position=position))
+    return components
 
 
 def first_sentence(docstring: str) -> str:
@@ -122,11 +125,14 @@ def first_sentence(docstring: str) -> str:
 
 def _module_docstring(entry: Any) -> str:
     module = inspect.getmodule(entry)
-    return "" if module is None else module.__doc__ or ""
+    if module is None:
+        return ""
+    return module.__doc__ or ""
 
 
 def _describe_settings(entry: Any) -> tuple[dict[str, Any], ...]:
-    renames, rows = renames_of(entry), []
+    renames = renames_of(entry)
+    rows = []
     for setting in settings(entry):
         default = None if setting.default is REQUIRED else setting.default
         rows.append(
@@ -139,6 +145,7 @@ def _describe_settings(entry: Any) -> tuple[dict[str, Any], ...]:
                 "about": setting.about,
             }
         )
+
     return tuple(rows)
 
 
@@ -146,17 +153,22 @@ def _expand(value: Any, *, standard: bool) -> Any:
     """Return a default as plain data with its nested defaults; a component with only default settings is just its name."""
     if not is_dataclass(value) or isinstance(value, type):
         return schema.write(value)
+
     name = schema.type_name(type(value))
-    is_default = name is not None and [*schema.write(value)] == ["name"]
+    is_default = name is not None and list(schema.write(value)) == ["name"]
     if name is not None and standard:
-        name = registry.standard_name("protocols", registry.standard_name("stages", name))
+        name = schema.display_name(type(value))
     if is_default:
         return name
+
     renames = renames_of(type(value))
-    key, spell = (renames.standard, renames.standard_value) if standard else (renames.former, renames.former_value)
-    table = {
-        key(field.name): _expand(spell(field.name, getattr(value, field.name)), standard=standard)
-        for field in fields(value)
-        if field.init
-    }
-    return ({"name": name} if name else {}) | {key: inner for key, inner in table.items() if inner is not None}
+    spell_key = renames.standard if standard else renames.former
+    spell_value = renames.standard_value if standard else renames.former_value
+    nested = {}
+    for field in fields(value):
+        if field.init:
+            default = spell_value(field.name, getattr(value, field.name))
+            nested[spell_key(field.name)] = _expand(default, standard=standard)
+
+    table = {"name": name} if name else {}
+    return table | {key: default for key, default in nested.items() if default is not None}

@@ -1,4 +1,4 @@
-"""``hansa model mark``, ``teach``, ``ask``, ``questions`` and ``check``: white-box and trigger-set watermarks (experimental)."""
+"""The implementation of ``hansa watermark``: key files, embedding and detection."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import typer
 
 from hansa.artifacts import model_file
 from hansa.artifacts.saved_run import read_run
-from hansa.cli.model.secret_files import read_text, write_secret
+from hansa.cli.model.files import read_text, resolve_model_file, write_secret
 from hansa.cli.output import emit, show
 from hansa.core.file_format import FileFormat
 from hansa.core.learner import SupportsPredict
@@ -50,23 +50,29 @@ def train_on_trigger_set(run: Path, key: Path, out: Path, shape: Sequence[int], 
     saved = read_run(run)
     if not isinstance(saved.learner, SupportsPredict):
         raise ConfigError(f"a trigger set needs predictions, which {type(saved.learner).__name__} does not support")
+
     scores = saved.learner.predict(saved.params, np.zeros((1, *shape), np.float32))
     if scores.ndim != 2 or scores.shape[1] < 2:
         raise ConfigError(f"a trigger set needs a classifier, but the model of {run} has no classes")
+
     triggers = TriggerSet(secrets.token_bytes(32), tuple(shape), scores.shape[1])
     params = triggers.taught(saved.learner, saved.params)
-    _write_model_and_key(resolve_model_file(run), out, params, key, _serialize(triggers), json)
+    _write_model_and_key(
+        source=resolve_model_file(run), out=out, params=params, key=key, key_text=_serialize(triggers), json=json
+    )
 
 
 def _write_model_and_key(source: Path, out: Path, params: Params, key: Path, key_text: str, json: bool) -> None:
     if out.exists():
         raise ConfigError(f"{out} already exists; choose another --out")
+
     model_file.copy(source, out, params)
     try:
         write_secret(key, key_text)
     except ConfigError:
         out.unlink()  # the watermark cannot be detected without its key
         raise
+
     if json:
         emit({"model": str(out), "key": str(key)})
     else:
@@ -77,12 +83,14 @@ def generate_trigger_set(key: Path, out: Path, shape: Sequence[int], classes: in
     """Write a new key, and its labelled trigger set for a server that trains on it in every round."""
     triggers = TriggerSet(secrets.token_bytes(32), tuple(shape), classes)
     write_secret(key, _serialize(triggers))
+
     try:
         with open(os.open(out, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             np.savez(file, x=triggers.questions, y=triggers.answers)
     except OSError as error:
         key.unlink()  # so that the command can be repeated
         raise ConfigError(f"{out} cannot be written: {error.strerror}") from None
+
     if json:
         emit({"key": str(key), "questions": str(out)})
     else:
@@ -100,8 +108,9 @@ def export_trigger_inputs(key: Path, out: Path, json: bool) -> None:
     triggers = _read_key(key)
     if isinstance(triggers, Watermark):
         raise ConfigError(
-            f"{key} is a white-box watermark key and has no trigger set; use one from 'hansa model teach'"
+            f"{key} is a white-box watermark key and has no trigger set; use one from 'hansa watermark embed --trigger-set'"
         )
+
     try:
         with out.open("xb") as file:
             np.save(file, triggers.questions)
@@ -109,6 +118,7 @@ def export_trigger_inputs(key: Path, out: Path, json: bool) -> None:
         raise ConfigError(f"{out} already exists; choose another --out") from None
     except OSError as error:
         raise ConfigError(f"{out} cannot be written: {error.strerror}") from None
+
     if json:
         emit({"questions": str(out), "shape": triggers.questions.shape})
     else:
@@ -143,8 +153,9 @@ def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
     results = [_test(suspect, predictions, name, mark) for name, mark in keys.items() if isinstance(mark, kind)]
     if not results:
         raise ConfigError(
-            f"{key} has no key for {content}, which {suspect} holds: keys from 'mark' test weights, keys from 'teach' and 'ask' test predictions"
+            f"{key} has no key for {content}, which {suspect} holds: white-box keys test weights, and trigger-set keys test predictions"
         )
+
     hits = [result for result in results if result.detected]
     if json:
         checked = [
@@ -157,6 +168,7 @@ def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
         for result in hits or [min(results, key=lambda result: result.p_value)]:
             significance = f"p-value {result.p_value:.1e}"
             show(f"{suspect} {verdict} of {result.key}: {result.matches} of {result.total} match, {significance}")
+
     if not hits:
         raise typer.Exit(1)
 
@@ -165,11 +177,21 @@ def _test(suspect: Path, predictions: Array | None, name: str, mark: WatermarkKe
     if isinstance(mark, Watermark):
         matches = mark.matches(model_file.load_tensors(resolve_model_file(suspect)))
         p_value = watermark.false_claim(matches)
-        return Detection(name, matches, watermark.BITS, p_value, p_value <= watermark.FALSE_CLAIM)
+        return Detection(
+            key=name, matches=matches, total=watermark.BITS, p_value=p_value, detected=p_value <= watermark.FALSE_CLAIM
+        )
+
     assert predictions is not None
     matches = mark.right(predictions)
     p_value = trigger_set.unlikely(matches, mark.classes)
-    return Detection(name, matches, trigger_set.QUESTIONS, p_value, p_value <= trigger_set.FALSE_CLAIM)
+
+    return Detection(
+        key=name,
+        matches=matches,
+        total=trigger_set.QUESTIONS,
+        p_value=p_value,
+        detected=p_value <= trigger_set.FALSE_CLAIM,
+    )
 
 
 def _read_predictions(suspect: Path) -> Array | None:
@@ -179,11 +201,6 @@ def _read_predictions(suspect: Path) -> Array | None:
     words = suspect.read_bytes().split()
     are_labels = bool(words) and all(word.isdigit() and len(word) <= _MAX_LABEL_DIGITS for word in words)
     return np.array([int(word) for word in words]) if are_labels else None
-
-
-def resolve_model_file(model: Path) -> Path:
-    """Return the model file in a run folder, or the path itself if it is no folder."""
-    return model / model_file.FILE if model.is_dir() else model
 
 
 def _read_key(path: Path) -> WatermarkKey:
@@ -199,4 +216,4 @@ def _read_key(path: Path) -> WatermarkKey:
                 return TriggerSet(bytes.fromhex(secret), tuple(map(int, shape)), classes)
     except (ValueError, TypeError):
         pass
-    raise ConfigError(f"{path} is not a watermark key; 'hansa model mark', 'teach' and 'ask' write one")
+    raise ConfigError(f"{path} is not a watermark key; 'hansa watermark embed' and 'make-triggers' write one")

@@ -26,8 +26,15 @@ from hansa.crypto.attestation.dcap import INTEL_ROOTS, Collateral, Layout, requi
 from hansa.crypto.attestation.measurements import require_measurements
 from hansa.errors import TrustError
 
-_LAYOUT: Final = Layout("SGX version 3", bytes.fromhex("0300020000000000"), 384, False, ("SGX", "QE"))
-_DEBUG: Final = 1 << 1
+_LAYOUT: Final = Layout(
+    name="SGX version 3",
+    prefix=bytes.fromhex("0300020000000000"),
+    body_bytes=384,
+    tcb_info_id="SGX",
+    qe_identity_id="QE",
+    nested=False,
+)
+_DEBUG: Final = 1 << 1  # in the first byte of the enclave's attributes
 
 
 @final
@@ -62,12 +69,17 @@ class SgxReport:
 
 def read_enclave(body: bytes) -> SgxReport:
     """Parse a 384-byte enclave report body without verifying it."""
-    return SgxReport(body[48:64], body[64:96], body[320:384])
+    return SgxReport(attributes=body[48:64], measurement=body[64:96], data=body[320:384])
 
 
 def verify_sgx(
-    quote: bytes, collateral: Collateral, policy: SgxPolicy, data: bytes, at: datetime, roots: Mapping[str, str] = INTEL_ROOTS
-) -> SgxReport:  # fmt: skip
+    quote: bytes,
+    collateral: Collateral,
+    policy: SgxPolicy,
+    data: bytes,
+    at: datetime,
+    roots: Mapping[str, str] = INTEL_ROOTS,
+) -> SgxReport:
     """Verify an SGX quote, and return its report body.
 
     *Guarantee.* An Intel processor with an accepted TCB status runs an enclave with an accepted measurement, and that
@@ -86,6 +98,7 @@ def verify_sgx(
     """
     verified = verify_quote(quote, _LAYOUT, collateral, at, roots)
     require_statuses(verified, policy.statuses)
+
     enclave = read_enclave(verified.body)
     if enclave.data != data:
         raise TrustError("the quote is bound to another nonce, connection or plan; ask the machine for a new one")
@@ -93,4 +106,5 @@ def verify_sgx(
         raise TrustError("the enclave's attributes let its host read its memory by a debugger")
     if enclave.measurement.hex() not in policy.measurements:
         raise TrustError(f"the policy does not list the enclave's measurement {enclave.measurement.hex()}")
+
     return enclave

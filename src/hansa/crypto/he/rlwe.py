@@ -20,6 +20,7 @@ References:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final, Literal, TypeAlias
@@ -57,7 +58,8 @@ def ring_dimension(bits: int, level: Level) -> int:
     >>> ring_dimension(32, "128-bit"), ring_dimension(48, "128-bit"), ring_dimension(48, "256-bit")
     (2048, 4096, 8192)
     """
-    return next(size for size, max_bits in MAX_MODULUS_BITS[level].items() if bits + _NOISE_BITS <= max_bits)
+    modulus_bits = bits + _NOISE_BITS
+    return next(size for size, max_bits in MAX_MODULUS_BITS[level].items() if modulus_bits <= max_bits)
 
 
 def draw_key(secret: bytes, size: int) -> Array:
@@ -81,28 +83,29 @@ def encrypt(words: Array, bits: int, secret: bytes, public: bytes, size: int) ->
         public: the 32-byte seed of a, shared by all ciphertexts of this sum and by no others.
         size: the ring dimension n.
     """
-    ciphertext, key_fft, modulus_bits = (
-        np.empty(words.size, np.uint64),
-        _negacyclic_fft(draw_key(secret, size)),
-        bits + _NOISE_BITS,
-    )
+    ciphertext = np.empty(words.size, np.uint64)
+    key_fft = _negacyclic_fft(draw_key(secret, size))
+    modulus_bits = bits + _NOISE_BITS
     for index, chunk in enumerate(_chunks(words.size, size)):
         block = _multiply_by_key(key_fft, subkey(public, "factors", index), words[chunk].size, modulus_bits)
         block += _sample_binomial(subkey(secret, "noise", index), block.size).view(np.uint64)
         block += words[chunk] << np.uint64(_NOISE_BITS)
         ciphertext[chunk] = block & _mask(modulus_bits)
+
     return ciphertext
 
 
 def decrypt(total: Array, bits: int, key: Array, public: bytes) -> Array:
     """Decrypt a sum of ciphertexts with the sum of their keys; return the sum of the words modulo ``2**bits``."""
-    words, key_fft = np.empty(total.size, np.uint64), _negacyclic_fft(key)
+    words = np.empty(total.size, np.uint64)
+    key_fft = _negacyclic_fft(key)
+    modulus_bits = bits + _NOISE_BITS
     for index, chunk in enumerate(_chunks(total.size, key.size)):
-        noisy = total[chunk] - _multiply_by_key(
-            key_fft, subkey(public, "factors", index), total[chunk].size, bits + _NOISE_BITS
-        )
-        noisy += np.uint64(1 << (_NOISE_BITS - 1))
+        a_times_s = _multiply_by_key(key_fft, subkey(public, "factors", index), total[chunk].size, modulus_bits)
+        noisy = total[chunk] - a_times_s
+        noisy += np.uint64(1 << (_NOISE_BITS - 1))  # so that the shift rounds to the nearest word
         words[chunk] = (noisy >> np.uint64(_NOISE_BITS)) & _mask(bits)
+
     return words
 
 
@@ -115,12 +118,16 @@ def _chunks(count: int, size: int) -> Iterator[slice]:
 def _multiply_by_key(key_fft: Array, public: bytes, count: int, bits: int) -> Array:
     """Return the first ``count`` coefficients of the products a s; only their low ``bits`` bits are valid."""
     size = 2 * key_fft.size
-    a = np.frombuffer(keystream(public, 8 * size * -(-count // size)), "<u8").reshape(-1, size)
+    polynomials = math.ceil(count / size)
+    a = np.frombuffer(keystream(public, 8 * size * polynomials), "<u8").reshape(-1, size)
+
+    # The FFT is exact only for small coefficients, so a is multiplied limb by limb.
     products = np.zeros(a.shape, np.uint64)
     for shift in range(0, bits, _LIMB_BITS):
         limbs = (a >> np.uint64(shift)) & _mask(min(_LIMB_BITS, bits - shift))
         product = _negacyclic_ifft(_negacyclic_fft(limbs) * key_fft).view(np.uint64)
         products += np.left_shift(product, np.uint64(shift), out=product)
+
     return products.ravel()[:count]
 
 
@@ -128,8 +135,10 @@ def _negacyclic_fft(polynomials: Array) -> Array:
     """Evaluate polynomials at one root of X^n + 1 from each conjugate pair, where products are pointwise."""
     half = polynomials.shape[-1] // 2
     folded = np.empty((*polynomials.shape[:-1], half), np.complex128)
-    folded.real, folded.imag = polynomials[..., :half], polynomials[..., half:]
+    folded.real = polynomials[..., :half]
+    folded.imag = polynomials[..., half:]
     folded *= _twist(half)
+
     return np.fft.ifft(folded, norm="forward")
 
 
@@ -140,18 +149,23 @@ def _negacyclic_ifft(values: Array) -> Array:
     folded *= _twist(half).conj()
     parts = np.rint(folded.view(np.float64)).reshape(*values.shape, 2)
     coefficients = np.empty((*values.shape[:-1], 2 * half), np.int64)
-    coefficients[..., :half], coefficients[..., half:] = parts[..., 0], parts[..., 1]
+    coefficients[..., :half] = parts[..., 0]
+    coefficients[..., half:] = parts[..., 1]
+
     return coefficients
 
 
 @lru_cache(maxsize=4)
 def _twist(half: int) -> Array:
+    """Return the first ``half`` powers of a primitive 2n-th root of unity, which make a cyclic FFT negacyclic."""
     return np.exp(0.5j * np.pi / half * np.arange(half))
 
 
 def _sample_binomial(key: bytes, count: int) -> Array:
     """Sample from the centered binomial distribution, int64 of shape (count,)."""
-    heads = np.bitwise_count(np.frombuffer(keystream(key, _BINOMIAL_FLIPS // 8 * count), np.uint64))
+    # Each sample counts the set bits in two 64-bit words.
+    words = np.frombuffer(keystream(key, _BINOMIAL_FLIPS // 8 * count), np.uint64)
+    heads = np.bitwise_count(words)
     samples: Array = (heads[::2] + heads[1::2]).astype(np.int64)
     samples -= _BINOMIAL_FLIPS // 2
     return samples

@@ -33,7 +33,9 @@ from hansa.errors import AuditError
 MAX_NOTE: Final = 1 << 16
 """The maximum length of a note in characters."""
 
-_NOTE, _COSIGNATURE = b"\x01", b"\x04"  # C2SP signature type bytes
+# C2SP signature type bytes
+_NOTE = b"\x01"
+_COSIGNATURE = b"\x04"
 _SIZE: Final = re.compile(r"0|[1-9][0-9]{0,18}")
 _SIGNATURE: Final = re.compile(r"— (\S+) ([A-Za-z0-9+/]+={0,2})")
 _KEY: Final = re.compile(r"([^\s+\ud800-\udfff]{1,255})\+([0-9a-f]{8})\+([A-Za-z0-9+/]+={0,2})")
@@ -81,19 +83,29 @@ def read_key(text: str, *, witness: bool = False) -> tuple[str, Ed25519PublicKey
     Raises:
         AuditError: it is malformed, or its key ID does not match.
     """
-    parsed = _KEY.fullmatch(text.strip())
-    raw, kind = decode_base64(parsed[3]) if parsed else b"", _COSIGNATURE if witness else _NOTE
-    if parsed and len(raw) == 33 and raw[:1] == kind:
-        key = Ed25519PublicKey.from_public_bytes(raw[1:])
-        if _key_id(parsed[1], kind, key).hex() == parsed[2]:
-            return parsed[1], key
     role = "witness" if witness else "log"
-    if parsed and len(raw) > 32 and raw[:1] != kind:
+    kind = _COSIGNATURE if witness else _NOTE
+    malformed = AuditError(f"invalid {role} verifier key: expected <name>+<8 hex digits>+<base64 key>")
+
+    parsed = _KEY.fullmatch(text.strip())
+    if parsed is None:
+        raise malformed
+    name, key_id, encoded = parsed.groups()
+
+    # The encoded key is one byte for the signature type, and then the 32 bytes of an Ed25519 key.
+    raw = decode_base64(encoded)
+    if len(raw) > 32 and raw[:1] != kind:
         raise AuditError(
             f"invalid {role} verifier key: its signature type is 0x{raw[0]:02x}, and only Ed25519 (0x{kind.hex()}) is "
             f"supported for a {role}"
         )
-    raise AuditError(f"invalid {role} verifier key: expected <name>+<8 hex digits>+<base64 key>")
+    if len(raw) != 33:
+        raise malformed
+
+    key = Ed25519PublicKey.from_public_bytes(raw[1:])
+    if _key_id(name, kind, key).hex() != key_id:
+        raise malformed
+    return name, key
 
 
 def read_log_key(line: str) -> tuple[str, Ed25519PublicKey]:
@@ -142,6 +154,7 @@ def open_checkpoint(note: str, key: Ed25519PublicKey) -> Checkpoint:
         if raw[:4] == _key_id(name, _NOTE, key):
             _verify(key, raw[4:], text, name)
             return checkpoint
+
     raise AuditError(f"the note is not signed by the key that is trusted for {checkpoint.origin!a}")
 
 
@@ -151,7 +164,11 @@ def find_key_name(note: str, key: Ed25519PublicKey) -> str:
     Raises:
         AuditError: the note is malformed.
     """
-    return next((name for name, raw in _parse_note(note)[1] if raw[:4] == _key_id(name, _NOTE, key)), "")
+    _, signatures = _parse_note(note)
+    for name, raw in signatures:
+        if raw[:4] == _key_id(name, _NOTE, key):
+            return name
+    return ""
 
 
 def read_checkpoint(note: str) -> Checkpoint:
@@ -160,13 +177,15 @@ def read_checkpoint(note: str) -> Checkpoint:
     Raises:
         AuditError: the checkpoint is malformed.
     """
-    return _parse_checkpoint(_parse_note(note)[0])
+    text, _ = _parse_note(note)
+    return _parse_checkpoint(text)
 
 
 def _parse_checkpoint(text: str) -> Checkpoint:
     lines = text.split("\n")[:-1]  # extension lines are signed, but opaque
     if len(lines) < 3 or not all(lines) or not _SIZE.fullmatch(lines[1]):
         raise AuditError("malformed checkpoint: expected non-empty lines, first the log's origin, size and root hash")
+
     root = decode_base64(lines[2])
     if len(root) != HASH_BYTES:
         raise AuditError(f"malformed checkpoint: the root hash must have {HASH_BYTES} bytes, got {len(root)}")
@@ -185,12 +204,14 @@ def cosign(note: str, name: str, key: Ed25519PrivateKey, time: int) -> str:
     Raises:
         AuditError: note and line together would exceed :data:`MAX_NOTE`, so the witness could not read them back.
     """
-    signature = time.to_bytes(8, "big") + key.sign(_cosigned_message(_parse_note(note)[0], time).encode())
+    text, _ = _parse_note(note)
+    signature = time.to_bytes(8, "big") + key.sign(_cosigned_message(text, time).encode())
     line = _format_signature(name, key, _COSIGNATURE, signature)
     if len(note) + len(line) > MAX_NOTE:
         raise AuditError(
             f"note too long to cosign: {len(note)} characters, and the limit with the cosignature is {MAX_NOTE}"
         )
+
     return line
 
 
@@ -215,6 +236,7 @@ def verify_cosignature(note: str, name: str, key: Ed25519PublicKey) -> int:
     time = int.from_bytes(signature[:8], "big")
     if time > _MAX_TIMESTAMP:
         raise AuditError(f"the cosignature of {name!a} has an invalid timestamp {time}")
+
     _verify(key, signature[8:], _cosigned_message(text, time), name)
     return time
 
@@ -238,6 +260,7 @@ def _signature_line(name: str, raw: bytes) -> str:
 
 
 def _key_id(name: str, kind: bytes, key: Ed25519PublicKey) -> bytes:
+    """Return the 4 bytes that precede each signature by this key."""
     return hashlib.sha256(name.encode() + b"\n" + kind + key.public_bytes_raw()).digest()[:4]
 
 
@@ -248,6 +271,7 @@ def _find_signature(note: str, name: str, key: Ed25519PublicKey, kind: bytes) ->
     for signer, raw in signatures:
         if signer == name and raw[:4] == key_id:
             return text, raw[4:]
+
     raise AuditError(f"the note is not signed by the key that is trusted for {name!a}")
 
 
@@ -261,12 +285,14 @@ def _parse_note(note: str) -> tuple[str, list[tuple[str, bytes]]]:
         or re.search(r"[\x00-\x09\x0b-\x1f\ud800-\udfff]", note)  # a lone surrogate has no UTF-8 encoding
     ):
         raise AuditError("malformed signed note: expected text, an empty line and signatures")
+
     signatures = []
     for line in signature_block[:-1].split("\n"):
         parsed = _SIGNATURE.fullmatch(line)
         if parsed is None:
             raise AuditError("malformed signed note: a signature line needs a key name and a base64 signature")
         signatures.append((parsed[1], decode_base64(parsed[2])))
+
     return text + "\n", signatures
 
 

@@ -35,9 +35,12 @@ def get_limit(variable: str, default: int) -> int:
     text = os.environ.get(variable, "")
     if not text:
         return default
+
     with suppress(ValueError, OverflowError):
-        if (limit := int(float(text))) > 0:
+        limit = int(float(text))
+        if limit > 0:
             return limit
+
     raise DataError(f"the environment variable {variable} must be a positive number, not {text!r}")
 
 
@@ -67,13 +70,15 @@ def get_memory_limit() -> int:
         for path in _CGROUP_LIMITS:
             with suppress(OSError, ValueError):
                 limits.append(int(Path(path).read_bytes()))
+
     return min(limit for limit in limits if limit > 0)
 
 
 def get_max_decompressed_bytes(file_size: int, *, is_text: bool) -> int:
     """Return the maximum decompressed size of a file."""
     by_ratio = max(_MIN_DECOMPRESSED_BYTES, MAX_COMPRESSION_RATIO * file_size)
-    by_memory = max(get_memory_limit() // (4 if is_text else 2), 2 * file_size)
+    memory_divisor = 4 if is_text else 2
+    by_memory = max(get_memory_limit() // memory_divisor, 2 * file_size)
     return get_limit("HANSA_MAX_DECOMPRESSED_BYTES", min(by_ratio, by_memory))
 
 
@@ -89,7 +94,8 @@ def check_decompressed_size(path: Path, size: int, limit: int | None = None) -> 
 
 def check_columns(name: str | Path, columns: int) -> None:
     """Raise if a table has too many columns."""
-    if columns > (limit := get_max_columns()):
+    limit = get_max_columns()
+    if columns > limit:
         raise DataError(
             f"{name} has {columns:,} columns, more than the limit of {limit:,}; keep fewer columns, or raise the "
             "environment variable HANSA_MAX_COLUMNS"
@@ -101,17 +107,23 @@ def check_one_hot_size(rows: int, widths: Mapping[str, int], itemsize: int) -> N
     features = sum(widths.values())
     if features <= len(widths):
         return
+
     size = rows * features * itemsize
-    if features > (limit := get_max_columns()):
-        excess, variable = f"{limit:,} features", "HANSA_MAX_COLUMNS"
-    elif size > (limit := get_limit("HANSA_MAX_FEATURE_BYTES", get_memory_limit() // 2)):
-        excess, variable = _format_bytes(limit), "HANSA_MAX_FEATURE_BYTES"
+    max_features = get_max_columns()
+    if features > max_features:
+        exceeded_limit = f"{max_features:,} features"
+        variable = "HANSA_MAX_COLUMNS"
     else:
-        return
+        variable = "HANSA_MAX_FEATURE_BYTES"
+        max_bytes = get_limit(variable, get_memory_limit() // 2)
+        if size <= max_bytes:
+            return
+        exceeded_limit = _format_bytes(max_bytes)
+
     widest = max(widths, key=widths.__getitem__)
     raise DataError(
         f"one-hot encoding gives {rows:,} rows of {features:,} features ({_format_bytes(size)}), more than the limit of "
-        f"{excess}; use categories=ordinal, exclude the widest column with drop={widest}, or raise the environment "
+        f"{exceeded_limit}; use categories=ordinal, exclude the widest column with drop={widest}, or raise the environment "
         f"variable {variable}"
     )
 
@@ -130,10 +142,8 @@ def report_memory_error(name: str) -> Iterator[None]:
 
 
 def _format_bytes(size: int) -> str:
-    return (
-        f"{size / 2**30:,.1f} GiB"
-        if size >= 2**30
-        else f"{size / 2**20:,.0f} MiB"
-        if size >= 2**20
-        else f"{size:,} bytes"
-    )
+    if size >= 2**30:
+        return f"{size / 2**30:,.1f} GiB"
+    if size >= 2**20:
+        return f"{size / 2**20:,.0f} MiB"
+    return f"{size:,} bytes"

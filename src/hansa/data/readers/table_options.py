@@ -6,12 +6,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import final
 
+from hansa.config.aliases import accepts_former_spellings
+from hansa.config.spellings import renames_of
 from hansa.data.codebook import Code
 from hansa.data.readers.value_format import ValueFormat
 from hansa.data.train_test_split import get_split_column
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class TableOptions:
     """The parsed options of the ``csv:`` and ``parquet:`` sources, which define how a table becomes a dataset.
@@ -57,6 +60,10 @@ class TableOptions:
     encoded: frozenset[str] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        renames = renames_of(TableOptions)
+        for option in renames.values:
+            object.__setattr__(self, option, renames.former_value(option, getattr(self, option)))
+
         object.__setattr__(self, "encoded", frozenset(self.encode))  # a wide table has too many names to scan
 
     def is_categorical(self, column: str) -> bool:
@@ -77,10 +84,16 @@ class TableOptions:
             ("exposure", self.exposure),
         )
         multi_valued: list[tuple[str, Iterable[str]]] = [
-            ("ids", self.ids), ("drop", self.drop), ("encode", self.encode), ("parse_dates", self.spelling.parse_dates), ("codebook", self.codebook)
-        ]  # fmt: skip
+            ("ids", self.ids),
+            ("drop", self.drop),
+            ("encode", self.encode),
+            ("parse_dates", self.spelling.parse_dates),
+            ("codebook", self.codebook),
+        ]
         if isinstance(self.spelling.na_values, Mapping):
             multi_valued.append(("na_values", self.spelling.na_values))
-        return [(option, column) for option, column in single_valued if column] + [
-            (option, column) for option, columns in multi_valued for column in columns
-        ]
+
+        pairs = [(option, column) for option, column in single_valued if column]
+        for option, columns in multi_valued:
+            pairs += [(option, column) for column in columns]
+        return pairs

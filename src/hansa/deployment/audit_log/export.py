@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -43,6 +45,7 @@ def export(path: Path, folder: Path, signer: Ed25519PublicKey) -> int:
         write_private(folder / "checkpoint", note.encode(), replace=True)
     except OSError as error:
         raise store_error(folder, error) from error
+
     return len(tree)
 
 
@@ -63,22 +66,27 @@ def _load_verified(path: Path, signer: Ed25519PublicKey) -> tuple[str, list[byte
     """Return a log's checkpoint with the records and Merkle tree that it covers; the log may grow concurrently."""
     note = signed_note(path)
     head = open_checkpoint(note, signer)
-    lines = [line for _, (_, line) in zip(range(head.size), read(path), strict=False)]
+    lines = [line for _, line in islice(read(path), min(head.size, sys.maxsize))]
     tree = MerkleTree(lines)
     if len(tree) != head.size or tree.root() != head.root:
         raise AuditError(f"{path} does not match its signed checkpoint; see: hansa audit verify")
+
     return note, lines, tree
 
 
 def _tiles(tree: MerkleTree, lines: list[bytes]) -> Iterator[tuple[str, bytes]]:
+    """Yield the path and content of each tile: the records with a length prefix each, then the hashes of each level."""
     for tile, start, width in _tile_ranges(len(lines)):
         entries = lines[start : start + width]
         yield f"entries/{tile}", b"".join(len(line).to_bytes(2, "big") + line for line in entries)
-    level, count = 0, len(lines)
+
+    level = 0
+    count = len(lines)
     while count:
         for tile, start, width in _tile_ranges(count):
             yield f"{level}/{tile}", tree.tile(level, start // TILE_WIDTH, width)
-        level, count = level + 1, count // TILE_WIDTH
+        level += 1
+        count //= TILE_WIDTH
 
 
 def _tile_ranges(count: int) -> Iterator[tuple[str, int, int]]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import re
+from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from io import BufferedReader
@@ -41,8 +42,11 @@ MAX_LINE: Final = 1 << 16
 """Maximum size of a record, in bytes."""
 FORMAT: Final = "hansa.audit/2"
 """The format that a log names in its first record."""
-LOG_FILE, HEAD_FILE, COSIGNED = "audit.log", "audit.head", "cosigned"
-"""The log, its signed checkpoint, and the folder of checkpoints that members have cosigned."""
+LOG_FILE = "audit.log"
+HEAD_FILE = "audit.head"
+"""The log's signed checkpoint."""
+COSIGNED = "cosigned"
+"""The folder of checkpoints that members have cosigned."""
 ZERO_HASH: Final = "0" * 64
 """The ``previous`` hash of the first record."""
 
@@ -77,8 +81,10 @@ class Head:
         if "\n" in text.strip():
             checkpoint = read_checkpoint(text)
             return Head(checkpoint.size, checkpoint.root.hex())
+
         if not re.fullmatch(r"[0-9]{1,18}:[0-9a-f]{64}", text.strip()):
             raise AuditError(f"invalid tree head {text[:100]!a}; expected SIZE:HASH with 64 hexadecimal digits")
+
         n, _, digest = text.strip().partition(":")
         return Head(int(n), digest)
 
@@ -138,22 +144,31 @@ def verify(path: Path, head: Head | None = None, *, signer: Ed25519PublicKey | N
         if head is not None and not contains_head:
             raise AuditError(f"{path}: line {head.n} is not the one that was noted: the log was rewritten")
         return end.n
+
     legacy_count = 0
-    if (archive := _archive_of(path)) is not None:
+    archive = _archive_of(path)
+    if archive is not None:
         end, contains_head = verify_legacy(archive, head, signer, complete_lines_size(archive))
-        legacy_count, head = end.n, None if contains_head else head
+        legacy_count = end.n
+        if contains_head:  # it was noted before the upgrade, so it says nothing about the current log
+            head = None
+
     # Read the checkpoint first: concurrent appends only make the log longer than it.
-    signed = None if signer is None else read_signed(path, signer)
-    tree, name = MerkleTree(), ""
+    checkpoint = None if signer is None else read_signed(path, signer)
+    signed_head = get_tree_head(checkpoint)
+
+    tree = MerkleTree()
+    origin = ""
     for record, line in read(path):
         tree.append(line)
-        name = name_of(record) or name
-        require(path, tree, head, "noted")
-        require(path, tree, _head(signed), "signed")
+        origin = get_origin(record) or origin
+        require_root(path, tree, head, "noted")
+        require_root(path, tree, signed_head, "signed")
+
     require_reached(path, len(tree), head, "noted")
-    require_reached(path, len(tree), _head(signed), "signed")
-    if signed is not None and signed.origin != name:
-        raise AuditError(f"{path}: its signed checkpoint belongs to another log: {signed.origin!a}")
+    require_reached(path, len(tree), signed_head, "signed")
+    if checkpoint is not None and checkpoint.origin != origin:
+        raise AuditError(f"{path}: its signed checkpoint belongs to another log: {checkpoint.origin!a}")
     return legacy_count + len(tree)
 
 
@@ -168,13 +183,19 @@ def find_unsigned(path: Path, signer: Ed25519PublicKey) -> list[tuple[int, int]]
     """
     if is_legacy(path):
         return []
-    ranges, size = [], 0
+
+    ranges = []
+    size = 0
     for record, _ in read(path):
-        size, first = record.n, record.fields.get("unsigned_from")
+        size = record.n
+        first = record.fields.get("unsigned_from")
         if record.kind in ("unsigned", "torn") and isinstance(first, int):
             ranges.append((first, size - 1))
-    signed = read_signed(path, signer).size  # read last, so that a running writer has caught up
-    return ranges if size <= signed else [*ranges, (signed + 1, size)]
+
+    signed_size = read_signed(path, signer).size  # read last, so that a running writer has caught up
+    if size > signed_size:
+        ranges.append((signed_size + 1, size))
+    return ranges
 
 
 def verify_cosignatures(path: Path, authority_pem: bytes) -> tuple[MemberCosignature, ...]:
@@ -189,16 +210,23 @@ def verify_cosignatures(path: Path, authority_pem: bytes) -> tuple[MemberCosigna
         IdentityError: a certificate is not the member's.
         StoreError: a file cannot be read.
     """
-    files = sorted(file for file in path.with_name(COSIGNED).glob("[a-z0-9]*") if file.suffix != ".pem")
+    # Read the checkpoints first, so that the log is at least as long as each of them.
+    folder = path.with_name(COSIGNED)
+    files = sorted(file for file in folder.glob("[a-z0-9]*") if file.suffix != ".pem")
     notes = {file.name: _read_note(file) for file in files}
-    tree, cosignatures = MerkleTree(line for _, line in read(path)), []
+    tree = MerkleTree(line for _, line in read(path))
+
+    cosignatures = []
     for member, note in notes.items():
         head = Head.parse(note)
         require_reached(path, len(tree), head, f"cosigned by {member}")
         if tree.root(head.n).hex() != head.hash:
             raise AuditError(f"{path}: {member} cosigned a different tree of {head.n} records: the log was rewritten")
-        certificate = _read_note(path.with_name(COSIGNED) / f"{member}.pem").encode()
-        cosignatures.append(MemberCosignature(member, head, require_cosigned(note, member, certificate, authority_pem)))
+
+        certificate = _read_note(folder / f"{member}.pem").encode()
+        time = require_cosigned(note, member, certificate, authority_pem)
+        cosignatures.append(MemberCosignature(member, head, time))
+
     return tuple(cosignatures)
 
 
@@ -222,7 +250,8 @@ def records(path: Path) -> Iterator[Record]:
         AuditError: as :func:`verify`, when the iteration comes to it.
         StoreError: the log cannot be read.
     """
-    if (archive := _archive_of(path)) is not None:
+    archive = _archive_of(path)
+    if archive is not None:
         yield from (record for record, _ in read(archive, complete_lines_size(archive)))
     yield from (record for record, _ in read(path))
 
@@ -235,7 +264,8 @@ def read_head(path: Path) -> Head:
         StoreError: the log cannot be read.
     """
     if is_legacy(path):
-        return verify_legacy(path)[0]
+        head, _ = verify_legacy(path)
+        return head
     return Head.of(MerkleTree(line for _, line in read(path)))
 
 
@@ -246,15 +276,17 @@ def summary(path: Path) -> tuple[Outflow, ...]:
         AuditError: the log was modified, or a ``sent`` record lacks a field.
         StoreError: the log cannot be read.
     """
-    totals: dict[tuple[str, str, str, str], tuple[int, int]] = {}
+    messages: Counter[tuple[str, str, str, str]] = Counter()
+    sizes: Counter[tuple[str, str, str, str]] = Counter()
     for record in records(path):
         if record.kind == "sent":
             require_well_formed(path, record)
             fields = record.fields
-            key = fields["run"], fields["receiver"], fields["tag"], fields["discloses"]
-            messages, total = totals.get(key, (0, 0))
-            totals[key] = messages + 1, total + fields["bytes"]
-    return tuple(Outflow(*key, messages=count, bytes=total) for key, (count, total) in sorted(totals.items()))
+            key = (fields["run"], fields["receiver"], fields["tag"], fields["discloses"])
+            messages[key] += 1
+            sizes[key] += fields["bytes"]
+
+    return tuple(Outflow(*key, messages=messages[key], bytes=sizes[key]) for key in sorted(messages))
 
 
 def require_well_formed(path: Path, sent: Record) -> None:
@@ -263,7 +295,8 @@ def require_well_formed(path: Path, sent: Record) -> None:
     Raises:
         AuditError: one is missing or has the wrong type.
     """
-    texts, size = [sent.fields.get(name) for name in ("run", "receiver", "tag", "discloses")], sent.fields.get("bytes")
+    texts = [sent.fields.get(name) for name in ("run", "receiver", "tag", "discloses")]
+    size = sent.fields.get("bytes")
     if not all(isinstance(text, str) for text in texts) or type(size) is not int or size < 0:
         raise AuditError(f"{path}: line {sent.n} is a malformed 'sent' record")
 
@@ -284,6 +317,7 @@ def entries(path: Path, runs: Collection[str]) -> dict[tuple[str, str], list[byt
         fields = record.fields
         if record.kind == "sent" and fields["run"] in runs and "entry" in fields:
             by_party.setdefault((fields["run"], fields["sender"]), []).append(bytes.fromhex(fields["entry"]))
+
     return by_party
 
 
@@ -301,10 +335,12 @@ def verify_legacy(
         AuditError: the hash chain or a checkpoint is invalid.
         StoreError: the log cannot be read.
     """
-    head, contains_noted = Head(0, ZERO_HASH), False
+    head = Head(0, ZERO_HASH)
+    contains_noted = False
     for record, line in legacy.verify_checkpoints(path, read(path, end), signer):
         head = Head(record.n, line_hash(line))
         contains_noted = contains_noted or head == noted
+
     return head, contains_noted
 
 
@@ -317,7 +353,12 @@ def require_unsigned(path: Path) -> None:
         AuditError: it has.
     """
     file = path.with_name(HEAD_FILE)
-    if file.exists() and (note := _read_note(file)) and (size := read_checkpoint(note).size) > 1:
+    note = _read_note(file) if file.exists() else ""
+    if not note:
+        return
+
+    size = read_checkpoint(note).size
+    if size > 1:
         raise AuditError(
             f"{path} is a log of Hansa 0.1.0, but {HEAD_FILE} signs a later log of {size} records; "
             f"put that log back, or move {HEAD_FILE} away"
@@ -363,9 +404,11 @@ def _opening(path: Path) -> dict[str, Any]:
 
 def _archive_of(path: Path) -> Path | None:
     """Return the format 1 log that a log continues, if any, after comparing it with the recorded SHA-256."""
-    digest, archive = _opening(path).get("continues_sha256"), path.with_name(legacy.ARCHIVE)
+    digest = _opening(path).get("continues_sha256")
+    archive = path.with_name(legacy.ARCHIVE)
     if digest is None:
         return None
+
     try:
         if file_hash(archive) != digest:
             raise AuditError(f"{archive} is not the log that {path.name} continues: it was altered or replaced")
@@ -373,10 +416,11 @@ def _archive_of(path: Path) -> Path | None:
         raise AuditError(f"{archive} is missing, and {path.name} continues it; restore it from a backup") from None
     except OSError as error:
         raise store_error(archive, error) from error
+
     return archive
 
 
-# The parts that the log itself uses when it is opened.
+# The writer also uses the following functions, to verify the log when it opens it.
 
 
 def read(path: Path, end: int | None = None) -> Iterator[tuple[Record, bytes]]:
@@ -387,13 +431,19 @@ def read(path: Path, end: int | None = None) -> Iterator[tuple[Record, bytes]]:
         StoreError: the log cannot be read.
     """
     require_supported(path)
-    previous_hash, earlier_hash, last = ZERO_HASH, "", 0
+
+    n = 0
+    previous_hash = ZERO_HASH  # of line n - 1
+    earlier_hash = ""  # of line n - 2
     lines = _lines(path, end)
     line = next(lines, None)
     while line is not None:
-        n, next_line = last + 1, next(lines, None)
+        n += 1
+        next_line = next(lines, None)
         content = line.removesuffix(b"\n")
-        record, current_hash = _parse_record(line, f"{path}: line {n}"), line_hash(content)
+        record = _parse_record(line, f"{path}: line {n}")
+        current_hash = line_hash(content)
+
         if record.n != n:
             if record.previous == earlier_hash and n > 1:
                 raise AuditError(f"{path}: line {n - 1} was inserted: line {n} continues the one before it")
@@ -402,14 +452,20 @@ def read(path: Path, end: int | None = None) -> Iterator[tuple[Record, bytes]]:
             raise AuditError(f"{path}: {_blame(n, current_hash, next_line)} not what was written")
         if not line.endswith(b"\n"):
             raise AuditError(f"{path}: line {n} is unterminated: it was torn in a crash, or altered")
+
         yield record, content
-        earlier_hash, previous_hash, last, line = previous_hash, current_hash, n, next_line
-    if not last and end is None:
+        earlier_hash = previous_hash
+        previous_hash = current_hash
+        line = next_line
+
+    if n == 0 and end is None:
         raise AuditError(f"{path}: line 1 is missing: an audit log begins with a record of its opening")
 
 
-def require(path: Path, tree: MerkleTree, head: Head | None, how: str) -> None:
+def require_root(path: Path, tree: MerkleTree, head: Head | None, how: str) -> None:
     """Check the Merkle root against ``head``, if the tree has exactly that size.
+
+    ``how`` says in the error where the head comes from, such as "noted" or "signed".
 
     Raises:
         AuditError: the log was rewritten.
@@ -440,6 +496,7 @@ def signed_note(path: Path) -> str:
     """
     if is_legacy(path):
         raise AuditError(f"{path} is a log of Hansa 0.1.0 and has no signed head; start its hub or node to upgrade it")
+
     require_supported(path)
     file = path.with_name(HEAD_FILE)
     try:
@@ -464,7 +521,7 @@ def read_signed(path: Path, signer: Ed25519PublicKey) -> Checkpoint:
         raise AuditError(f"{path.with_name(HEAD_FILE)}: {error}") from None
 
 
-def name_of(record: Record) -> str:
+def get_origin(record: Record) -> str:
     """Return the checkpoint origin that this record starts, or "". A restored log continues under a new origin."""
     name = record.fields.get("log") if record.kind in ("opened", "restored") else None
     return f"hansa/audit/{name}" if isinstance(name, str) else ""
@@ -492,8 +549,11 @@ def require_supported(path: Path) -> None:
             raise AuditError(str(error)) from None
 
 
-def _head(checkpoint: Checkpoint | None) -> Head | None:
-    return None if checkpoint is None else Head(checkpoint.size, checkpoint.root.hex())
+def get_tree_head(checkpoint: Checkpoint | None) -> Head | None:
+    """Return a checkpoint's tree head, or None if there is no checkpoint."""
+    if checkpoint is None:
+        return None
+    return Head(checkpoint.size, checkpoint.root.hex())
 
 
 def _read_note(file: Path) -> str:
@@ -522,10 +582,12 @@ def _blame(n: int, current_hash: str, next_line: bytes | None) -> str:
         return "line 1 is"
     if next_line is None:
         return f"line {n - 1} or line {n} is"
+
     try:
         linked_hash = _parse_record(next_line, "").previous
     except AuditError:
         linked_hash = ""
+
     return f"line {n - 1} is" if linked_hash == current_hash else f"line {n} is"
 
 
@@ -534,9 +596,15 @@ def _lines(path: Path, end: int | None) -> Iterator[bytes]:
     offset = 0
     try:
         with path.open("rb") as file:
-            while (end is None or offset < end) and (line := file.readline(MAX_LINE + 1)):
-                if end is None and len(line) <= MAX_LINE and not line.endswith(b"\n"):
-                    if (rest := _read_rest(file)) is None:
+            while end is None or offset < end:
+                line = file.readline(MAX_LINE + 1)
+                if not line:
+                    return
+
+                is_unterminated = len(line) <= MAX_LINE and not line.endswith(b"\n")
+                if end is None and is_unterminated:
+                    rest = _read_rest(file)
+                    if rest is None:
                         return
                     line += rest
                 offset += len(line)

@@ -39,7 +39,9 @@ class WitnessClient:
     """
 
     def __init__(self, settings: AskedWitnesses, consistency: Callable[[int, int], Sequence[bytes]], log: Log) -> None:
-        self._settings, self._consistency, self._log = settings, consistency, log
+        self._settings = settings
+        self._consistency = consistency
+        self._log = log
         self._last_sizes = dict.fromkeys(settings.keys, 0)
         self._in_flight = set[str]()
 
@@ -49,19 +51,23 @@ class WitnessClient:
         Raises:
             AuditError: fewer witnesses than the quorum cosigned.
         """
+        # A request that outlasted the previous deadline may still be running in its thread, so its witness is skipped.
         idle = {address: key for address, key in self._settings.keys.items() if address not in self._in_flight}
         self._in_flight.update(idle)
         pending = [_run_in_daemon_thread(self._try_cosign, address, key, note) for address, key in idle.items()]
         if pending:
             await asyncio.wait(pending, timeout=TOTAL_TIMEOUT)
-        lines = [line for future in pending if future.done() and (line := future.result())]
+
+        lines = [future.result() for future in pending if future.done() and future.result()]
         for future in pending:
             future.cancel()
+
         if len(lines) < self._settings.quorum:
             raise AuditError(
                 f"{len(lines)} of {len(self._settings.keys)} witnesses cosigned the checkpoint; the quorum is "
                 f"{self._settings.quorum}"
             )
+
         return note + "".join(lines)
 
     def _try_cosign(self, address: str, key: str, note: str) -> str:
@@ -75,7 +81,8 @@ class WitnessClient:
             self._in_flight.discard(address)
 
     def _request_cosignature(self, address: str, key: str, note: str) -> str:
-        old_size, size = self._last_sizes[address], read_checkpoint(note).size
+        old_size = self._last_sizes[address]
+        size = read_checkpoint(note).size
         response = self._ask(address, old_size, size, note)
         if response.status == HTTPStatus.CONFLICT:
             if response.content_type != SIZE_CONTENT_TYPE or not re.fullmatch(rb"\d{1,19}\n?", response.body):
@@ -86,19 +93,25 @@ class WitnessClient:
                     f"the witness has a checkpoint of {old_size} records, but the audit log has only {size}"
                 )
             response = self._ask(address, old_size, size, note)
+
         if response.status != HTTPStatus.OK:
-            # Not the body: a web server's error page may repeat the URL.
-            reason = _REJECTIONS.get(response.status)
-            raise AuditError(f"the witness returned {response.status_text}" + (f": {reason}" if reason else ""))
+            # The error omits the response's body, because a web server's error page may repeat the URL.
+            message = f"the witness returned {response.status_text}"
+            if response.status in _REJECTIONS:
+                message += f": {_REJECTIONS[response.status]}"
+            raise AuditError(message)
+
         text = response.body.decode("utf-8", "replace")
         for line in text.splitlines(keepends=True):
             if list_cosigners(note + line, [read_key(key, witness=True)]):
                 self._last_sizes[address] = size
                 return line
+
         raise AuditError("the response is not signed by the key configured for this witness")
 
     def _ask(self, address: str, old_size: int, size: int, note: str) -> Response:
-        body = write_request(old_size, self._consistency(old_size, size) if old_size else (), note).encode()
+        proof = self._consistency(old_size, size) if old_size else ()
+        body = write_request(old_size, proof, note).encode()
         url = join_url(address, "add-checkpoint")
         return request("POST", url, body=body, timeout=REQUEST_TIMEOUT, max_bytes=MAX_NOTE)
 

@@ -54,12 +54,14 @@ from hansa.deployment.store import (
 )
 from hansa.deployment.transport.link import Link
 from hansa.deployment.transport.send_slots import SendSlots
-from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire import api, packets, translation, versions
 from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.packets import Cosignature, Farewell, Hello, ReadHead, Refused, Sending
 from hansa.errors import AuditError, ConfigError, IdentityError, LinkError, MessageError, MessageRefused, StoreError
 from hansa.monitoring.spans import AddSpan
 
+MAX_INVITATION_LIFETIME: Final = 30 * 86400.0
+"""The longest time for which an invitation can be redeemed, in seconds."""
 INVITATION_GRACE: Final = 30 * 86400.0
 """Seconds after expiry during which an invitation gets a specific, logged error. Later, TLS rejects it unrecorded."""
 MAX_STREAMING_RESPONSES: Final = 50
@@ -101,6 +103,7 @@ class Hub:
     ) -> None:
         if not has_identity(home):
             raise IdentityError(f"{home} has no federation; create one with: hansa hub --federation NAME")
+
         self.home = home
         self.settings = settings
         self.log = log
@@ -110,42 +113,84 @@ class Hub:
         self.credentials = Credentials.load(home, clock(), even_expired=True)
         if database is None:
             upgrade_home(home, clock())
+
         self.renew()
+
+        # Storage.
         self.database = database or open_database(home, settings, self.credentials.authority_pem)
         self.spool = open_spool(home, settings, self.database, self.credentials.sealing)
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=metrics.duplicates.add)
         self.power_loss = PowerLoss(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)
         self.members = MemberTable(self.database)
+
+        # The audit log, and the services that need no run.
         if settings.store.url:
             detach(home / "audit.log", self.database.confirm)  # fence off a previous leader, which may only be paused
         self.audit = AuditLog(home / "audit.log", clock, key=self.credentials.sealing.sign)
         self.countersigning = Cosigning(
-            home, self.audit, lambda: self.credentials, self._certificate,
-            lambda node, message: self.mailbox.put(node, "", "", "", packets.control(message)), log, clock,
+            home=home,
+            audit=self.audit,
+            credentials=lambda: self.credentials,
+            certificate_of=self._certificate,
+            send=lambda node, message: self.mailbox.put(node, "", "", "", packets.control(message)),
+            log=log,
+            clock=clock,
             witnessed=settings.witnesses.quorum > 0,
-        )  # fmt: skip
+        )
         self.operator_renewal = OperatorRenewal(
             home / "operator", self.database, self.members, self._certify, self.log, clock
         )
         self.directory = Directory(self.database, self.members, self.mailbox, self.audit, self.connected, clock)
+
+        # Runs, and the hub's own programs in them.
         self.round_records = RoundRecords(CommitmentTable(self.database), self.mailbox, self.audit, self._signing_key)
         self.runs = Runs(
-            self.database, self.mailbox, self.journal, self.members, workers, settings,
-            lambda: self.credentials.certificate.pem, self.connected, log, metrics, self.round_records, clock,
-        )  # fmt: skip
+            database=self.database,
+            mailbox=self.mailbox,
+            journal=self.journal,
+            members=self.members,
+            workers=workers,
+            settings=settings,
+            certificate=lambda: self.credentials.certificate.pem,
+            connected=self.connected,
+            log=log,
+            metrics=metrics,
+            rounds=self.round_records,
+            clock=clock,
+        )
         self.supervisor = Supervisor(
-            HUB, self.database, self.mailbox, self.journal, workers, self.runs.running, self.spool, log, metrics,
-            Signatures(lambda: self.credentials, self._signing_key),
-            memory=settings.limits.memory, cpu=settings.limits.cpu, largest=settings.limits.message,
+            name=HUB,
+            database=self.database,
+            mailbox=self.mailbox,
+            journal=self.journal,
+            workers=workers,
+            egress=self.runs.running,
+            spool=self.spool,
+            log=log,
+            metrics=metrics,
+            signatures=Signatures(lambda: self.credentials, self._signing_key),
+            memory=settings.limits.memory,
+            cpu=settings.limits.max_cpu_time,
+            largest=settings.limits.max_message_size,
             spans=None if add_span is None else ProgramSpans(add_span),
-        )  # fmt: skip
+        )
         self.runs.running.supervisor = self.supervisor
         self.runs.on_end = self._run_ended
         self.retention = Retention(
-            self.database, self.spool, self.audit, log, settings.limits.keep, self._list_expired_runs, self.runs.forget,
-            lambda run: self.runs.table.get(run) is not None, clock, home / "runs",
-        )  # fmt: skip
+            database=self.database,
+            spool=self.spool,
+            audit=self.audit,
+            log=log,
+            keep=settings.limits.retention,
+            due=self._list_expired_runs,
+            erase=self.runs.forget,
+            exists=lambda run: self.runs.table.get(run) is not None,
+            clock=clock,
+            folder=home / "runs",
+        )
+
+        # Connections. A node's link holds its lanes, and outlives the streams over which it is served.
         self.address: Address | None = None
         self.draining = False
         self._links: dict[str, Link] = {}
@@ -159,7 +204,9 @@ class Hub:
     def _signing_key(self, run: str, machine: str) -> bytes | None:
         """Return the signature verification key from a member's certificate."""
         pem = self._certificate(machine)
-        sealing = None if pem is None else read_undated(pem, self.credentials.authority_pem).sealing
+        if pem is None:
+            return None
+        sealing = read_undated(pem, self.credentials.authority_pem).sealing
         return None if sealing is None else sealing.sign
 
     def _certificate(self, name: str) -> bytes | None:
@@ -182,10 +229,12 @@ class Hub:
             in_flight = [blob for _, blob in self.power_loss.under_way()]
             await asyncio.to_thread(self.spool.match, self.mailbox.blobs(), in_flight)
             files = await asyncio.to_thread(self.spool.files)
+
         with self.database.transaction():
             doubtful = self.power_loss.doubtful()
             self.mailbox.sweep(files=files)
             self.runs.recover(doubtful)
+
         self.retention.sweep()
 
     async def disk_failure(self) -> StoreError:
@@ -224,6 +273,7 @@ class Hub:
             )
             self.credentials = self.credentials.replace_certificate(pem, key, now)
             self.log.info("certificate renewed", until=self.credentials.certificate.not_after)
+
         self.metrics.certificate_end.set(self.credentials.certificate.not_after)
 
     def record(self, kind: str, who: Actor, **fields: object) -> None:
@@ -255,7 +305,7 @@ class Hub:
         self.retention.forget(run, _deletion_fields(self.runs.require_over(run), by))
 
     def _list_expired_runs(self, until: float, limit: int) -> list[tuple[str, Mapping[str, str]]]:
-        by = f"the hub, as [limits] keep is {self.settings.limits.keep / 86400:g} days"
+        by = f"the hub, as [limits] retention is {self.settings.limits.retention / 86400:g} days"
         return [(record.run, _deletion_fields(record, by)) for record in self.runs.table.ended_before(until, limit)]
 
     # Membership.
@@ -271,6 +321,7 @@ class Hub:
             raise IdentityError(
                 "the hub's certificate was presented as a client certificate: another program is using it"
             )
+
         self.require_valid(certificate)
         return certificate
 
@@ -294,9 +345,9 @@ class Hub:
         closers = self._streaming.setdefault(name, set())
         if len(closers) >= MAX_STREAMING_RESPONSES:
             raise LinkError(f"too many streaming responses: '{name}' has {len(closers)} open; close one first")
+
         closers.add(close)
-        remaining = max(0.0, who.not_after - self.clock())
-        expiry = asyncio.get_running_loop().call_later(remaining, close, f"the certificate of '{name}' has expired")
+        expiry = self._close_on_expiry(who, close)
         try:
             yield
         finally:
@@ -305,6 +356,12 @@ class Hub:
             if not closers:
                 self._streaming.pop(name, None)
 
+    def _close_on_expiry(self, who: Actor, close: Callable[[str], None]) -> asyncio.TimerHandle:
+        """Schedule ``close`` for the time at which the caller's certificate expires."""
+        remaining = max(0.0, who.not_after - self.clock())
+        reason = f"the certificate of '{who.identity.name}' has expired"
+        return asyncio.get_running_loop().call_later(remaining, close, reason)
+
     def invite(self, request: api.Invite, by: str, *, through: str | None = None) -> api.Invited:
         """Create an invitation token for a new member.
 
@@ -312,28 +369,32 @@ class Hub:
             IdentityError: the name is invalid or already belongs to a member.
             ConfigError: the requested lifetime is out of range.
         """
-        name, kind = party_name(request.name), member_kind(request.kind)
+        name = party_name(request.name)
+        kind = member_kind(request.kind)
         member = self.members.get(name)
         if member is not None and self._is_current(member):
             raise IdentityError(f"'{name}' is already a member; revoke it first, or invite another name")
-        max_seconds = 30 * 86400.0
-        seconds = request.seconds or min(self.settings.certificates.invitation, max_seconds)
-        if not 0 < seconds <= max_seconds:
+
+        seconds = request.seconds or min(self.settings.certificates.invitation, MAX_INVITATION_LIFETIME)
+        if not 0 < seconds <= MAX_INVITATION_LIFETIME:
             raise ConfigError(
-                f"an invitation's lifetime must be more than 0 and at most {max_seconds:,.0f} seconds, not {seconds:,g}"
+                f"an invitation's lifetime must be more than 0 and at most {MAX_INVITATION_LIFETIME:,.0f} seconds, "
+                f"not {seconds:,g}"
             )
+
         now = self.clock()
         token, serial = make_invitation(
             self.authority,
-            self.settings.addresses(self.address),
-            kind,
-            name,
-            now,
-            seconds + INVITATION_GRACE,
+            address=self.settings.addresses(self.address),
+            kind=kind,
+            name=name,
+            now=now,
+            lifetime=seconds + INVITATION_GRACE,
         )
         self.members.add_invitation(serial, name, kind, now + seconds)
         with self._recording():
             self.audit.append("invited", name=name, member=kind, by=by, through=through)
+
         self.log.info("invited", peer=name, kind=kind, by=by)
         return api.Invited(token, now + seconds)
 
@@ -343,24 +404,30 @@ class Hub:
         Raises:
             IdentityError: the invitation is invalid, or the certificate request is for another name.
         """
-        identity, now = invited.identity, self.clock()
+        identity = invited.identity
+        now = self.clock()
         request = read_request(asked.request)
         if request.name != identity.name:
             raise IdentityError(f"the invitation is for '{identity.name}', not for '{request.name}'")
+
+        # The same request gets the same certificate again, because the first answer may have been lost.
         issued_pem = self.members.issued_for(invited.serial, request.fingerprint, now)
         if issued_pem is not None:
             return api.Certified(issued_pem)
+
         member = self.members.get(identity.name)
         if member is not None and self._is_current(member):
             raise IdentityError(f"'{identity.name}' is already a member; ask the operator to revoke it first")
-        previous_keys = (
-            read_undated(member.certificate, self.authority.certificate_pem).sealing if member is not None else None
-        )
+
+        previous_keys = None
+        if member is not None:
+            previous_keys = read_undated(member.certificate, self.authority.certificate_pem).sealing
         if previous_keys is not None and not request.sealing.same_as(previous_keys):
             # The name now belongs to a new home, which has none of the old home's lane state.
             self.mailbox.forget_peer(identity.name)
             self._links.pop(identity.name, None)
             self.runs.node_lost_state(identity.name, f"{identity.name} rejoined from another home and lost its state")
+
         assert identity.admits is not None
         pem = self._certify(request_bytes=asked.request, kind=identity.admits, name=identity.name)
         self.members.use_invitation(invited.serial, request.fingerprint, pem)
@@ -381,11 +448,14 @@ class Hub:
         return member.revoked is None and self.clock() <= not_after
 
     def _certify(self, request_bytes: bytes, kind: str, name: str) -> bytes:
-        lifetimes, now = self.settings.certificates, self.clock()
-        seconds = lifetimes.node if kind == "node" else lifetimes.person
+        """Issue a member's certificate, store it, record it in the audit log, and return it as PEM."""
+        lifetimes = self.settings.certificates
+        seconds = lifetimes.node if kind == "node" else lifetimes.user_lifetime
+        now = self.clock()
         pem = self.authority.issue_member(read_request(request_bytes), member_kind(kind), name, now, seconds)
         certificate = read(pem, self.authority.certificate_pem, now)
         self.members.add_certificate(name, kind, certificate.serial, pem, now)
+
         sealing = certificate.sealing.fingerprint if certificate.sealing is not None else ""
         with self._recording():
             self.audit.append("certified", name=name, member=kind, serial=f"{certificate.serial:x}", sealing=sealing)
@@ -400,27 +470,47 @@ class Hub:
         """
         with self._recording():
             membership.revoke(self.members, self.mailbox, self.audit, name, by, self.clock(), through=through)
+
         self.runs.stop_revoked()
         self.runs.do_without_revoked()
         self.log.warning("revoked", peer=name, by=by)
         self.database.commit()
         for close in list(self._streaming.get(name, ())):
             close("your certificate was revoked")
+
         await self._disconnect(name, "your certificate was revoked")
 
     def member_view(self, member: Member) -> api.MemberView:
         """Return the API view of a member. The caller checks authorization."""
         certificate = read_undated(member.certificate, self.authority.certificate_pem)
         sealing = certificate.sealing.fingerprint if certificate.sealing is not None else ""
-        state = "revoked" if member.revoked is not None else "connected" if self.connected(member.name) else "away"
-        if member.kind != "node" and state == "away":
+
+        if member.revoked is not None:
+            state = "revoked"
+        elif self.connected(member.name):
+            state = "connected"
+        elif member.kind == "node":
+            state = "away"
+        else:
             state = "member"
+
+        # A node of an unsupported release cannot stay connected, so its version is shown to explain that.
+        software = ""
         peer = self.runs.peers.get(member.name)
-        software = peer.release if peer is not None and (state == "connected" or peer == versions.UNSUPPORTED) else ""
+        if peer is not None and (state == "connected" or peer == versions.UNSUPPORTED):
+            software = peer.release
+
         return api.MemberView(
-            member.name, member.kind, state, sealing, member.since, certificate.not_after, member.seen,
-            software, self.mailbox.count_for(member.name),
-        )  # fmt: skip
+            name=member.name,
+            kind=member.kind,
+            state=state,
+            fingerprint=sealing,
+            since=member.since,
+            expires=certificate.not_after,
+            seen=member.seen,
+            software=software,
+            waiting=self.mailbox.count_for(member.name),
+        )
 
     # Persistent node streams.
 
@@ -432,46 +522,17 @@ class Hub:
             IdentityError: another live process is connected with this identity.
         """
         name = node.identity.name
-        while (existing := self._streams.get(name)) is not None:  # another caller may connect during this wait
-            if existing.instance != hello.instance and await self._links[name].answers(LIVENESS_TIMEOUT):
-                raise IdentityError(
-                    f"'{name}' is connected from another process; two nodes must not share one identity: stop one, or if it is "
-                    f"not yours, ask the operator to revoke '{name}'"
-                )
-            if self._streams.get(name) is existing:
-                await self._disconnect(name, "the node has reconnected", at_once=True)
-        self.require_valid(node)
-        link = self._links.get(name)
-        if link is None:
-            link = Link(
-                name,
-                self.database,
-                self.mailbox,
-                self.spool,
-                self,
-                self.settings.limits.message,
-                self.settings.limits.spool,
-                send_slots=self._send_slots,
-            )
-            self._links[name] = link
-        if self.mailbox.epoch_of(name) not in ("", hello.epoch):
-            # Rate-limited: each restore costs a scan of the node's runs and an audit record.
-            self._restorations.count(name, "restored homes")
-        if link.greet(hello.epoch):
-            self.log.warning("node was restored from a backup", peer=name)
-            self.audit.append("peer-restored", peer=name)
-            self.runs.node_lost_state(name, f"{name} was restored from a backup and lost its state")
-        stream = self._streams[name] = _Stream(hello.instance, close)
-        remaining = max(0.0, node.not_after - self.clock())
-        expiry = asyncio.get_running_loop().call_later(remaining, close, f"the certificate of '{name}' has expired")
-        self.members.set_seen(name, self.clock())
-        self.metrics.nodes_connected.set(len(self._streams))
-        peer = versions.Peer(hello.software, hello.protocol)
-        self.log.info("node connected", peer=name, software="0.1.0 or 0.2.0" if peer.ambiguous else peer.software)
-        if peer.ambiguous:
-            self.mailbox.put(name, "", "", "", packets.control(versions.NODE_PROBE))
-        self.runs.set_version(name, peer)
-        self.runs.node_connected(name)
+        await self._close_previous_stream(name, hello.instance)
+        self.require_valid(node)  # it may have been revoked during that wait
+
+        link = self._get_link(name)
+        self._check_epoch(name, link, hello.epoch)
+
+        stream = _Stream(hello.instance, close)
+        self._streams[name] = stream
+        expiry = self._close_on_expiry(node, close)
+        self._on_connect(name, versions.Peer(hello.software, hello.protocol))
+
         try:
             yield link
         finally:
@@ -479,22 +540,77 @@ class Hub:
             if self._streams.get(name) is stream:
                 del self._streams[name]
             stream.closed.set()
-            self.metrics.nodes_connected.set(len(self._streams))
-            self.log.info("node disconnected", peer=name)
-            if not self.draining:
-                with contextlib.suppress(StoreError):
-                    self.members.set_seen(name, self.clock())
-                    self.runs.node_disconnected(name, shut_down=link.heard_farewell)
+            self._on_disconnect(name, shut_down=link.heard_farewell)
+
+    async def _close_previous_stream(self, name: str, instance: str) -> None:
+        """Return once the node has no stream. The previous one is closed, unless another process still answers on it."""
+        while name in self._streams:  # another caller may connect during each wait
+            previous = self._streams[name]
+            if previous.instance != instance and await self._links[name].answers(LIVENESS_TIMEOUT):
+                raise IdentityError(
+                    f"'{name}' is connected from another process; two nodes must not share one identity: stop one, or if it is "
+                    f"not yours, ask the operator to revoke '{name}'"
+                )
+            if self._streams.get(name) is previous:
+                await self._disconnect(name, "the node has reconnected", at_once=True)
+
+    def _get_link(self, name: str) -> Link:
+        """Return a node's link, which its first connection creates."""
+        if name not in self._links:
+            self._links[name] = Link(
+                peer=name,
+                database=self.database,
+                mailbox=self.mailbox,
+                spool=self.spool,
+                ingress=self,
+                largest=self.settings.limits.max_message_size,
+                room=self.settings.limits.spool,
+                send_slots=self._send_slots,
+            )
+        return self._links[name]
+
+    def _check_epoch(self, name: str, link: Link, epoch: str) -> None:
+        """Detect by its new epoch that a node was restored from a backup, and has lost its state for its runs."""
+        if self.mailbox.epoch_of(name) not in ("", epoch):
+            # This is rate-limited, because each restore costs a scan of the node's runs and an audit record.
+            self._restorations.count(name, "restored homes")
+
+        if link.greet(epoch):
+            self.log.warning("node was restored from a backup", peer=name)
+            self.audit.append("peer-restored", peer=name)
+            self.runs.node_lost_state(name, f"{name} was restored from a backup and lost its state")
+
+    def _on_connect(self, name: str, peer: versions.Peer) -> None:
+        self.members.set_seen(name, self.clock())
+        self.metrics.nodes_connected.set(len(self._streams))
+        self.log.info("node connected", peer=name, software="0.1.0 or 0.2.0" if peer.ambiguous else peer.software)
+
+        if peer.ambiguous:  # a node of 0.1.0 rejects the probe; see `refused`
+            self.mailbox.put(name, "", "", "", packets.control(versions.NODE_PROBE))
+        self.runs.set_version(name, peer)
+        self.runs.node_connected(name)
+
+    def _on_disconnect(self, name: str, *, shut_down: bool) -> None:
+        self.metrics.nodes_connected.set(len(self._streams))
+        self.log.info("node disconnected", peer=name)
+
+        if not self.draining:
+            with contextlib.suppress(StoreError):
+                self.members.set_seen(name, self.clock())
+                self.runs.node_disconnected(name, shut_down=shut_down)
 
     async def _disconnect(self, name: str, reason: str, at_once: bool = False) -> None:
+        """Close a node's stream. Unless ``at_once``, first say farewell and give the node a moment to close it."""
         stream = self._streams.get(name)
         if stream is None:
             return
+
         if not at_once:
             self._links[name].send(Farewell(reason))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LIVENESS_TIMEOUT):
                     await stream.closed.wait()
+
         if not stream.closed.is_set():
             stream.close(reason)
             await stream.closed.wait()
@@ -505,20 +621,25 @@ class Hub:
         """See :class:`hansa.deployment.transport.link.Ingress`."""
         if not sending.run:
             return
-        sender = self.runs.running.seat_of(sending.run, sending.sender)
-        receiver = self.runs.running.seat_of(sending.run, sending.receiver)
+
+        sender_host = self.runs.running.seat_of(sending.run, sending.sender)
+        receiver_host = self.runs.running.seat_of(sending.run, sending.receiver)
         if not sending.receiver and sending.kind == packets.Committed.tag:
-            receiver = HUB  # commitments are the only run messages addressed to the hub itself
-        if not sender or not receiver:
+            receiver_host = HUB  # commitments are the only run messages addressed to the hub itself
+
+        if not sender_host or not receiver_host:
             raise MessageRefused("the run is not running, or has no such party")
-        if sender != peer:
+
+        if sender_host != peer:
             self.log.warning("spoofed sender", peer=peer, run=sending.run, party=sending.sender)
             self.metrics.refusals.add("foreign-name")
             raise MessageRefused(f"'{sending.sender}' is not hosted on this node")
-        if sending.sealed != (receiver != HUB):
+
+        if sending.sealed != (receiver_host != HUB):
             self.metrics.refusals.add("sealing")
             raise MessageRefused("a message for another party must be sealed, and one for the hub must not")
-        if receiver == HUB:
+
+        if receiver_host == HUB:
             self.runs.running.require_asked(sending.run, sending.sender)
 
     def take(self, peer: str, parcel: Parcel) -> None:
@@ -526,35 +647,41 @@ class Hub:
         self.metrics.messages.add("in", parcel.body.tag)
         self.metrics.bytes.add("in", by=parcel.body.size)
         if not parcel.run:
-            try:
-                message = decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET)
-                if isinstance(message, ReadHead | Cosignature):
-                    self.countersigning.receive(peer, message)
-                elif isinstance(message, Catalogue):
-                    self.directory.receive(peer, message)
-                else:
-                    self.runs.receive(peer, message)  # type: ignore[arg-type]
-            except (MessageError, AuditError) as error:
-                self.log.warning("control message rejected", peer=peer, reason=str(error))
-                raise
+            self._take_control(peer, parcel)
             return
-        if not parcel.receiver:
+        if not parcel.receiver:  # a commitment to the sender's next message
             self.round_records.announce(parcel.run, parcel.sender, parcel.body)
             return
-        receiver = self.runs.running.seat_of(parcel.run, parcel.receiver)
+
+        receiver_host = self.runs.running.seat_of(parcel.run, parcel.receiver)
         self.runs.running.count(parcel.run, parcel.body)
-        if receiver == HUB:
+        if receiver_host == HUB:
             self.round_records.check(parcel.run, parcel.sender, peer, parcel.body)
             self.runs.running.count_answer(parcel.run, parcel.sender, parcel.body.tag)
             self.supervisor.deliver(parcel.run, parcel.sender, parcel.receiver, parcel.body)
         else:
-            self.mailbox.put(receiver, parcel.run, parcel.sender, parcel.receiver, parcel.body, sealed=True)
+            self.mailbox.put(receiver_host, parcel.run, parcel.sender, parcel.receiver, parcel.body, sealed=True)
+
+    def _take_control(self, peer: str, parcel: Parcel) -> None:
+        """Pass a message on a node's control lane to the service that it is meant for."""
+        try:
+            message = translation.upgrade(decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET))
+            if isinstance(message, ReadHead | Cosignature):
+                self.countersigning.receive(peer, message)
+            elif isinstance(message, Catalogue):
+                self.directory.receive(peer, message)
+            else:
+                self.runs.receive(peer, message)  # type: ignore[arg-type]
+        except (MessageError, AuditError) as error:
+            self.log.warning("control message rejected", peer=peer, reason=str(error))
+            raise
 
     def refused(self, peer: str, refused: Refused) -> None:
         """See :class:`hansa.deployment.transport.link.Ingress`."""
         if versions.rejects_node_probe(refused):
             self.runs.set_version(peer, versions.UNSUPPORTED)
             raise versions.reject_first_release(f"node '{peer}'", "the hub")
+
         self.metrics.refusals.add("by-a-node")
         self.log.warning("node rejected a message", peer=peer, run=refused.run or None, reason=refused.reason)
         self.runs.running.refused(refused.run, peer, refused.reason)

@@ -1,7 +1,7 @@
 """The ``joining`` state of a run: the hub sends offers, compares the parties' data shapes, and starts or fails the run.
 
 The join window is a timeout, so an unresponsive party cannot block a run. If the run cannot start without a node that
-is busy or awaits its owner's approval, the window is extended to ``[limits] approval``; see :mod:`.lifecycle.slots`.
+is busy or awaits its owner's approval, the window is extended to ``[limits] approval_timeout``; see :mod:`.lifecycle.slots`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,14 @@ from msgspec.structs import asdict, replace
 
 from hansa.core.message import encode
 from hansa.deployment.hub.lifecycle.causes import explain_missing
-from hansa.deployment.hub.lifecycle.slots import CALLED_UP, ON_STANDBY, find_busy, find_held, is_held, needs_person
+from hansa.deployment.hub.lifecycle.slots import (
+    find_busy,
+    find_held,
+    is_called_up,
+    is_held,
+    is_on_standby,
+    needs_person,
+)
 from hansa.deployment.hub.placement import resolve_dataset
 from hansa.deployment.hub.rosters import MachineRoster, RosterBuilder
 from hansa.deployment.hub.run_events import Ending, RunEvents, request_of, shape_of
@@ -24,11 +31,10 @@ from hansa.deployment.machine.policy import submitter_name
 from hansa.deployment.machine.settings import HubLimits
 from hansa.deployment.process.address import Address
 from hansa.deployment.store import Journal, MemberTable, Record, Seat
-from hansa.deployment.wire import versions
+from hansa.deployment.wire import events, versions
 from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.packets import (
-    BUSY,
     MAX_PACKET,
     Answer,
     End,
@@ -38,8 +44,8 @@ from hansa.deployment.wire.packets import (
     Standby,
     Start,
 )
+from hansa.deployment.wire.reasons import CalledUp, OnStandby, is_occupied
 from hansa.deployment.wire.request_checks import MAX_NAME_LENGTH
-from hansa.deployment.wire.waiting import explain_late_join, join_names
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, DataError, MessageRefused
 
@@ -49,7 +55,6 @@ REFUSAL_GRACE: Final = 3.0
 """Seconds that a run which can no longer start waits for connected nodes to answer, so its cause lists all refusals."""
 MAX_ANSWERS: Final = 100
 """Maximum answers per machine and attempt. A node may report "busy" or "pending" before it decides."""
-_VERDICT_TEXT: Final = {"accepted": "takes part", "refused": "refused", "pending": "asks its owner for approval"}
 
 
 @final
@@ -117,10 +122,22 @@ class Joining:
         """
         if max(len(name), len(request.data)) > MAX_NAME_LENGTH:
             raise ConfigError(f"run and dataset names must be at most {MAX_NAME_LENGTH} characters")
+
         offer = Offer(
-            "0" * 16, 1, name, plan.plan, plan.summary.digest, submitter_name(*owner), request.data, {}, {}, {}, 0.0
-        )  # fmt: skip
-        rosters, certificates = RosterBuilder(plan, hosts), self._certificates(hosts)
+            run="0" * 16,
+            attempt=1,
+            name=name,
+            plan=plan.plan,
+            digest=plan.summary.digest,
+            submitter=submitter_name(*owner),
+            data=request.data,
+            roles={},
+            hosts={},
+            certificates={},
+            seconds=0.0,
+        )
+        rosters = RosterBuilder(plan, hosts)
+        certificates = self._certificates(hosts)
         for machine in rosters.representatives():
             machine_offer = replace(offer, data=resolve_dataset(machine, plan, request, hosts))
             machine_offer = _restrict_offer(machine_offer, plan, hosts, rosters.build(machine), certificates)
@@ -134,34 +151,53 @@ class Joining:
         """Discard the admission state of a run that has ended."""
         for key in [key for key in self._answers if key[0] == run]:
             del self._answers[key]
+
         self._closed.discard(run)
-        if (rehearsal := self._dry_runs.pop(run, None)) is not None:
+        rehearsal = self._dry_runs.pop(run, None)
+        if rehearsal is not None:
             rehearsal.cancel()
 
     def close(self) -> None:
         """Cancel all dry runs."""
-        rehearsals, self._dry_runs = self._dry_runs, {}
+        rehearsals = self._dry_runs
+        self._dry_runs = {}
         for rehearsal in rehearsals.values():
             rehearsal.cancel()
 
     def send_offers(self, record: Record) -> None:
         """Send an offer to the machines of a run's parties."""
-        plan, seats = record.described, self._table.seats(record.run)
+        plan = record.described
+        seats = self._table.seats(record.run)
         request = request_of(record)
         self._table.set(record.run, status="joining", started=self._run_events.clock())
         if versions.began_under_old_rules(plan):  # this attempt uses the current rules, so a restart must not end it
             plan = replace(plan, summary=replace(plan.summary, min_protocol=versions.required_protocol(plan)))
             self._table.set(record.run, described=encode(plan))
+
         self._journal.rewind(record.run)
-        self._run_events.record(record.run, "status", "inviting parties")
+        self._run_events.record(record.run, events.Inviting())
         hosts = {seat.party: seat.host for seat in seats}
         machines = dict.fromkeys(hosts.values())
         offer = Offer(
-            record.run, record.attempt, record.name, plan.plan, plan.summary.digest, submitter_name(*record.owner), request.data,
-            {}, {}, {}, self._window(record), {}, plan.earlier,
-        )  # fmt: skip
-        rosters, certificates = RosterBuilder(plan, hosts), self._certificates(hosts)
-        lineage, bundle = plan.file_lineage, self._run_events.bundles.read(record.run)
+            run=record.run,
+            attempt=record.attempt,
+            name=record.name,
+            plan=plan.plan,
+            digest=plan.summary.digest,
+            submitter=submitter_name(*record.owner),
+            data=request.data,
+            roles={},
+            hosts={},
+            certificates={},
+            seconds=self._window(record),
+            others={},
+            inputs=plan.earlier,
+        )
+        rosters = RosterBuilder(plan, hosts)
+
+        certificates = self._certificates(hosts)
+        lineage = plan.file_lineage
+        bundle = self._run_events.bundles.read(record.run)
         for machine in machines:
             member = self._members.get(machine)
             if machine == HUB:
@@ -169,13 +205,12 @@ class Joining:
             elif member is None or member.revoked is not None:
                 self._table.set_answer(record.run, machine, "refused", "it was revoked")
             elif self._check_version(record, machine):
-                roster, machine_offer = (
-                    rosters.build(machine),
-                    replace(offer, data=resolve_dataset(machine, plan, request, hosts)),
-                )
+                roster = rosters.build(machine)
+                machine_offer = replace(offer, data=resolve_dataset(machine, plan, request, hosts))
                 peer_certificates = {name: pem for name, pem in certificates.items() if name != machine}
                 machine_offer = _restrict_offer(machine_offer, plan, hosts, roster, peer_certificates)
                 self._run_events.send(machine, self._extend(machine_offer, lineage, bundle, machine))
+
         self._announce_wait(
             record, [machine for machine in machines if machine != HUB and not self._connected(machine)]
         )
@@ -186,10 +221,14 @@ class Joining:
         """Add the code bundle, and the model files' lineage if the node can decode it; otherwise their origin is unknown."""
         if bundle:  # an older node is refused when it connects, before it gets the offer
             bundled = OfferWithBundle(**asdict(offer), lineage=lineage, bundle=bundle)
-            return bundled if len(encode(bundled)) <= MAX_OFFER_BYTES else replace(bundled, lineage={})
+            if len(encode(bundled)) <= MAX_OFFER_BYTES:
+                return bundled
+            return replace(bundled, lineage={})
+
         peer = self._peers.get(node)
         if not lineage or peer is None or peer.protocol < 2:
             return offer
+
         extended = OfferWithLineage(**asdict(offer), lineage=lineage)
         return extended if len(encode(extended)) <= MAX_OFFER_BYTES else offer
 
@@ -202,17 +241,18 @@ class Joining:
         reason = "" if peer is None else versions.explain_outdated(record.described, peer, node, "the hub")
         if reason and self._connected(node):
             self._table.set_answer(record.run, node, "refused", reason)
-            self._run_events.record(record.run, "answer", f"{node} {_VERDICT_TEXT['refused']}: {reason}", party=node)
+            self._run_events.record(record.run, events.Answered(node, "refused", reason), party=node)
             return False
+
         if reason:
             self._table.set_answer(record.run, node, "", reason)
+
         return True
 
     def _announce_wait(self, record: Record, offline: list[str]) -> None:
         """Record an event listing the offline machines that the run is waiting for."""
         if offline:
-            description = f"{join_names(offline)}, which {'is' if len(offline) == 1 else 'are'} offline"
-            self._run_events.record(record.run, "status", f"waiting up to {self._window(record):g} s for {description}")
+            self._run_events.record(record.run, events.AwaitingOffline(tuple(offline), self._window(record)))
 
     def recover(self, record: Record) -> None:
         """Resume a run's join window after a hub restart."""
@@ -221,6 +261,7 @@ class Joining:
         if elapsed < 0:  # the clock was set back: restart the window
             self._table.set(record.run, started=now)
             elapsed = 0.0
+
         infeasible = self._is_infeasible(record, self._table.seats(record.run))
         remaining = 0.0 if infeasible else max(0.0, self._window(record) - elapsed)
         self._run_events.schedule(record.run, remaining, self._give_up if infeasible else self._decide)
@@ -233,34 +274,46 @@ class Joining:
         """
         if answer.verdict not in ("accepted", "refused", "pending"):
             raise MessageRefused(f"invalid verdict {answer.verdict!r}")
+
         self._answers[record.run, node] = count = self._answers.get((record.run, node), 0) + 1
         if count > MAX_ANSWERS:
             raise MessageRefused("too many answers to this offer")
+
         seat = next(seat for seat in self._table.seats(record.run) if seat.host == node)
         if record.status != "joining":
             if answer.verdict == "accepted" and record.status == "running" and seat.answer != "accepted":
                 self._exclude(record, node)
             return
+
         if seat.answer == "refused" or is_held(seat):
             return  # a decision is final, except on standby
+
         try:
             address = str(Address.of(answer.address)) if answer.address else ""
         except ConfigError:
             address = ""  # a machine without a usable address cannot be dialled
-        reason = "" if answer.verdict == "accepted" else answer.reason
-        self._table.set_answer(record.run, node, answer.verdict, reason, address, answer.shape)
-        text = f"{node} {_VERDICT_TEXT[answer.verdict]}" + (f": {answer.reason}" if answer.reason else "")
-        if answer.verdict == "pending" and answer.reason.startswith(BUSY):
-            text = f"{node} is {answer.reason}"
-        if not seat.answer == answer.verdict == "accepted":  # a renewed acceptance is no news
-            self._run_events.record(record.run, "answer", text, party=node)
+
+        if answer.verdict == "accepted":
+            self._table.set_answer(record.run, node, "accepted", "", address, answer.shape)
+        else:
+            self._table.set_answer(
+                record.run, node, answer.verdict, answer.reason, address, answer.shape, code=answer.code
+            )
+
+        is_renewed_acceptance = seat.answer == answer.verdict == "accepted"
+        if not is_renewed_acceptance:
+            occupied = answer.verdict == "pending" and is_occupied(answer.code)
+            self._run_events.record(
+                record.run, events.Answered(node, answer.verdict, answer.reason, occupied), party=node
+            )
+
         self._decide_if_ready(record.run)
         self._on_wait()
 
     def node_lost_state(self, record: Record, node: str, cause: str) -> None:
         """Treat a node that has lost its offer, or cannot accept it, as having refused."""
         self._table.set_answer(record.run, node, "refused", cause)
-        self._run_events.record(record.run, "answer", f"{node} {_VERDICT_TEXT['refused']}: {cause}", party=node)
+        self._run_events.record(record.run, events.Answered(node, "refused", cause), party=node)
         self._decide_if_ready(record.run)
 
     def reconsider(self, node: str = "") -> None:
@@ -279,15 +332,18 @@ class Joining:
         blocked = {seat.party for seat in seats if needs_person(seat, self._connected)}
         if not blocked or record.run not in self._closed:
             return bool(blocked)
+
         willing = [seat for seat in seats if seat.answer in ("accepted", "pending")]
         return not self._suffices(record, [seat for seat in willing if seat.party not in blocked])
 
     def _suffices(self, record: Record, seats: Collection[Seat]) -> bool:
         """Return whether a run may start with these of its parties."""
-        plan, parties = record.described, {seat.party for seat in seats}
+        plan = record.described
+        parties = {seat.party for seat in seats}
         invited = [seat.party for seat in self._table.seats(record.run)]
         clients = {party for party in invited if plan.is_one_of_several(party)}
         has_singletons = parties >= set(invited) - clients
+
         return has_singletons and len(parties & clients) >= (request_of(record).least or len(clients))
 
     def _share_slots(self, record: Record) -> None:
@@ -296,29 +352,34 @@ class Joining:
         if self.waits_for_person(record):
             self._set_standby(record, find_held(seats), True)
             return
-        on_standby = {seat.host for seat in seats if seat.answer == "accepted" and seat.reason == ON_STANDBY}
+
+        on_standby = {seat.host for seat in seats if is_on_standby(seat)}
         self._set_standby(record, set(filter(self._connected, on_standby)), False)
         if not find_busy(seats):
             return
+
         wanted = set[str]()
         for other in sorted(self._table.all(("joining",)), key=lambda joining: joining.started or 0.0):
             other_seats = self._table.seats(other.run)
-            if (busy := find_busy(other_seats)) and not self.waits_for_person(other):
+            busy = find_busy(other_seats)
+            if busy and not self.waits_for_person(other):
                 contested = find_held(other_seats) & wanted
                 self._set_standby(other, contested, True)
                 self._set_standby(other, contested, False)  # it queues behind the older run
                 wanted |= busy
 
     def _set_standby(self, record: Record, nodes: Collection[str], waiting: bool) -> None:
+        code = OnStandby() if waiting else CalledUp()
         for node in nodes:
             if node in self._peers and self._peers[node].protocol >= 2:  # a node of 0.2.0 keeps its reservations
-                self._table.set_reason(record.run, node, ON_STANDBY if waiting else CALLED_UP)
+                self._table.set_reason(record.run, node, str(code), code=code)
                 self._answers.pop((record.run, node), None)
                 self._run_events.send(node, Standby(record.run, record.attempt, waiting))
 
     def _decide_if_ready(self, run: str) -> None:
         """Start or fail the run as soon as the answers determine the outcome."""
-        record, seats = self._run_events.get(run), self._table.seats(run)
+        record = self._run_events.get(run)
+        seats = self._table.seats(run)
         expired = record.started is not None and self._run_events.clock() >= record.started + self._window(record)
         if expired or run in self._closed or all(seat.answer in ("accepted", "refused") for seat in seats):
             self._decide(run)
@@ -335,9 +396,11 @@ class Joining:
         refused = [seat for seat in seats if seat.answer == "refused"]
         if not refused:
             return False
+
         plan = record.described
         n_clients = sum(plan.is_one_of_several(seat.party) for seat in seats)
         n_refused_clients = sum(plan.is_one_of_several(seat.party) for seat in refused)
+
         return n_refused_clients < len(refused) or n_clients - n_refused_clients < (
             request_of(record).least or n_clients
         )
@@ -347,15 +410,19 @@ class Joining:
         record = self._table.get(run)
         if record is None or record.status != "joining":
             return
-        plan, now = record.described, self._run_events.clock()
+
+        plan = record.described
+        now = self._run_events.clock()
         self._closed.add(run)
         if not self._list_called_up(run):  # otherwise a further answer follows, and the comparison is costly
             self._exclude_mismatched_shapes(record)
+
         seats = self._table.seats(run)
         if not self._suffices(record, [seat for seat in seats if seat.answer in ("accepted", "pending")]):
             missing = [seat for seat in seats if seat.answer in ("", "refused")]
             self._end(run, explain_missing(record, seats, missing))
             return
+
         self._share_slots(record)
         seats = self._table.seats(run)
         held = [seat for seat in seats if is_held(seat)]
@@ -363,28 +430,31 @@ class Joining:
         if start_time > now:  # the clock was set back
             start_time = now
             self._table.set(run, started=now)
-        remaining = start_time + max(self._limits.approval, self._window(record)) - now
+
+        remaining = start_time + max(self._limits.approval_timeout, self._window(record)) - now
         if self._suffices(record, held) and not self._list_called_up(run):
             # A run that waited for a person gave up its slot at the hub; the end of another run triggers a new decision.
-            has_slot = len(self._table.all(("running",))) < self._limits.runs_at_once
+            has_slot = len(self._table.all(("running",))) < self._limits.max_concurrent_runs
             if has_slot and (not plan.files or self._is_dry_run_done(record, held)):
                 self._start(record, held)
         elif remaining > 0:
             self._run_events.schedule(run, remaining, self._decide)
         else:
-            missing = [s for s in seats if not is_held(s) and not (s.reason == ON_STANDBY and self._connected(s.host))]
+            missing = [s for s in seats if not is_held(s) and not (is_on_standby(s) and self._connected(s.host))]
             self._end(run, explain_missing(record, seats, missing))
 
     def _list_called_up(self, run: str) -> list[Seat]:
         """Return the seats whose nodes are about to renew their acceptance."""
-        return [seat for seat in self._table.seats(run) if seat.reason == CALLED_UP and self._connected(seat.host)]
+        return [seat for seat in self._table.seats(run) if is_called_up(seat) and self._connected(seat.host)]
 
     def _give_up(self, run: str) -> None:
         """Fail a run that can no longer start, without waiting for the remaining answers."""
-        record, seats = self._run_events.get(run), self._table.seats(run)
+        record = self._run_events.get(run)
+        seats = self._table.seats(run)
         for seat in seats:
             if not seat.answer:
                 self._table.set_answer(record.run, seat.host, "", "the run ended before it answered")
+
         self._end(run, explain_missing(record, seats, [seat for seat in seats if seat.answer == "refused"]))
 
     def _exclude_mismatched_shapes(self, record: Record) -> None:
@@ -394,10 +464,13 @@ class Joining:
         """
         if sum(role.owns for role in record.described.roles.values()) != 1:
             return
+
         accepted = [seat for seat in self._table.seats(record.run) if seat.answer == "accepted"]
         shapes = [seat.shape for seat in accepted if seat.shape is not None]
+
         distinct = [shape for shape, _ in Counter(shapes).most_common()]
-        earlier, errors = self._find_earlier_shape(record), dict[DataShape | None, str]()
+        earlier = self._find_earlier_shape(record)
+        errors = dict[DataShape | None, str]()
         for shape in distinct:
             try:
                 if earlier is not None:
@@ -406,10 +479,12 @@ class Joining:
                 shape.require_same_units(shapes)
             except DataError as error:
                 errors[shape] = str(error)
+
         for seat in accepted:
-            if reason := errors.get(seat.shape):
+            reason = errors.get(seat.shape)
+            if reason:
                 self._table.set_answer(record.run, seat.host, "refused", reason)
-                self._run_events.record(record.run, "answer", f"{seat.host} is excluded: {reason}", party=seat.party)
+                self._run_events.record(record.run, events.Excluded(seat.host, reason), party=seat.party)
 
     def _find_earlier_shape(self, record: Record) -> DataShape | None:
         """Return the data shape of the run whose model this one starts from, if it is known."""
@@ -433,6 +508,7 @@ class Joining:
         """Fail the run if its dry run failed; otherwise decide again."""
         if self._dry_runs.get(run) is not rehearsal:
             return  # the run was stopped, or the hub is shutting down
+
         # Ignore a local exception here: it recurs in the real run and fails it there.
         ending = None if rehearsal.exception() else rehearsal.result()
         if ending is None:
@@ -442,31 +518,39 @@ class Joining:
 
     def _start(self, record: Record, seats: list[Seat]) -> None:
         """Start the run with these parties, and notify every invited machine."""
-        run, plan = record.run, record.described
+        run = record.run
+        plan = record.described
         seats = sorted(seats, key=lambda seat: plan.is_one_of_several(seat.party))
         late = [seat for seat in self._table.seats(run) if not is_held(seat) and seat.answer != "refused"]
         for seat in late:
             if seat.answer == "accepted":
                 self._table.set_answer(run, seat.host, "", "it was offline when the run started")
+
         parties = sum(plan.roles[plan.role_of(seat.party)].owns for seat in seats)
         self._table.set(run, status="running", started=self._run_events.clock())
-        self._run_events.record(run, "status", f"runs with {parties} parties")
+        self._run_events.record(run, events.Started(parties))
         if late:
-            names = join_names([seat.host for seat in late])
-            self._run_events.record(run, "status", f"started without {names}; {explain_late_join(run)}")
+            self._run_events.record(run, events.StartedWithout(run, tuple(seat.host for seat in late)))
+
         hosts = {seat.party: seat.host for seat in seats}
         addresses = {seat.host: seat.address for seat in seats if seat.address}
         epochs = {machine: self._run_events.epoch(machine) for machine in set(hosts.values()) - {HUB}}
+
         plan, rosters = record.described, RosterBuilder(record.described, hosts)
         shape = shape_of(plan, seats)
         starts: dict[str, Start] = {}
         for machine in epochs:
             roster = rosters.build(machine)
             starts[machine] = Start(
-                run, record.attempt, plan.by_role(roster.parties),
-                {name: addresses[name] for name in roster.machines | {machine} if name in addresses}, shape,
-                {name: epochs[name] for name in roster.machines - {HUB}}, dict(roster.others),
-            )  # fmt: skip
+                run=run,
+                attempt=record.attempt,
+                roles=plan.by_role(roster.parties),
+                addresses={name: addresses[name] for name in roster.machines | {machine} if name in addresses},
+                shape=shape,
+                epochs={name: epochs[name] for name in roster.machines - {HUB}},
+                others=dict(roster.others),
+            )
+
         # Both ends must use the same route, so if any address list is too large, relay everything through the hub.
         direct = all(len(encode(start)) <= MAX_OFFER_BYTES // 2 for start in starts.values())
         for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):
@@ -475,14 +559,15 @@ class Joining:
                 self._run_events.send(machine, start if direct else replace(start, addresses={}))
             elif machine != HUB:
                 self._exclude(record, machine)
+
         self._begin(self._run_events.get(run))
 
     def _exclude(self, record: Record, machine: str) -> None:
-        cause = f"the run started without this party; {explain_late_join(record.run)}"
+        cause = f"the run started without this party; {events.explain_late_join(record.run)}"
         self._run_events.send(machine, End(record.run, record.attempt, "left out", cause))
 
     def _window(self, record: Record) -> float:
-        return request_of(record).seconds or self._limits.join
+        return request_of(record).seconds or self._limits.join_timeout
 
     def _certificates(self, hosts: Mapping[str, str]) -> dict[str, str]:
         """Return the PEM certificates of a run's machines and of the hub."""

@@ -69,6 +69,7 @@ class Authority:
         self._anchor: Anchor = read_anchor(certificate_pem)
         if public_der(key.public_key()) != public_der(self._anchor.public_key):
             raise IdentityError("the CA key does not match its certificate; restore the file from its backup")
+
         self.certificate_pem: bytes = self._anchor.pem
         self.federation: str = self._anchor.federation
 
@@ -86,6 +87,7 @@ class Authority:
         builder = builder.public_key(key.public_key())
         for extension in authority_extensions(federation, key.public_key()):
             builder = builder.add_extension(extension.value, extension.critical)
+
         authority = Authority(key, _pem(builder.sign(key, hashes.SHA256())))
         write_private(private_folder(folder) / _FILE, private_pem(key) + authority.certificate_pem)
         return authority
@@ -134,8 +136,11 @@ class Authority:
         identity = Identity(self.federation, member_kind(kind), name)
         if request.name != name:
             raise IdentityError(f"CSR rejected: it is for '{request.name}', but its sender is '{name}'")
+
         key = require_p256(serialization.load_der_public_key(request.tls))
-        return self._issue(identity, key, request.sealing, now, LIFETIME[kind] if lifetime is None else lifetime)
+        if lifetime is None:
+            lifetime = LIFETIME[kind]
+        return self._issue(identity, key, request.sealing, now, lifetime)
 
     def issue_invitation(
         self, kind: MemberKind, name: str, now: float, lifetime: float = LIFETIME["invited"]
@@ -145,7 +150,8 @@ class Authority:
         Raises:
             IdentityError: the kind or name is invalid, or the CA certificate is not valid at ``now``.
         """
-        identity, key = Identity(self.federation, "invited", name, member_kind(kind)), make_tls_key()
+        identity = Identity(self.federation, "invited", name, member_kind(kind))
+        key = make_tls_key()
         return key, self._issue(identity, key.public_key(), None, now, lifetime)
 
     def _issue(
@@ -164,13 +170,18 @@ class Authority:
                 f"the CA of federation '{self.federation}' is valid from {date(anchor.not_before)} to "
                 f"{date(anchor.not_after)}, but the local time is {date(now)}; check the clock"
             )
-        builder = _create_builder(max(now - BACKDATE, anchor.not_before), min(now + lifetime, anchor.not_after))
-        builder = builder.subject_name(_distinguished_name(self.federation, identity.name)).issuer_name(
-            anchor.certificate.subject
-        )
+
+        # Validation rejects a certificate whose validity period exceeds its CA's.
+        not_before = max(now - BACKDATE, anchor.not_before)
+        not_after = min(now + lifetime, anchor.not_after)
+
+        builder = _create_builder(not_before, not_after)
+        builder = builder.subject_name(_distinguished_name(self.federation, identity.name))
+        builder = builder.issuer_name(anchor.certificate.subject)
         builder = builder.public_key(require_p256(tls_public))
         for extension in member_extensions(identity, sealing, anchor.public_key):
             builder = builder.add_extension(extension.value, extension.critical)
+
         return _pem(builder.sign(self._key, hashes.SHA256()))
 
 

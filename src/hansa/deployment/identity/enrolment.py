@@ -53,15 +53,17 @@ class Enrolment:
             StoreError: the keys could not be written.
         """
         invitation.certificate.require_valid(now)
-        sealing = _load_existing_sealing_keys(home, invitation, now)
+        existing_sealing = _load_existing_sealing_keys(home, invitation, now)
         path = _path(private_folder(home), invitation)
+
+        # The file of an earlier attempt holds the TLS key, and then the two sealing keys.
         if os.path.lexists(path):
             blocks = [block for _, block in pem_blocks(read_private(path))]
             saved_sealing = SealingKeys.from_pem(b"".join(blocks[1:]))
-            return Enrolment(
-                home, invitation, tls_key_from_pem(b"".join(blocks[:1])), sealing or saved_sealing, again=True
-            )
-        enrolment = Enrolment(home, invitation, make_tls_key(), sealing or SealingKeys.make())
+            saved_tls_key = tls_key_from_pem(b"".join(blocks[:1]))
+            return Enrolment(home, invitation, saved_tls_key, existing_sealing or saved_sealing, again=True)
+
+        enrolment = Enrolment(home, invitation, make_tls_key(), existing_sealing or SealingKeys.make())
         write_private(path, private_pem(enrolment.tls_key) + enrolment.sealing.pem)
         return enrolment
 
@@ -82,22 +84,23 @@ class Enrolment:
                 f"identity mismatch: the invitation is for {_identity(self.invitation)}, but the hub sent a "
                 f"certificate of {certificate.identity}"
             )
+
         if has_identity(self.home):
             existing = Credentials.load(self.home, now, even_expired=True)
-            credentials = existing.replace_certificate(certificate.pem, self.tls_key, now).joined_by(
-                _serial(self.invitation)
-            )
+            renewed = existing.replace_certificate(certificate.pem, self.tls_key, now)
+            credentials = renewed.joined_by(_serial(self.invitation))
         else:
             credentials = Credentials.save_new(
-                self.home,
-                self.invitation.authority_pem,
-                certificate.pem,
-                self.tls_key,
-                self.sealing,
-                self.invitation.addresses,
-                now,
-                _serial(self.invitation),
+                home=self.home,
+                authority_pem=self.invitation.authority_pem,
+                certificate_pem=certificate.pem,
+                tls_key=self.tls_key,
+                sealing=self.sealing,
+                addresses=self.invitation.addresses,
+                now=now,
+                invitation=_serial(self.invitation),
             )
+
         _path(self.home, self.invitation).unlink(missing_ok=True)
         return credentials
 
@@ -116,9 +119,11 @@ def joined(home: Path, invitation: Invitation, now: float) -> Credentials | None
     """
     if not has_identity(home):
         return None
+
     credentials = Credentials.load(home, now, even_expired=True)
     if credentials.invitation != _serial(invitation) or credentials.authority_pem != invitation.authority_pem:
         return None
+
     _path(home, invitation).unlink(missing_ok=True)  # left behind if finish() crashed before deleting it
     credentials.certificate.require_valid(now)
     return credentials
@@ -140,6 +145,7 @@ def _load_existing_sealing_keys(home: Path, invitation: Invitation, now: float) 
     """Load the sealing keys of the identity in ``home``, which survive re-enrolment; None if there is no identity."""
     if not has_identity(home):
         return None
+
     credentials = Credentials.load(home, now, even_expired=True)
     invited = _identity(invitation)
     if credentials.identity != invited:
@@ -151,4 +157,5 @@ def _load_existing_sealing_keys(home: Path, invitation: Invitation, now: float) 
             f"the invitation for {invited} is from a different CA than the one in {home}, despite the same "
             "federation name; ask the operator whether the federation was recreated, and if so use another home"
         )
+
     return credentials.sealing

@@ -31,6 +31,7 @@ from hansa.errors import IdentityError
 _RAW: Final = serialization.Encoding.Raw, serialization.PublicFormat.Raw
 _BLOCK: Final = re.compile(rb"-----BEGIN ([A-Z ]{1,40})-----\r?\n[A-Za-z0-9+/=\r\n]+-----END \1-----\r?\n?")
 _P: Final = 2**255 - 19
+"""The prime of Curve25519's field."""
 
 
 @final
@@ -111,6 +112,7 @@ class SealingKeys:
             sign, agree = keys
             if isinstance(sign, Ed25519PrivateKey) and isinstance(agree, X25519PrivateKey):
                 return SealingKeys(sign, agree)
+
         raise IdentityError("a file of sealing keys must hold an Ed25519 and an X25519 private key, in this order")
 
 
@@ -128,9 +130,11 @@ def tls_key_from_pem(pem: bytes) -> ec.EllipticCurvePrivateKey:
     blocks = [block for label, block in pem_blocks(pem) if "PRIVATE KEY" in label]
     if len(blocks) != 1:
         raise IdentityError(f"expected one TLS private key, found {len(blocks)}")
+
     key = _load_private(blocks[0])
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise IdentityError("unsupported TLS key: it must be on the curve P-256")
+
     require_p256(key.public_key())
     return key
 
@@ -164,13 +168,15 @@ def pem_blocks(pem: bytes) -> list[tuple[str, bytes]]:
     Raises:
         IdentityError: there is data before, between or after the blocks.
     """
-    blocks, offset = [], 0
+    blocks = []
+    offset = 0
     while offset < len(pem):
         match = _BLOCK.match(pem, offset)
         if match is None:
             raise IdentityError("invalid PEM: unexpected data outside the blocks; the file or message is damaged")
         blocks.append((match[1].decode("ascii"), match[0]))
         offset = match.end()
+
     return blocks
 
 
@@ -192,6 +198,9 @@ def _has_small_order(u: bytes) -> bool:
 
 def _to_montgomery(ed25519: bytes) -> bytes:
     """Map an Ed25519 key to Curve25519 by u = (1 + y) / (1 - y), which preserves its order (RFC 7748, section 4.1)."""
-    y = int.from_bytes(ed25519, "little") & ((1 << 255) - 1)
+    y = int.from_bytes(ed25519, "little") & ((1 << 255) - 1)  # the top bit is the sign of x
+
     # The identity (y = 1) has no u. Fermat inversion maps it to u = 0, which also has small order.
-    return ((1 + y) * pow(1 - y, _P - 2, _P) % _P).to_bytes(32, "little")
+    inverse = pow(1 - y, _P - 2, _P)
+    u = (1 + y) * inverse % _P
+    return u.to_bytes(32, "little")

@@ -45,7 +45,8 @@ class OidcUser(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         >>> OidcUser("https://id.example.org", "42", "Ada L.", "submitter", "ada").label
         'submitter "Ada L." (subject "42" at https://id.example.org, as ada)'
         """
-        name, subject = (json.dumps(text, ensure_ascii=False) for text in (self.name, self.subject))
+        name = json.dumps(self.name, ensure_ascii=False)
+        subject = json.dumps(self.subject, ensure_ascii=False)
         member = f", as {self.submitter}" if self.submitter else ""
         return printable(f"{self.role} {name} (subject {subject} at {self.issuer}{member})", 2000)
 
@@ -90,4 +91,6 @@ def describe_actor(actor: Actor, *, with_kind: bool = True) -> str:
     """Return the ``by`` field of an audit record. ``with_kind=False`` names a member without its kind."""
     if isinstance(actor, Delegate):
         return actor.user.label
-    return f"{actor.identity.kind} {actor.identity.name}" if with_kind else actor.identity.name
+    if with_kind:
+        return f"{actor.identity.kind} {actor.identity.name}"
+    return actor.identity.name

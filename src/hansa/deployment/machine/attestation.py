@@ -17,6 +17,8 @@ from typing import Final, Literal, final
 
 import msgspec
 
+from hansa.config.aliases import accepts_former_spellings
+from hansa.config.spellings import renames_of
 from hansa.crypto.attestation import (
     Firmware,
     GpuPolicy,
@@ -39,7 +41,7 @@ from hansa.errors import ConfigError, TrustError
 PROGRAM_TIMEOUT: Final = 20.0
 """Timeout for the attestation program, in seconds."""
 _REQUIRED: Final[Mapping[str, set[str]]] = {
-    "sev-snp": {"measurements", "least_firmware"},
+    "sev-snp": {"measurements", "min_firmware"},
     "tdx": {"measurements", "registers"},  # the measurement alone would let the host start any kernel
     "sgx": {"measurements"},
     "aws-nitro": {"measurements"},
@@ -51,6 +53,7 @@ _OPTIONAL: Final[Mapping[str, set[str]]] = {"tdx": {"statuses"}, "sgx": {"status
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class RequiredEvidence:
     """``require_attestation`` in a node's policy: the evidence that its hub must present. If empty, none is required.
@@ -59,7 +62,7 @@ class RequiredEvidence:
         platform: ``"sev-snp"``, ``"tdx"``, ``"sgx"``, ``"aws-nitro"``, or ``"test-issuer"``, which proves nothing and
             is only for testing.
         measurements: the accepted measurements, each 96 hex digits (64 for ``sgx``).
-        least_firmware: for ``sev-snp``, the minimum security version of ``bootloader``, ``tee``, ``snp`` and
+        min_firmware: for ``sev-snp``, the minimum security version of ``bootloader``, ``tee``, ``snp`` and
             ``microcode``; for Turin processors, and only for them, also ``fmc``.
         registers: the accepted values by register number. For ``tdx``, ``"0"`` to ``"3"``; firmware usually measures
             the kernel and its settings into 1 and 2. For ``aws-nitro``, ``"1"`` to ``"15"``.
@@ -70,14 +73,15 @@ class RequiredEvidence:
 
     platform: Literal["sev-snp", "tdx", "sgx", "aws-nitro", "test-issuer"] | None = None
     measurements: tuple[str, ...] | None = None
-    least_firmware: Mapping[str, int] | None = None
+    min_firmware: Mapping[str, int] | None = None
     registers: Mapping[str, tuple[str, ...]] | None = None
     statuses: tuple[str, ...] | None = None
     issuer: str | None = None
     gpu: Mapping[str, tuple[str, ...]] | None = None
 
     def __post_init__(self) -> None:
-        settings = {setting.name: getattr(self, setting.name) for setting in fields(self) if setting.name != "platform"}
+        names = [renames_of(type(self)).standard(setting.name) for setting in fields(self)]
+        settings = {name: getattr(self, name) for name in names if name != "platform"}
         provided = {name for name, value in settings.items() if value is not None}
         if self.platform is None:
             if provided:
@@ -85,11 +89,16 @@ class RequiredEvidence:
                     "platform is missing, so no attestation would be required; add it, or leave the table empty"
                 )
             return
+
         required = _REQUIRED[self.platform]
-        if missing := sorted(name for name in required if not settings[name]):
+        missing = sorted(name for name in required if not settings[name])
+        if missing:
             raise ConfigError(f"platform {self.platform!r} also needs {' and '.join(missing)}")
-        if unexpected := sorted(provided - {"gpu"} - required - _OPTIONAL.get(self.platform, set())):
+
+        unexpected = sorted(provided - {"gpu"} - required - _OPTIONAL.get(self.platform, set()))
+        if unexpected:
             raise ConfigError(f"platform {self.platform!r} does not support {' or '.join(unexpected)}")
+
         self._build_policy()
         if self.gpu is not None:
             GpuPolicy(_parse_indices(self.gpu))
@@ -110,6 +119,7 @@ class RequiredEvidence:
                 f"platform mismatch: the evidence is for {evidence.platform[:20]!a}, but the policy requires "
                 f"{self.platform!r}"
             )
+
         match self._build_policy():
             case SnpPolicy() as policy:
                 verify_snp(evidence.report, evidence.certificates, policy, data, at)
@@ -123,6 +133,7 @@ class RequiredEvidence:
                 measurement = verify_test_evidence(evidence.report, issuer, data).hex()
                 if measurement not in (self.measurements or ()):
                     raise TrustError(f"the policy does not list the measurement {measurement}")
+
         if self.gpu is not None:
             if not evidence.gpu:
                 raise TrustError("the evidence has no GPU report, but the policy requires one")
@@ -135,19 +146,22 @@ class RequiredEvidence:
         measurements = self.measurements or ()
         statuses = ("UpToDate",) if self.statuses is None else self.statuses
         if self.platform == "sev-snp":
-            min_versions = dict(self.least_firmware or {})
+            min_versions = dict(self.min_firmware or {})
             fmc = min_versions.pop("fmc", None)
-            if {*min_versions} != {*Firmware._fields}:
+            if set(min_versions) != set(Firmware._fields):
                 raise ConfigError(
-                    f"least_firmware needs exactly one version for each of {', '.join(Firmware._fields)}, and fmc for Turin"
+                    f"min_firmware needs exactly one version for each of {', '.join(Firmware._fields)}, and fmc for Turin"
                 )
             return SnpPolicy(measurements, Firmware(**min_versions), least_fmc=fmc)
+
         if self.platform == "sgx":
             return SgxPolicy(measurements, statuses)
+
         if self.platform == "test-issuer":
             if not re.fullmatch(r"[0-9a-f]{64}", issuer := self.issuer or ""):
                 raise ConfigError(f"issuer must be 64 hexadecimal digits, got {issuer[:80]!a}")
             return bytes.fromhex(issuer)
+
         registers = _parse_indices(self.registers or {})
         if self.platform == "tdx":
             return TdxPolicy(measurements, registers, statuses)
@@ -156,7 +170,8 @@ class RequiredEvidence:
 
 def _parse_indices(registers: Mapping[str, tuple[str, ...]]) -> dict[int, tuple[str, ...]]:
     """Convert TOML's string keys to register numbers."""
-    if invalid := [name for name in registers if not re.fullmatch(r"\d{1,3}", name, re.ASCII)]:
+    invalid = [name for name in registers if not re.fullmatch(r"\d{1,3}", name, re.ASCII)]
+    if invalid:
         raise ConfigError(f"register and measurement indices must be integers, got {invalid[0][:20]!a}")
     return {int(number): values for number, values in registers.items()}
 
@@ -171,12 +186,14 @@ async def evidence_from(program: Sequence[str], data: bytes) -> Evidence:
         raise ConfigError(
             "this hub has no attestation evidence; its operator must set [attestation] program in hub.toml"
         )
+
     try:
         process = await asyncio.create_subprocess_exec(
             *program, data.hex(), stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE
         )
     except OSError as error:
         raise ConfigError(f"the hub's attestation program cannot be started: {error.strerror}") from None
+
     try:
         async with asyncio.timeout(PROGRAM_TIMEOUT):
             output, _ = await process.communicate()

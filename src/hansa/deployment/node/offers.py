@@ -16,6 +16,7 @@ from typing import Any, Final, final
 
 from msgspec.structs import replace
 
+from hansa.core.codes import Code
 from hansa.core.examples import require_independent_rows
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
@@ -40,8 +41,8 @@ from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire import packets, versions
-from hansa.deployment.wire.packets import BUSY, Answer, Offer, OfferWithLineage, Standby
-from hansa.deployment.wire.waiting import LOADING
+from hansa.deployment.wire.packets import Answer, Offer, OfferWithLineage, Standby
+from hansa.deployment.wire.reasons import AwaitingApproval, Busy, DatasetNotBound, LoadingData, OnStandby
 from hansa.deployment.wire.worker_messages import Described, Measured
 from hansa.deployment.worker import signatures
 from hansa.deployment.worker.binding import DECLARED_ONLY, PLAN, SCREEN
@@ -50,8 +51,6 @@ from hansa.privacy.statement import Statement
 
 READING_NOTICE: Final = 20.0
 """Seconds after which a node tells the hub that it is still loading its data; below the hub's default join window."""
-_ON_STANDBY: Final = "on standby"
-"""The reason of an approved run that takes no slot until the hub calls this node up."""
 
 
 @final
@@ -159,13 +158,21 @@ class Offers:
             self._audit.append("refused", run=offer.run, reason=reason)
             self._egress.send_to_hub(Answer(offer.run, offer.attempt, "refused", reason))
             return
-        state, waiting = self._runs.state(offer.run), len(self._runs.all(("offered", "examined", "pending")))
+
+        state = self._runs.state(offer.run)
+        waiting = len(self._runs.all(("offered", "examined", "pending")))
         require_new(offer, self._runs.offer(offer.run) if state else None, state, waiting)
         self._runs.add(offer, self._clock())
         self._audit.append(
-            "asked", run=offer.run, plan=offer.digest, submitter=offer.submitter, data=offer.data, attempt=offer.attempt,
-            name=offer.name, hosts=dict(islice(((p, host) for p, host in offer.hosts.items() if p != host), 16)),
-        )  # fmt: skip
+            "asked",
+            run=offer.run,
+            plan=offer.digest,
+            submitter=offer.submitter,
+            data=offer.data,
+            attempt=offer.attempt,
+            name=offer.name,
+            hosts=dict(islice(((p, host) for p, host in offer.hosts.items() if p != host), 16)),
+        )
         self.consider_next()
 
     def pending(self) -> list[PendingOffer]:
@@ -176,23 +183,36 @@ class Offers:
             described = self._runs.described(run.run)
             cost = "" if described is None else self._budgets.cost(offer, described.summary, described.statement)
             facts = collect_facts(self._name, run, self._runs, self._settings(), self._budgets) if described else None
+
             pending_offer = PendingOffer(
-                run.run, offer.name, offer.submitter, offer.data, run.state, run.reason, offer.plan, privacy=cost,
+                run.run,
+                offer.name,
+                offer.submitter,
+                offer.data,
+                run.state,
+                run.reason,
+                offer.plan,
+                privacy=cost,
                 before=self._runs.offer(facts.related.run).plan if facts and facts.related else "",
-                statement=None if described is None else described.statement, facts=facts,
-            )  # fmt: skip
+                statement=None if described is None else described.statement,
+                facts=facts,
+            )
             if self._policy_for(offer).approvers:
-                approvals, missing = self._approvals.valid(offer), self._approvals.missing(offer)
+                approvals = self._approvals.valid(offer)
+                missing = self._approvals.missing(offer)
                 pending_offer = dataclasses.replace(
                     pending_offer, text=self._approvals.text(offer), approvals=tuple(approvals), missing=tuple(missing)
                 )
+
             pending_offers.append(pending_offer)
+
         return pending_offers
 
     def spent(self) -> list[tuple[str, float, float, str]]:
         """Return ``(dataset, composed epsilon, limit, what that epsilon covers)`` for each dataset with a privacy limit."""
         settings = self._settings()
         limits = {data: settings.policy.limit_of(data) for data in sorted(settings.data)}
+
         return [
             (data, self._budgets.spent(data), limit, self._budgets.balance(data).qualify())
             for data, limit in limits.items()
@@ -216,6 +236,7 @@ class Offers:
             self._audit.append("approved", run=run, by=by)
             self._accept(run)
             return ()
+
         approval = self._approvals.add(offer, signature)
         missing = tuple(self._approvals.missing(offer))
         self._audit.append(
@@ -223,6 +244,7 @@ class Offers:
         )
         if not missing:
             self._accept(run)
+
         return missing
 
     def refuse(self, run: str, reason: str, *, by: str = "owner") -> None:
@@ -259,17 +281,24 @@ class Offers:
 
     def stand_by(self, message: Standby) -> None:
         """Release an accepted run's slot and privacy budget reservation while it waits for others, or renew them."""
-        run, state = message.run, self._runs.state(message.run)
+        run = message.run
+        state = self._runs.state(message.run)
         if self._runs.attempt(run) != message.attempt or state != ("accepted" if message.waiting else "approved"):
             return
-        self._runs.set_state(run, "approved", _ON_STANDBY if message.waiting else "")
+
+        if message.waiting:
+            self._set_state(run, "approved", OnStandby())
+        else:
+            self._runs.set_state(run, "approved")
         self.consider_next()
 
     def consider_next(self) -> None:
         """Evaluate queued offers while the node has free run slots."""
-        free_slots = self._settings().limits.runs_at_once - len(self._runs.all(("examined", "accepted", "started")))
+        free_slots = self._settings().limits.max_concurrent_runs - len(
+            self._runs.all(("examined", "accepted", "started"))
+        )
         for run in self._runs.all(("approved", "offered")):
-            if run.reason == _ON_STANDBY:
+            if isinstance(run.code, OnStandby):
                 continue
             if free_slots > 0 and run.state == "approved":
                 self._answer(self._runs.offer(run.run), "accepted", "")
@@ -278,16 +307,20 @@ class Offers:
                 free_slots -= 1
                 self._runs.set_state(run.run, "examined")
                 self._spawn(self._consider(run.run))
-            elif not run.reason:
+            elif not isinstance(run.code, Busy):
                 # Without an answer the hub would count this node as absent, or its owner as undecided.
-                reason = f"{BUSY} with another run; it will answer when that run ends"
-                self._runs.set_state(run.run, run.state, reason)
-                self._egress.send_to_hub(Answer(run.run, self._runs.attempt(run.run), "pending", reason))
+                self._set_state(run.run, run.state, Busy())
+                self._egress.send_to_hub(_make_pending_answer(self._runs.offer(run.run), Busy()))
+
+    def _set_state(self, run: str, state: str, reason: Code | str) -> None:
+        self._runs.set_state(run, state, str(reason), code=reason if isinstance(reason, Code) else None)
 
     async def _consider(self, run: str) -> None:
-        offer, reason = self._runs.offer(run), ""
+        offer = self._runs.offer(run)
+        reason: Code | str = ""
         if self.settle_settings is not None:
             await self.settle_settings()
+
         settings = self._settings()
         try:
             await self._examine(offer)
@@ -296,28 +329,36 @@ class Offers:
             self._log.warning("data cannot be used", run=run, data=offer.data, reason=str(error))
             reason = f"its dataset {offer.data!r} cannot be used; see the node's log"
         except HansaError as error:
-            reason = str(error)
+            reason = _to_reason(error)
+
         if self._is_current(offer) and _select_terms(settings, offer) != _select_terms(self._settings(), offer):
             self._runs.set_state(run, "offered")  # reloaded meanwhile
+
         if not self._is_current(offer):
             self.consider_next()
             return
+
         policy = self._policy_for(offer)
         manual = policy.approval == "manual" and bool(policy.approvers or not self._runs.is_preapproved(offer))
         if not reason and (described := self._runs.described(run)) is not None and described.bundle:
-            why = admission.explain_review(settings.bundles, self._runs.bundles, offer, described, code=policy.code)
+            why = admission.explain_review(
+                settings.bundles, self._runs.bundles, offer, described, code=policy.allowed_imports
+            )
             self._audit.append("code-judged", run=run, plan=offer.digest, code=described.bundle, needs_approval=why)
             manual = manual or bool(why)
+
         shape = None if reason else self._runs.shape(run)  # an acceptance sends it to the hub
         self._audit.append(
-            "judged", run=run, plan=offer.digest, refused=bool(reason), reason=reason, shape=shape and str(shape)
+            "judged", run=run, plan=offer.digest, refused=bool(reason), reason=str(reason), shape=shape and str(shape)
         )
+
         if reason:
             self._answer(offer, "refused", reason)
         elif manual:
-            self._answer(offer, "pending", f"hansa approve {run}")
+            self._answer(offer, "pending", AwaitingApproval(run))
         else:
             self._answer(offer, "accepted", "")
+
         self.consider_next()
 
     async def _examine(self, offer: Offer) -> None:
@@ -333,63 +374,77 @@ class Offers:
         )
         if not self._is_current(offer):
             return
+
         described = replace(described, cast={party: role for role, names in offer.roles.items() for party in names})
         self._runs.keep_described(offer.run, self._trace(offer, described))
         require_consistent(offer, described, self._name)
+
         if versions.required_protocol(described) > packets.OLDEST:
             # An older hub would admit older nodes to the same run.
             outdated = versions.explain_outdated(described, await self._hub_version(), "the hub", self._name)
             if outdated:
                 raise VersionMismatch(outdated)
-        settings, policy = self._settings(), self._policy_for(offer)
+
+        settings = self._settings()
+        policy = self._policy_for(offer)
         require_bundle_allowed(settings, offer, described)
         require_allowed(settings.policy, offer, described, offer)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
         owns = any(described.roles[role].owns for role in described.roles_at(self._name, offer.hosts))
         if owns and offer.data not in settings.data:
-            raise ConfigError(f"no dataset named {offer.data!r} is bound in node.toml")
+            raise ConfigError.from_code(DatasetNotBound(offer.data))
+
         safeguards = described.summary.safeguards
-        for program in safeguards.programs if owns and safeguards else ():
-            if program not in settings.programs:
-                raise ConfigError(
-                    f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
-                    " with a command"
-                )
+        if owns and safeguards:
+            for program in safeguards.programs:
+                if program not in settings.programs:
+                    raise ConfigError(
+                        f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
+                        " with a command"
+                    )
+
         self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
         await self._attested_hub.verify_plan(offer.run, offer.digest)
+
         if owns:
             self._budgets.require_budget(offer, described.summary)
             table = settings.data[offer.data].plain(described.codebook)
             if described.dp_unit:
                 table |= {SCREEN: described.dp_unit, DECLARED_ONLY: settings.policy.limit_of(offer.data) is not None}
+
             table |= signatures.make_entries(self._home, offer.run, offer.inputs)
             table[PLAN] = [offer.plan, list(importable(policy))]
             data = await self._measure(offer, table)
             if isinstance(data.refusal, tuple):
                 self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=data.refusal[1])
                 raise ConfigError(data.refusal[0])
+
             smallest_batch = data.smallest_batch if isinstance(data.smallest_batch, int) else None
             if data.lazy is True:
                 check_lazy_batches(policy, described.summary, smallest_batch)
+
             rows = None if smallest_batch else data.train_rows  # the party's own loader ignores the plan's batch_size
             check_local_data(policy, described.summary, offer.data, rows, data.labelled)
             if described.summary.hides_rows:
                 require_independent_rows(data.mixed_by or (data.unstable_split if described.summary.learner else ""))
+
             shape = data.shape.without_spelling()
             if shape != data.shape and (await self._hub_version()).protocol > 1:
                 shape = data.shape
+
             if self._is_current(offer):
                 self._runs.keep_shape(offer.run, shape)
                 self._runs.keep_described(offer.run, replace(self._trace(offer, described), data_use=data.use))
 
     async def _measure(self, offer: Offer, table: Mapping[str, Any]) -> Measured:
-        """Load a dataset in a worker, for as long as the offer stands and ``[limits] reading`` allows.
+        """Load a dataset in a worker, for as long as the offer stands and ``[limits] data_load_timeout`` allows.
 
         Raises:
             DataError: the data cannot be used, or loading was stopped.
         """
-        limit, task = self._settings().limits.reading, asyncio.ensure_future(self._workers.measure(table))
-        notice: Answer | None = Answer(offer.run, offer.attempt, "pending", LOADING)
+        limit = self._settings().limits.data_load_timeout
+        task = asyncio.ensure_future(self._workers.measure(table))
+        notice: Answer | None = _make_pending_answer(offer, LoadingData())
         try:
             async with asyncio.timeout(limit):
                 while not (await asyncio.wait([task], timeout=READING_NOTICE))[0]:
@@ -399,9 +454,10 @@ class Offers:
                         self._egress.send_to_hub(notice)
                         notice = None
         except TimeoutError:
-            raise DataError(f"loading timed out after {limit:g} s; raise [limits] reading") from None
+            raise DataError(f"loading timed out after {limit:g} s; raise [limits] data_load_timeout") from None
         finally:
             task.cancel()
+
         return task.result()
 
     def _trace(self, offer: Offer, described: Described) -> Described:
@@ -419,25 +475,50 @@ class Offers:
         """Return whether the offer is still current; the hub may have ended the attempt and offered a new one."""
         return self._runs.attempt(offer.run) == offer.attempt and self._runs.state(offer.run) == "examined"
 
-    def _answer(self, offer: Offer, verdict: str, reason: str) -> None:
+    def _answer(self, offer: Offer, verdict: str, reason: Code | str) -> None:
         described = self._runs.described(offer.run)
         if verdict == "accepted" and described is not None and versions.began_under_old_rules(described):
-            verdict, reason = "refused", versions.explain_upgraded(described, self._name)
+            verdict = "refused"
+            reason = versions.explain_upgraded(described, self._name)
+
         if verdict == "accepted" and described is not None and offer.hosts.get(self._name) == self._name:
             try:
                 self._budgets.reserve(offer, described.summary)
             except PolicyRefused as error:  # another run was accepted meanwhile
-                verdict, reason = "refused", str(error)
+                verdict = "refused"
+                reason = _to_reason(error)
+
         if verdict == "accepted":
             admission.record_baseline(self._runs.bundles, offer, self._clock())
-        self._runs.set_state(offer.run, verdict, reason)
+
+        self._set_state(offer.run, verdict, reason)
         if verdict == "pending":
             self.on_pending(offer.run)
-        self._log.info("answered", run=offer.run, verdict=verdict, reason=reason or None)
+
+        self._log.info("answered", run=offer.run, verdict=verdict, reason=str(reason) or None)
         address = self._address()
         advertised = "" if address is None else str(address)
         shape = self._runs.shape(offer.run) if verdict == "accepted" else None
-        self._egress.send_to_hub(Answer(offer.run, offer.attempt, verdict, packets.sentence(reason), advertised, shape))
+        self._egress.send_to_hub(
+            Answer(
+                run=offer.run,
+                attempt=offer.attempt,
+                verdict=verdict,
+                reason=packets.sentence(str(reason)),
+                address=advertised,
+                shape=shape,
+                detail=packets.detail(reason) if isinstance(reason, Code) else b"",
+            )
+        )
+
+
+def _to_reason(error: HansaError) -> Code | str:
+    """Return the code of an error for which a run is refused, or its message if it has no code."""
+    return error.code if isinstance(error.code, Code) else str(error)
+
+
+def _make_pending_answer(offer: Offer, code: Code) -> Answer:
+    return Answer(offer.run, offer.attempt, "pending", str(code), detail=packets.detail(code))
 
 
 def _select_terms(settings: NodeSettings, offer: Offer) -> tuple[object, ...]:

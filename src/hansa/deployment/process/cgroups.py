@@ -17,7 +17,8 @@ from typing import Final, final
 
 from hansa.deployment.process.logs import Log
 
-ROOT, PROC_CGROUP = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+ROOT = Path("/sys/fs/cgroup")
+PROC_CGROUP = Path("/proc/self/cgroup")
 STATUS_FILE: Final = "cgroups"
 """The file in a home that says why the last start could not use cgroups; empty if it could."""
 REMEDY: Final = (
@@ -55,6 +56,7 @@ class MemoryGroups:
             Log("worker").warning("limiting address space instead of memory", reason=_describe(error))
             self.forget(pid)
             return False
+
         return True
 
     def forget(self, pid: int) -> None:
@@ -73,12 +75,16 @@ def set_up_memory_groups(home: Path, memory: int, log: Log) -> MemoryGroups | No
     """
     if not memory or sys.platform != "linux":
         return None
+
     outcome = _enable_controller(ROOT, PROC_CGROUP)
+    failure = "" if isinstance(outcome, Path) else outcome
     with contextlib.suppress(OSError):  # only hansa doctor reads it, from another cgroup
-        (home / STATUS_FILE).write_text("" if isinstance(outcome, Path) else outcome, "utf-8", "replace")
+        (home / STATUS_FILE).write_text(failure, encoding="utf-8", errors="replace")
+
     if isinstance(outcome, Path):
         log.info("limiting the workers' memory with cgroups", folder=outcome)
         return MemoryGroups(outcome)
+
     log.warning("limiting address space instead of memory", reason=outcome, remedy=REMEDY)
     return None
 
@@ -94,21 +100,31 @@ def read_fallback_reason(home: Path) -> str | None:
 def _enable_controller(root: Path, proc_cgroup: Path) -> Path | str:
     """Enable the memory controller below this process's cgroup; return its folder, or the reason for the failure."""
     try:
-        lines = os.fsdecode(proc_cgroup.read_bytes()).splitlines()
-        folder = next((root / line[4:] for line in lines if line.startswith("0::/")), None)
+        folder = _find_own_cgroup(root, proc_cgroup)
         if folder is None or not (folder / "cgroup.controllers").exists():
             return f"{root} is not a cgroup v2 hierarchy that contains this process"
         if "memory" not in (folder / "cgroup.controllers").read_text(encoding="ascii").split():
             return f"the memory controller is not delegated to {folder}"
+
         # A cgroup with member processes cannot enable controllers, so move this one (and no other) to a leaf.
         if (folder / "cgroup.procs").read_text(encoding="ascii").split() != [str(os.getpid())]:
             return f"other processes share the cgroup {folder}"
+
         (folder / "owner").mkdir(exist_ok=True)
         (folder / "owner" / "cgroup.procs").write_text(str(os.getpid()), encoding="ascii")
         (folder / "cgroup.subtree_control").write_text("+memory", encoding="ascii")
     except OSError as error:
         return _describe(error)
     return folder
+
+
+def _find_own_cgroup(root: Path, proc_cgroup: Path) -> Path | None:
+    """Return the folder of this process's cgroup, or None if it is in no cgroup v2 hierarchy."""
+    v2_prefix = "0::/"
+    for line in os.fsdecode(proc_cgroup.read_bytes()).splitlines():
+        if line.startswith(v2_prefix):
+            return root / line.removeprefix(v2_prefix)
+    return None
 
 
 def _describe(error: OSError) -> str:

@@ -46,9 +46,25 @@ _NAMES: Final[Mapping[int, str]] = {10: "debug", 20: "info", 30: "warning", 40: 
 _LEADING_FIELDS: Final = ("run", "round", "party", "peer")
 _RESERVED_FIELDS: Final = frozenset({"time", "level", "log", "event"})
 _SECRET: Final = frozenset(
-    ("token", "tokens", "key", "keys", "secret", "secrets", "password", "passphrase", "passwd", "private", "pin",
-     "credential", "credentials", "invitation", "authorization", "cookie")
-)  # fmt: skip
+    (
+        "token",
+        "tokens",
+        "key",
+        "keys",
+        "secret",
+        "secrets",
+        "password",
+        "passphrase",
+        "passwd",
+        "private",
+        "pin",
+        "credential",
+        "credentials",
+        "invitation",
+        "authorization",
+        "cookie",
+    )
+)
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,39}", re.ASCII)
 _BARE: Final = re.compile(r"[^\s\"=\\]+")
 _ROOT: Final = "hansa"
@@ -105,14 +121,18 @@ class Log:
     def _write(self, level: Level, event: str, fields: Mapping[str, Value], trace: str = "") -> None:
         _check(fields)
         logger = logging.getLogger(f"{_ROOT}.{self.name}")
-        if logger.isEnabledFor(_LEVELS[level]):
-            all_fields: dict[str, Value] = {**dict(self.fields), **fields}
-            merged: dict[str, Value] = {name: value for name, value in all_fields.items() if value is not None}
-            first: dict[str, Value] = {name: merged[name] for name in _LEADING_FIELDS if name in merged}
-            plain = {name: _to_scalar(value) for name, value in {**first, **merged}.items()}
-            logger.log(
-                _LEVELS[level], "%s", event, extra={"fields": {**plain, **({"traceback": trace} if trace else {})}}
-            )
+        if not logger.isEnabledFor(_LEVELS[level]):
+            return
+
+        all_fields: dict[str, Value] = {**dict(self.fields), **fields}
+        present: dict[str, Value] = {name: value for name, value in all_fields.items() if value is not None}
+        leading: dict[str, Value] = {name: present[name] for name in _LEADING_FIELDS if name in present}
+        ordered = {**leading, **present}
+
+        scalars = {name: _to_scalar(value) for name, value in ordered.items()}
+        if trace:
+            scalars["traceback"] = trace
+        logger.log(_LEVELS[level], "%s", event, extra={"fields": scalars})
 
 
 @contextlib.contextmanager
@@ -135,6 +155,7 @@ def write_logs(
     handler = logging.StreamHandler(sys.stderr if stream is None else stream)
     handler.setFormatter(_Json() if form == "json" else _Text())
     handler.addFilter(_rate_limit_filter(clock))
+
     if clock is not time.time:
 
         def stamp(record: logging.LogRecord) -> bool:
@@ -142,17 +163,21 @@ def write_logs(
             return True
 
         handler.addFilter(stamp)
-    root, hansa_logger = logging.getLogger(), logging.getLogger(_ROOT)
-    old_levels = root.level, hansa_logger.level
+
+    root = logging.getLogger()
+    hansa_logger = logging.getLogger(_ROOT)
+    old_root_level = root.level
+    old_hansa_level = hansa_logger.level
     root.addHandler(handler)
     root.setLevel(logging.WARNING)
     hansa_logger.setLevel(_LEVELS[level])
+
     try:
         yield
     finally:
         root.removeHandler(handler)
-        root.setLevel(old_levels[0])
-        hansa_logger.setLevel(old_levels[1])
+        root.setLevel(old_root_level)
+        hansa_logger.setLevel(old_hansa_level)
 
 
 def _rate_limit_filter(clock: Callable[[], float]) -> Callable[[logging.LogRecord], bool]:
@@ -167,17 +192,22 @@ def _rate_limit_filter(clock: Callable[[], float]) -> Callable[[logging.LogRecor
         source = fields.get("peer") or fields.get("address")
         if source is None:
             return True
+
         suppressed = rates.take(f"{record.name} {record.getMessage()} {source}")
         if suppressed:
             record.__dict__["fields"] = {**fields, "left_out": suppressed}
+
         return suppressed is not None
 
     return allow
 
 
 def _safe_tail(text: str) -> str:
+    """Return the redacted end of a traceback."""
     excess = len(text) - MAX_TRACEBACK_LENGTH
-    return _redact(text if excess <= 0 else f"({excess} characters)...{text[excess:]}")
+    if excess > 0:
+        text = f"({excess} characters)...{text[excess:]}"
+    return _redact(text)
 
 
 def _redact(text: str) -> str:
@@ -198,8 +228,12 @@ def _to_scalar(value: Value) -> str | int | float | bool:
     """Convert a value to a length-limited scalar, without ever calling an object's ``repr``."""
     if isinstance(value, bool):
         return value
+
     if isinstance(value, int):
-        return int(value) if value.bit_length() <= 64 else f"(integer of {value.bit_length()} bits)"
+        if value.bit_length() <= 64:
+            return int(value)
+        return f"(integer of {value.bit_length()} bits)"
+
     if isinstance(value, float):
         return float(value) if math.isfinite(value) else str(float(value))
     if isinstance(value, str | PurePath):
@@ -208,11 +242,14 @@ def _to_scalar(value: Value) -> str | int | float | bool:
         return _truncate(_redact(f"{type(value).__name__}: {value}"))
     if isinstance(value, bytes):
         return f"({len(value)} bytes)"
+
     return f"({type(value).__name__})"
 
 
 def _truncate(text: str) -> str:
-    return text if len(text) <= LONGEST else f"{text[:LONGEST]}...(+{len(text) - LONGEST})"
+    if len(text) <= LONGEST:
+        return text
+    return f"{text[:LONGEST]}...(+{len(text) - LONGEST})"
 
 
 def _fields_of(record: logging.LogRecord) -> tuple[str, str, dict[str, str | int | float | bool]]:
@@ -221,10 +258,13 @@ def _fields_of(record: logging.LogRecord) -> tuple[str, str, dict[str, str | int
     name = record.name.removeprefix(f"{_ROOT}.")
     if fields is not None:
         return name, record.getMessage(), fields
+
     error = record.exc_info[1] if record.exc_info else None
-    error_fields = {} if error is None else {"error": _to_scalar(error)}
+    error_fields: dict[str, str | int | float | bool] = {}
     if error is not None:
+        error_fields["error"] = _to_scalar(error)
         error_fields["traceback"] = _safe_tail("".join(traceback.format_exception(error)))
+
     return name, _redact(record.getMessage()), error_fields
 
 
@@ -237,9 +277,11 @@ def _time(record: logging.LogRecord) -> str:
 def _format_value(value: str | int | float | bool, max_length: int) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
+
     text = str(value)
     if text.isprintable() and _BARE.fullmatch(text):
         return text
+
     quoted = text.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{printable(quoted, max_length)}"'
 
@@ -250,12 +292,13 @@ class _Text(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         name, event, values = _fields_of(record)
-        plain = event.isprintable() and not set(event) & set('"=\\')
-        shown = printable(event) if plain else _format_value(event, LONGEST)
+        needs_quotes = not event.isprintable() or any(character in event for character in '"=\\')
+        shown = _format_value(event, LONGEST) if needs_quotes else printable(event)
         fields = "".join(
             f" {field}={_format_value(value, 4 * MAX_TRACEBACK_LENGTH)}" for field, value in values.items()
         )
         level = _NAMES.get(record.levelno, "info")
+
         return f"{_time(record)} {level:<7} {printable(name)}: {shown}{fields}"
 
 
@@ -267,5 +310,10 @@ class _Json(logging.Formatter):
         name, event, values = _fields_of(record)
         level = _NAMES.get(record.levelno, "info")
         line = {"time": _time(record), "level": level, "log": name, "event": _truncate(event), **values}
-        valid = {k: v.encode("utf-8", "replace").decode() if isinstance(v, str) else v for k, v in line.items()}
-        return json.dumps(valid, allow_nan=False)
+
+        # Lone surrogates, such as those of an undecodable file name, are not valid Unicode.
+        for field, value in line.items():
+            if isinstance(value, str):
+                line[field] = value.encode("utf-8", "replace").decode()
+
+        return json.dumps(line, allow_nan=False)

@@ -24,7 +24,7 @@ from hansa.deployment.transport import rpc
 from hansa.deployment.transport.leader_discovery import find_leader
 from hansa.deployment.transport.reachability import diagnose_connection, diagnose_member, shown_certificate
 from hansa.deployment.transport.settings import apply_node_network, read_node_network
-from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire import api, packets, translation, versions
 from hansa.errors import (
     ConfigError,
     HansaError,
@@ -58,9 +58,12 @@ class Caller:
         self, channel: grpc.aio.Channel, address: str, member: str = "", *, user: OidcUser | None = None
     ) -> None:
         self._channel = channel
-        self._metadata = ((rpc.MEMBER, member.encode()),) if member else None
+        metadata: list[tuple[str, str | bytes]] = [(rpc.PROTOCOL, str(packets.PROTOCOL))]
         if user is not None:
-            self._metadata = ((rpc.USER, msgspec.json.encode(user)),)
+            metadata.append((rpc.USER, msgspec.json.encode(user)))
+        elif member:
+            metadata.append((rpc.MEMBER, member.encode()))
+        self._metadata = tuple(metadata)
         self.address = address
 
     async def ask(self, request: Message, answer: type[M], seconds: float = REQUEST_TIMEOUT) -> M:
@@ -75,9 +78,13 @@ class Caller:
                 frame = await method(encode(request), timeout=seconds, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
             raise rpc.from_grpc(error, self.address) from None
-        response = decode(frame, (answer, api.Problem), packets.MAX_PACKET)
-        if isinstance(response, api.Problem):
-            raise rpc.parse_error(f"{response.kind}: {response.what}")
+
+        response = _decode_answer(frame, answer, api.ProblemWithCode)
+        if isinstance(response, api.ProblemWithCode):
+            rejection = rpc.parse_error(f"{response.kind}: {response.what}")
+            rejection.code = response.code
+            raise rejection
+
         assert isinstance(response, answer)
         return response
 
@@ -106,6 +113,7 @@ class Caller:
         if UPLOAD in files:
             greeting = await self.ask(api.Greet(version("hansa"), packets.PROTOCOL), api.Greeting)
             versions.require_bundle_support(versions.Peer(greeting.software, greeting.protocol))
+
         method: grpc.aio.StreamUnaryMultiCallable[bytes, bytes] = self._channel.stream_unary(rpc.SUBMIT)
         with contextlib.ExitStack() as stack:
             handles = {name: stack.enter_context(path.open("rb")) for name, path in sorted(files.items())}
@@ -114,13 +122,18 @@ class Caller:
             async def frames() -> AsyncIterator[bytes]:
                 nonlocal rejection
                 yield encode(request)
-                max_bytes = str(dict(await call.initial_metadata()).get(rpc.LARGEST, ""))
+
+                # The hub first answers with its limit for a file; see rpc.LARGEST.
+                metadata = dict(await call.initial_metadata())
+                max_bytes = str(metadata.get(rpc.LARGEST, ""))
                 if not max_bytes.isdecimal():
                     return  # the hub refuses the plan
+
                 oversized = [name for name, path in files.items() if path.stat().st_size > int(max_bytes)]
                 if oversized:
                     rejection = rpc.too_large(oversized[0], int(max_bytes))
                     return
+
                 for name, file in handles.items():
                     async for part in rpc.file_parts(name, file):
                         yield part
@@ -131,6 +144,7 @@ class Caller:
                     frame = await call
             except grpc.aio.AioRpcError as error:
                 raise rejection or rpc.from_grpc(error, self.address) from None
+
         return decode(frame, api.Submitted, packets.MAX_PACKET)
 
     async def events(self, run: str, after: int = 0, follow: bool = True) -> AsyncIterator[api.Event]:
@@ -144,7 +158,9 @@ class Caller:
         frames = aiter(call)
         try:
             while (frame := await self._next(frames)) is not None:
-                yield decode(frame, api.Event, packets.MAX_PACKET)
+                event = _decode_answer(frame, api.Event)
+                assert isinstance(event, api.Event)
+                yield event
         finally:
             call.cancel()
 
@@ -163,13 +179,17 @@ class Caller:
                 part = decode(frame, api.FilePart, packets.MAX_PACKET)
                 if part.name not in FILES:
                     raise IdentityError(f"the hub sent an unexpected file name: {part.name[:80]!r}")
+
+                # The parts of a file arrive in order, and one file after the other.
                 path = folder / part.name
-                with path.open("ab" if written and written[-1] == path else "wb") as file:
+                is_first_part = not written or written[-1] != path
+                with path.open("wb" if is_first_part else "ab") as file:
                     file.write(part.data)
-                if not written or written[-1] != path:
+                if is_first_part:
                     written.append(path)
         finally:
             call.cancel()
+
         return written
 
     async def _next(self, frames: AsyncIterator[bytes]) -> bytes | None:
@@ -187,10 +207,27 @@ class Caller:
             raise rpc.from_grpc(error, self.address) from None
 
 
+def _decode_answer(frame: bytes, *kinds: type[Message]) -> Message:
+    """Decode an answer of one of today's ``kinds``, or of the kind that an older hub sends in its place."""
+    former_kinds = [translation.FORMER_ANSWERS[kind] for kind in kinds if kind in translation.FORMER_ANSWERS]
+    return translation.upgrade(decode(frame, (*kinds, *former_kinds), packets.MAX_PACKET))
+
+
 FILES: Final = frozenset(
-    ("model.safetensors", "best.safetensors", "metrics.jsonl", "metrics.csv", "parties.csv", "messages.json", "report.html", "plan.toml",
-     "status.json", "environment.json", "code.bundle")
-)  # fmt: skip
+    (
+        "model.safetensors",
+        "best.safetensors",
+        "metrics.jsonl",
+        "metrics.csv",
+        "parties.csv",
+        "messages.json",
+        "report.html",
+        "plan.toml",
+        "status.json",
+        "environment.json",
+        "code.bundle",
+    )
+)
 """Allowlist of the file names that a hub may send for a run."""
 
 
@@ -208,6 +245,7 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
     if len(addresses) > 1:
         leader = await find_leader(addresses, credentials.authority_pem, route=credentials.route)
         addresses = sorted(addresses, key=lambda address: address != leader)
+
     for address in addresses:
         async with rpc.channel_of(credentials, address) as channel:
             caller = Caller(channel, address, credentials.member, user=credentials.user)
@@ -223,6 +261,7 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
                 if isinstance(error, Unreachable | rpc.DeadlineExceeded) and address == addresses[-1]:
                     last_error = await diagnose_member(credentials, address)
                 continue
+
             try:
                 yield caller
             except (Unreachable, VersionMismatch):
@@ -232,7 +271,9 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
                 if versions.Peer(greeting.software, greeting.protocol).ambiguous:
                     await _explain_failure(caller)
                 raise
+
             return
+
     raise last_error
 
 
@@ -252,12 +293,14 @@ def _require_delegation(greeting: api.Greeting, credentials: Credentials) -> Non
     Raises:
         VersionMismatch: the hub is too old.
     """
-    if user := credentials.user:
+    user = credentials.user
+    if user:
         if (greeting.kind, greeting.name) != (user.role, user.hub_name):
             raise VersionMismatch(
                 f"this hub (Hansa {greeting.software[:40]}) has no single sign-on; upgrade it to 0.3.0"
             )
         return
+
     member = read_undated(credentials.member.encode(), credentials.authority_pem).identity
     if (greeting.kind, greeting.name) != (member.kind, member.name):
         raise VersionMismatch(
@@ -283,6 +326,7 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
     existing = joined(home, invitation, now)
     if existing is not None:
         return apply_node_network(existing)
+
     enrolment = Enrolment.begin(home, invitation, now)
     maybe_certified = enrolment.again
     last_error: HansaError = IdentityError("the invitation contains no hub address")
@@ -303,9 +347,11 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
                     address, invitation.authority_pem, invitation.certificate.pem, invitation.key_pem, route=route
                 )
                 continue
+
             credentials = apply_node_network(enrolment.finish(certified.certificate, now))
             await _pin_hub(credentials, address)
             return credentials
+
     raise last_error
 
 

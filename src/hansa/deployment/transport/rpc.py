@@ -34,10 +34,16 @@ from hansa.errors import (
 )
 
 SERVICE: Final = "hansa.Hub"
-CALL, SUBMIT, WATCH, FETCH, LINK = (f"/{SERVICE}/{name}" for name in ("Call", "Submit", "Watch", "Fetch", "Link"))
+CALL: Final = f"/{SERVICE}/Call"
+SUBMIT: Final = f"/{SERVICE}/Submit"
+WATCH: Final = f"/{SERVICE}/Watch"
+FETCH: Final = f"/{SERVICE}/Fetch"
+LINK: Final = f"/{SERVICE}/Link"
 
 MEMBER: Final = "hansa-member-bin"
 """Metadata key for the certificate of the member on whose behalf a console calls. A name could be reused after revocation."""
+PROTOCOL: Final = "hansa-protocol"
+"""Metadata key for the newest protocol version that the caller speaks. Callers up to protocol 2 do not send it."""
 USER: Final = "hansa-user-bin"
 """Metadata key for the single sign-on user on whose behalf a console calls, as JSON."""
 
@@ -85,7 +91,10 @@ def reserve_connections(nodes: int, *, files_each: int = 1) -> int:
     """Return the connection limit for ``nodes`` nodes, after raising the open-file limit to ``files_each`` for each."""
     desired = nodes + 2 * EXTRA_CONNECTIONS
     files = raise_file_limit(desired * files_each + RESERVED_FILES)
-    return min(desired, max(files // 2, files - RESERVED_FILES) // files_each)
+
+    # Under a low limit, the reserve takes no more than half of the files.
+    files_for_connections = max(files // 2, files - RESERVED_FILES)
+    return min(desired, files_for_connections // files_each)
 
 
 def server_options(connections: int) -> tuple[tuple[str, Any], ...]:
@@ -152,10 +161,15 @@ def channel(
     require_tls13()
     dialer = Dialer(address, route, f"node '{node}'" if node else "the hub")
     credentials = grpc.ssl_channel_credentials(authority_pem, key_pem, certificate_pem)
-    options = dict(client_options(tls_name(node) if node else HUB_TLS_NAME)) | (_FAILOVER_KEEPALIVE if failover else {})
+
+    server_name = tls_name(node) if node else HUB_TLS_NAME
+    options = dict(client_options(server_name))
+    if failover:
+        options |= _FAILOVER_KEEPALIVE
     if failover or not dialer.direct:
         options |= _FIXED_WINDOW
-    return _open_channel(dialer, credentials, [*options.items()])
+
+    return _open_channel(dialer, credentials, list(options.items()))
 
 
 @contextlib.asynccontextmanager
@@ -163,19 +177,22 @@ async def _open_channel(
     dialer: Dialer, credentials: grpc.ChannelCredentials, options: list[tuple[str, Any]]
 ) -> AsyncIterator[grpc.aio.Channel]:
     # gRPC opens a direct connection itself, which saves copying every byte through Python.
-    async with (
-        contextlib.nullcontext(str(dialer.target)) if dialer.direct else bridge(dialer) as target,
-        grpc.aio.secure_channel(target, credentials, options=options) as opened,
-    ):
+    route = contextlib.nullcontext(str(dialer.target)) if dialer.direct else bridge(dialer)
+    async with route as target, grpc.aio.secure_channel(target, credentials, options=options) as opened:
         yield opened
 
 
 def channel_of(credentials: Credentials, address: str, *, node: str = "") -> Opening:
     """Return a context manager for a channel to a hub, or to ``node``, that authenticates with ``credentials``."""
     return channel(
-        address, credentials.authority_pem, credentials.certificate.pem, credentials.tls_key_pem,
-        failover=not node and len(credentials.addresses) > 1, route=credentials.route, node=node,
-    )  # fmt: skip
+        address,
+        credentials.authority_pem,
+        credentials.certificate.pem,
+        credentials.tls_key_pem,
+        failover=not node and len(credentials.addresses) > 1,
+        route=credentials.route,
+        node=node,
+    )
 
 
 def server_credentials(get_credentials: Callable[[], Credentials]) -> grpc.ServerCredentials:
@@ -200,6 +217,7 @@ def server_credentials(get_credentials: Callable[[], Credentials]) -> grpc.Serve
         latest = get_credentials()
         if latest is active:
             return None
+
         active = latest
         return configuration(latest)
 
@@ -230,7 +248,7 @@ async def file_parts(name: str, file: BinaryIO) -> AsyncIterator[bytes]:
 def too_large(name: str, limit: int) -> ConfigError:
     """Return the error for an oversized model file, which the plan calls ``name``."""
     return ConfigError(
-        f"[inputs] {name}: the file has more than {limit:,} bytes, the hub's limit for a model; its operator may raise [limits] message"
+        f"[inputs] {name}: the file has more than {limit:,} bytes, the hub's limit for a model; its operator may raise [limits] max_message_size"
     )
 
 
@@ -256,6 +274,7 @@ def cancellable() -> Iterator[None]:
     """
     task = asyncio.current_task()
     assert task is not None
+
     before = task.cancelling()
     try:
         yield
@@ -266,8 +285,11 @@ def cancellable() -> Iterator[None]:
 
 def error_text(error: HansaError) -> str:
     """Serialize an error for the peer: its class name, if it is in :data:`ERRORS`, and its message."""
-    kind = next((name for name, kind in reversed(ERRORS.items()) if isinstance(error, kind)), "LinkError")
-    return f"{kind}: {error}"
+    # ERRORS lists a subclass after its base, so the search from its end finds the most specific class.
+    for name, kind in reversed(ERRORS.items()):
+        if isinstance(error, kind):
+            return f"{name}: {error}"
+    return f"LinkError: {error}"
 
 
 def parse_error(text: str) -> HansaError:
@@ -277,9 +299,12 @@ def parse_error(text: str) -> HansaError:
     IdentityError('the invitation was used already')
     """
     kind, colon, message = text.partition(": ")
+
     # The text is untrusted and may be printed to a terminal.
     lines = [printable(line, 1000) for line in message.splitlines()[:100]]
-    return ERRORS[kind]("\n".join(lines)) if colon and kind in ERRORS else LinkError(printable(text, 1000))
+    if colon and kind in ERRORS:
+        return ERRORS[kind]("\n".join(lines))
+    return LinkError(printable(text, 1000))
 
 
 class DeadlineExceeded(LinkError):
@@ -288,15 +313,18 @@ class DeadlineExceeded(LinkError):
 
 def from_grpc(error: grpc.aio.AioRpcError, address: str) -> HansaError:
     """Convert a failed gRPC call into a HansaError."""
-    code, details = error.code(), error.details() or ""
+    code = error.code()
+    details = error.details() or ""
     if code is not grpc.StatusCode.ABORTED:
         details = printable(details)
+
     if code is grpc.StatusCode.UNAVAILABLE:
         return Unreachable(f"{address} cannot be reached: {_explain_unavailable(details)}")
     if code is grpc.StatusCode.ABORTED:
         return parse_error(details)
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
         return LinkError(f"{address} is out of resources: {details}")
+
     kind = DeadlineExceeded if code is grpc.StatusCode.DEADLINE_EXCEEDED else LinkError
     return kind(f"RPC to {address} failed: {code.name.lower().replace('_', ' ')}: {details}")
 
@@ -308,4 +336,5 @@ def _explain_unavailable(details: str) -> str:
             "TLS handshake failed: one side rejected the other's certificate (hansa doctor shows which): "
             + details[:300]
         )
+
     return details[:300]

@@ -12,6 +12,7 @@ from typing import Final, final
 
 import msgspec
 
+from hansa._compat.sentences import rejects_tag
 from hansa.core.message import Frame, Message, fields_of, tag_in
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import OLDEST, PROTOCOL, SOFTWARE, LogHead, Refused
@@ -112,7 +113,7 @@ NODE_PROBE: Final = LogHead((1 << 63) - 1, "", [], "")
 
 def rejects_node_probe(refused: Refused) -> bool:
     """Return whether a node's refusal shows that it runs 0.1.0."""
-    return not refused.run and _unknown_tag(LogHead.tag) in refused.reason
+    return not refused.run and rejects_tag(refused.reason, LogHead.tag)
 
 
 def make_hub_probe() -> Message:
@@ -122,7 +123,7 @@ def make_hub_probe() -> Message:
 
 def rejects_hub_probe(error: HansaError) -> bool:
     """Return whether a hub's answer to :func:`make_hub_probe` shows that it runs 0.1.0."""
-    return _unknown_tag(api.Attest.tag) in str(error)
+    return rejects_tag(str(error), api.Attest.tag)
 
 
 def make_hub_notice() -> Message:
@@ -138,10 +139,6 @@ def is_first_release_request(frame: Frame) -> bool:
     """
     fields = _FIRST_RELEASE_FIELDS.get(tag_in(frame))
     return fields is not None and fields == set(fields_of(frame))
-
-
-def _unknown_tag(tag: str) -> str:
-    return f"a message tagged {tag!r} is not accepted here"
 
 
 def _make_message(tag: str, field: str) -> Message:
@@ -177,10 +174,11 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
         tag.startswith(_SECURE_TAGS) for tag in plan.classes
     ):
         return "LoRA", release
-    if {*_BINNING_TAGS} & {*plan.classes} and not any(
+    if set(_BINNING_TAGS) & set(plan.classes) and not any(
         tag.startswith(_SECURE_TAGS + _LABEL_PROTECTION_TAGS) for tag in plan.classes
     ):
         return "feature binning", release
+
     return "label protection" if _VERTICAL_TAG in plan.classes else feature, release
 
 
@@ -193,9 +191,11 @@ def explain_outdated(plan: Described, peer: Peer, old: str, new: str) -> str:
     """Return why the machine ``old`` cannot take part in a run, or "" if it can; ``new`` names this machine."""
     if peer == UNSUPPORTED:
         return str(reject_first_release(old, new))
+
     required = required_protocol(plan)
     if peer.protocol >= required:
         return ""
+
     feature, release = _name_feature(plan, required)
     return (
         f"{old} runs Hansa {peer.release} and {new} {SOFTWARE}; {feature} needs protocol {required} (Hansa {release}) "

@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol, final
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learner_note, has_local_statistics
@@ -56,6 +57,7 @@ class Scores(Message, frozen=True):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Evaluation:
     """The evaluation schedule. An enabled evaluation always runs after the last round too.
@@ -64,7 +66,7 @@ class Evaluation:
         every: the interval of centralized evaluation, in rounds; 0 disables it.
         parties: the number of clients sampled for federated evaluation; 0 disables it.
         parties_every: the interval of federated evaluation, in rounds; 0 runs it only after the last round.
-        unseen: the number of clients held out from training. They evaluate with the others, reported as
+        held_out_clients: the number of clients held out from training. They evaluate with the others, reported as
             ``party_unseen_*``, after personalizing the model as a new client would. Privacy accounting then assumes no
             amplification by sampling.
         keep_best: whether the server stores the best model as well as the latest, at the cost of a second copy in
@@ -75,7 +77,7 @@ class Evaluation:
     every: int = 1
     parties: int = 100
     parties_every: int = 0
-    unseen: int = 0
+    held_out_clients: int = 0
     keep_best: bool = True
     compare: Comparison | None = None
 
@@ -85,7 +87,7 @@ class Evaluation:
             "every": self.every,
             "parties": self.parties,
             "parties_every": self.parties_every,
-            "unseen": self.unseen,
+            "held_out_clients": self.held_out_clients,
         }.items():
             if value < 0:
                 raise ConfigError(f"Evaluation: {name} must not be negative, not {value}")
@@ -93,8 +95,10 @@ class Evaluation:
     @property
     def reads_rows(self) -> str:
         """Why a baseline needs the examples as arrays; empty if none does."""
-        names = [name for name in (self.compare.models if self.compare else ()) if name in ("prior", "neighbours")]
-        return f"compares with the baseline {names[0]!r}, which reads individual examples" if names else ""
+        names = [name for name in (self.compare.baselines if self.compare else ()) if name in ("prior", "neighbours")]
+        if names:
+            return f"compares with the baseline {names[0]!r}, which reads individual examples"
+        return ""
 
     def divided(self, me: Party, clients: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
         """Split the clients into training and held-out ones, identically in every round.
@@ -102,13 +106,14 @@ class Evaluation:
         Raises:
             ConfigError: no party would be left to train.
         """
-        if not self.unseen:
+        if not self.held_out_clients:
             return clients, ()
-        if self.unseen >= len(clients):
+        if self.held_out_clients >= len(clients):
             raise ConfigError(
-                f"Evaluation: {self.unseen} unseen parties of {len(clients)} leave none to train; lower unseen"
+                f"Evaluation: {self.held_out_clients} unseen parties of {len(clients)} leave none to train; lower held_out_clients"
             )
-        unseen = frozenset(Uniform().draw(me.rng("unseen"), clients, self.unseen))
+
+        unseen = frozenset(Uniform().draw(me.rng("unseen"), clients, self.held_out_clients))
         return [name for name in clients if name not in unseen], [name for name in clients if name in unseen]
 
     def central_due(self, round: int, last: bool) -> bool:
@@ -127,7 +132,9 @@ class Evaluation:
 
     def parties_due(self, round: int, last: bool) -> bool:
         """Return whether federated evaluation is due after ``round``."""
-        return self.parties + self.unseen > 0 and (last or (self.parties_every > 0 and round % self.parties_every == 0))
+        return self.parties + self.held_out_clients > 0 and (
+            last or (self.parties_every > 0 and round % self.parties_every == 0)
+        )
 
 
 class MonitorSettings(Protocol):
@@ -163,15 +170,18 @@ def check_stop(
     Raises:
         ConfigError: the rule could never trigger; the message says why.
     """
-    evaluation, rule = settings.evaluation, settings.stop
+    evaluation = settings.evaluation
+    rule = settings.stop
     if not rule.ends:
         return
+
     central = tested()
     reported = {f"test_{name}" for name in metrics if central and evaluation.every}
     if evaluation.parties and evaluation.parties_every:
         reported |= {
             f"party_{name}{suffix}" for name in metrics for suffix in ("", "_mean", "_median", "_worst_decile")
         }
+
     reason = ""
     if rule.metric.startswith("test_") and not central:
         reason = (
@@ -182,6 +192,7 @@ def check_stop(
         reason = "set evaluation.every to 1"
     elif rule.metric.startswith("party_") and not evaluation.parties_every:
         reason = "the parties evaluate after the last round only: set evaluation.parties_every to 1"
+
     rule.check(reported, own_metrics(learner), reason)
 
 
@@ -238,12 +249,17 @@ async def report(
     Raises:
         ConfigError: the stopping rule could never trigger.
     """
-    metrics, rule, metric_defs = dict(metrics), settings.stop, own_metrics(learner)
-    notes, parties, counts = dict(notes), dict[str, dict[str, float]](), pool_counts(())
+    metrics = dict(metrics)
+    rule = settings.stop
+    metric_defs = own_metrics(learner)
+    notes = dict(notes)
+    parties = dict[str, dict[str, float]]()
+    counts = pool_counts(())
     if not round and settings.evaluation.compare is not None:
         settings.evaluation.compare.check(partial or has_local_statistics(learner, params))
     if not round:
         notes |= _collect_warnings(learner, me.data, params)
+
     tested = len(me.data.test) > 0 and not partial and not has_local_statistics(learner, params)
     if settings.evaluation.central_due(round, last) and tested:
         central, _ = split_count(values(await me.compute(learner.evaluate, params, me.data.test)), me.data.test)
@@ -251,14 +267,17 @@ async def report(
     elif settings.evaluation.central_due(round, last) and len(me.data.test) and not round:
         local_part = "layers of the model" if partial else "the running statistics"
         notes["central test set"] = f"not evaluated, because {local_part} stay with the parties"
+
     if not round:
         # Without a central test set, only the clients know the metric names.
         names = {name.removeprefix("test_") for name in metrics} or {rule.metric.removeprefix("party_")}
         check_stop(settings, learner, names, lambda: tested)
         regular = {"party_loss"} if settings.evaluation.parties_due(round, last) else set()
         best = rule.begun(metrics.keys() | regular, metric_defs)
+
     if rule.ends and rule.metric.startswith("train_") and "train_loss" in metrics and rule.metric not in metrics:
         raise ConfigError(f"Stop: the parties do not report '{rule.metric}'; {nearest(rule.metric, metrics)}")
+
     new_best = rule.updated(best, round, metrics)
     if settings.evaluation.parties_due(round, last or rule.reached(new_best)):
         task = EvaluateTask(round, params, dict(shared or {}))
@@ -268,6 +287,7 @@ async def report(
         parties = {name: values(client_scores) for name, client_scores in scores.items()}
         counts = pool_counts(client_scores for name, client_scores in scores.items() if name not in unseen)
         new_best = rule.updated(best, round, metrics)
+
     if last or rule.reached(new_best):
         if new_best.value is not None:
             metrics["best_round"] = float(new_best.round)
@@ -275,6 +295,7 @@ async def report(
             notes["evaluation"] = (
                 "nothing was measured: the server has no test rows, and no party gave metrics of its own"
             )
+
     note = "; ".join(f"{party}: {text}" for party, text in notes.items())
     client_results = dict(verdicts or {}), _limit_invited(invited or {}), _hash_model(params), dict(credits or {})
     await me.send(OBSERVER, attach_counts(Progress(round, metrics, parties, note, *client_results), counts))
@@ -284,12 +305,14 @@ async def report(
 def _collect_warnings(learner: Learner, data: Shard, params: Params) -> dict[str, str]:
     """Return warnings for the run's owner before training starts, by topic."""
     warnings = {"training": get_learner_note(learner, params, data.test)}
-    if column := _find_unscaled_column(learner, data):
+    column = _find_unscaled_column(learner, data)
+    if column:
         warnings["data"] = (
             f"{column} has large values, with which training by gradients may learn nothing;"
             " standardize=party in the data's"
             " source brings all columns to one scale"
         )
+
     return {topic: text for topic, text in warnings.items() if text}
 
 
@@ -297,14 +320,19 @@ def _find_unscaled_column(learner: Learner, data: Shard) -> str:
     """Return the name of the largest tabular feature if it is too large for gradient descent, else ``""``."""
     if isinstance(data.test, LocalData):
         return ""
+
     x = data.test.subset(np.arange(min(len(data.test), 1000))).x
     if not len(x) or x.ndim != 2 or x.dtype.kind != "f" or not isinstance(learner, BatchLearner):  # trees need no scale
         return ""
+
     sizes = np.abs(x).mean(axis=0)
     column = int(sizes.argmax())
     if not sizes[column] > MAX_FEATURE_SCALE:
         return ""
-    return f"column '{data.features[column]}'" if data.features else f"column {column} of the features"
+    if data.features:
+        return f"column '{data.features[column]}'"
+
+    return f"column {column} of the features"
 
 
 def _limit_invited(invited: Mapping[str, str]) -> dict[str, str]:
@@ -326,6 +354,7 @@ def _summarize_scores(
         group = {name: client_scores for name, client_scores in scores.items() if (name in unseen) == held_out}
         summary = distribution(group, metric_defs) | compute_win_rates(group, metric_defs)
         metrics |= {f"{prefix}{name.removeprefix('party_')}": value for name, value in summary.items()}
+
     return metrics
 
 
@@ -342,8 +371,10 @@ async def _evaluate_parties(
     chosen = Uniform().draw(me.rng("evaluate", round), clients, min(count + len(busy), len(clients)))
     if busy:
         chosen = Uniform().draw(me.rng("evaluate-idle", round), [name for name in chosen if name not in busy], count)
+
     chosen = [*chosen, *unseen]
     await broadcast(me, chosen, task)
+
     deadline = me.now() + settings.deadline
     pending = set(chosen)
     scores: dict[str, dict[str, float]] = {}
@@ -352,16 +383,21 @@ async def _evaluate_parties(
             sender, answer = await me.recv((Scores, Withdraw), within=deadline - me.now())
         except DeadlineExpired:
             break
+
         if sender not in pending or answer.round != round:
             continue
+
         if isinstance(answer, Withdraw):  # refers to its training, unless the client is absent
             pending -= {sender} if answer.reason in (GONE, OFFLINE) else set()
             continue
+
         pending.discard(sender)
         try:
             check_scalar_count(values(answer.metrics))
         except MessageError:
             continue  # too many metrics for the run's tables
+
         if answer.examples > 0:
             scores[sender] = {**answer.metrics, "examples": float(answer.examples)}
+
     return {name: scores[name] for name in chosen if name in scores}

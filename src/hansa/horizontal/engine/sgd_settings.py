@@ -52,18 +52,23 @@ def require_sgd(
         actual = "no attribute 'optimizer'" if optimizer is None else type(optimizer).__name__
         problem = f"{algorithm} needs a learner whose optimizer is SGD, this one has {actual}"
         raise PlanError([f"{problem}: {reason}; use FedAvg with this {type(learner).__name__} learner"])
+
     if getattr(learner, "rates", None) or getattr(learner, "unfreezes", None):
         raise PlanError(
-            [f"{algorithm} needs one learning rate for all layers, so remove rates and unfreezes: {reason}"]
+            [
+                f"{algorithm} needs one learning rate for all layers, so remove layer_lr_scales and unfreeze_at_round: {reason}"
+            ]
         )
     if optimizer.momentum and not momentum:
         raise PlanError([f"{algorithm} needs SGD without momentum, not {optimizer.momentum}: {reason}"])
     if optimizer.weight_decay and not decay:
         raise PlanError([f"{algorithm} needs SGD without weight decay, not {optimizer.weight_decay}: {reason}"])
+
     if not isinstance(optimizer.schedule, Constant) and optimizer.schedule.over not in schedules:
         units = " or ".join(schedules)
         actual = f"a learning-rate schedule over {optimizer.schedule.over}"
         raise PlanError([f"{algorithm} cannot follow {actual}: {reason}; use one over {units}"])
+
     return optimizer
 
 
@@ -72,10 +77,12 @@ def find_sgd(learner: Learner, algorithm: str, reason: str, **allowed: Any) -> S
 
     The algorithm then sets ``LocalWork.traces_sgd``, and reads the true step sizes from the update's scalars.
     """
-    return None if supports_work(learner, "traces_sgd") else require_sgd(learner, algorithm, reason, **allowed)
+    if supports_work(learner, "traces_sgd"):
+        return None
+    return require_sgd(learner, algorithm, reason, **allowed)
 
 
-def require_stable_proximal(learner: Learner, algorithm: str, mu: float, name: str = "pull") -> None:
+def require_stable_proximal(learner: Learner, algorithm: str, mu: float, name: str = "lam") -> None:
     """Check that SGD is stable on a proximal term with coefficient ``mu``.
 
     On a quadratic with curvature ``mu``, SGD diverges from ``learning_rate * mu = 2 * (1 + momentum)``. Nesterov
@@ -93,6 +100,7 @@ def require_stable_proximal(learner: Learner, algorithm: str, mu: float, name: s
     optimizer = learner.optimizer if isinstance(learner, HasOptimizer) else None
     if not isinstance(optimizer, SGD):
         return
+
     limit = 2 * (1 + optimizer.momentum) / (1 + 2 * optimizer.momentum * optimizer.nesterov)
     if mu * optimizer.learning_rate >= limit:
         settings = f"{name} {mu:g} and learning rate {optimizer.learning_rate:g}"

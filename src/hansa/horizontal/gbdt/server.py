@@ -27,6 +27,7 @@ from hansa.aggregation.statistics.exact_sum import is_noisy, require_linear
 from hansa.aggregation.statistics.quantile_search import QuantileSearch
 from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import TRAINING_OPTIONS
 from hansa.core.learner import Learner
@@ -127,6 +128,7 @@ class GroveState(Message, frozen=True):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Boosting(Protocol):
     """Gradient-boosted decision trees (GBDT), grown from gradient histograms aggregated over the clients.
@@ -136,20 +138,20 @@ class Boosting(Protocol):
     *Guarantees*:
 
     - The trees are bit-identical however the rows are partitioned, with or without secure aggregation. They depend on
-      the partition only with row subsampling (the learner's ``rows`` below 1).
+      the partition only with row subsampling (the learner's ``subsample`` below 1).
     - All histograms of a tree cover the same clients. If one drops out, the round's trees restart without it. Under
       secure aggregation only the first sum may lack a client, and a later dropout ends the run, because sums with and
       without the client would reveal its own by differencing.
     - The Cox loss uses the risk sets of all clients, with ties among the times in each of 256 bins. With ``bagging``
       or ``cyclic`` it is stratified by client.
-    - With ``row_noise``, each client's rows have the record-level DP of
+    - With ``record_level_dp``, each client's rows have the record-level DP of
       :class:`~hansa.aggregation.dp.record_level.RowNoise` against all other parties. With epsilon at most 10, secure
       aggregation is not required. The trees then depend on the noise.
 
     >>> import hansa as hs
     >>> x = np.random.default_rng(0).normal(size=(300, 2)).astype(np.float32)
     >>> data = hs.data.arrays(x, (x.sum(axis=1) > 0).astype(int)).partition(hs.data.IID(), parties=3)
-    >>> trees = hs.learners.BoostedTrees(depth=3, learning_rate=0.5)
+    >>> trees = hs.learners.BoostedTrees(max_depth=3, learning_rate=0.5)
     >>> plan = hs.Plan(hs.Boosting(rounds=5), trees, hs.clip(1.0) | hs.secure_sum())
     >>> hs.simulate(plan, data).metrics["test_accuracy"] > 0.8
     True
@@ -161,11 +163,11 @@ class Boosting(Protocol):
             the pooled data. All parties see each client's trees, so policies must allow ``min_parties = 1``.
         cyclic: whether one client per round grows trees on its local data, on top of all earlier trees. All parties see
             these trees too.
-        row_noise: record-level DP noise that each client adds to its histograms; None sends exact histograms. It works
-            best with many rows, few columns, few ``bins`` and few shallow trees. It disables federated evaluation.
-        ranges: with ``row_noise``, the public (min, max) of each column, or one pair for all, split into equal-width
+        record_level_dp: record-level DP noise that each client adds to its histograms; None sends exact histograms. It works
+            best with many rows, few columns, a low ``max_bins`` and few shallow trees. It disables federated evaluation.
+        ranges: with ``record_level_dp``, the public (min, max) of each column, or one pair for all, split into equal-width
             bins.
-        shown: whether the server may see each client's histograms, which can reveal individual rows. Otherwise a plan
+        reveal_histograms: whether the server may see each client's histograms, which can reveal individual rows. Otherwise a plan
             without secure aggregation is rejected.
         deadline: the timeout of each aggregation in seconds, after which it proceeds without the missing clients.
         quorum: the minimum fraction of clients that must answer, in (0, 1].
@@ -179,9 +181,9 @@ class Boosting(Protocol):
     rounds: int
     bagging: bool = False
     cyclic: bool = False
-    row_noise: RowNoise | None = None
+    record_level_dp: RowNoise | None = None
     ranges: tuple[tuple[float, float], ...] = ()
-    shown: bool = False
+    reveal_histograms: bool = False
     deadline: float = 600.0
     quorum: float = 1.0
     evaluation: Evaluation = field(default_factory=Evaluation)
@@ -198,11 +200,12 @@ class Boosting(Protocol):
             raise ConfigError("Boosting: evaluation.compare needs models that a party can train alone; remove it")
         if self.bagging and self.cyclic:
             raise ConfigError("Boosting: bagging and cyclic are mutually exclusive; set bagging or cyclic")
-        if self.row_noise is not None:
+
+        if self.record_level_dp is not None:
             require_histograms_only(self.apart, self.evaluation)
             object.__setattr__(self, "evaluation", replace(self.evaluation, parties=0))
         elif self.ranges:
-            raise ConfigError("Boosting: without row_noise the bins are computed from the data; remove ranges")
+            raise ConfigError("Boosting: without record_level_dp the bins are computed from the data; remove ranges")
 
     def terms(self) -> Terms:
         return Terms(self.rounds, self.deadline, None, self.quorum)
@@ -219,22 +222,22 @@ class Boosting(Protocol):
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
-        return () if self.row_noise is None else (self.row_noise.claim,)
+        return () if self.record_level_dp is None else (self.record_level_dp.claim,)
 
     @property
     def promise(self) -> str:
-        """The DP guarantee of ``row_noise``, in prose."""
-        return "" if self.row_noise is None else self.row_noise.promise("run")
+        """The DP guarantee of ``record_level_dp``, in prose."""
+        return "" if self.record_level_dp is None else self.record_level_dp.promise("run")
 
     def count_noisy_answers(self, learner: Learner) -> int:
-        """Return the number of answers per party that ``row_noise`` is calibrated for; 0 without it."""
-        if self.row_noise is None or not isinstance(learner, GrowsTrees):
+        """Return the number of answers per party that ``record_level_dp`` is calibrated for; 0 without it."""
+        if self.record_level_dp is None or not isinstance(learner, GrowsTrees):
             return 0
-        return HistogramNoise(self.row_noise, self.ranges, learner.form, self.rounds).answers
+        return HistogramNoise(self.record_level_dp, self.ranges, learner.form, self.rounds).answers
 
     def alone(self) -> Boosting:
         """Return the protocol for the centralized baseline, in which one party holds all rows."""
-        return replace(self, shown=True, quorum=1.0)
+        return replace(self, reveal_histograms=True, quorum=1.0)
 
     def check(self, learner: Learner, metrics: Collection[str], tested: Callable[[], bool]) -> None:
         check_stop(self, learner, metrics, tested)
@@ -242,6 +245,7 @@ class Boosting(Protocol):
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         if not isinstance(learner, GrowsTrees):
             raise ConfigError(f"Boosting grows trees, and {type(learner).__name__} has none; use 'boosted_trees'")
+
         form = learner.form
         if not (isinstance(learner, BoostedTrees) or self.apart):
             raise ConfigError(
@@ -249,21 +253,31 @@ class Boosting(Protocol):
                 " or use 'boosted_trees' for the trees of"
                 " all parties' rows"
             )
+
         require_linear("Boosting", aggregation)
         if is_noisy(aggregation):
             raise ConfigError(
                 "Boosting: every row enters the quantile search and every level of every tree, and the aggregation's"
-                " privacy budget does not compose these releases; use row_noise instead of the aggregation's noise"
+                " privacy budget does not compose these releases; use record_level_dp instead of the aggregation's noise"
             )
-        noise = None if self.row_noise is None else HistogramNoise(self.row_noise, self.ranges, form, self.rounds)
-        if not (aggregation.hides or self.shown or (self.row_noise is not None and self.row_noise.suffices)):
+
+        noise = (
+            None
+            if self.record_level_dp is None
+            else HistogramNoise(self.record_level_dp, self.ranges, form, self.rounds)
+        )
+        if not (
+            aggregation.hides
+            or self.reveal_histograms
+            or (self.record_level_dp is not None and self.record_level_dp.suffices)
+        ):
             raise ConfigError(
                 "Boosting: the server would see each party's histograms, which can reveal individual rows; end the"
-                " aggregation with 'secure_sum', or set shown = true if the parties trust the server"
+                " aggregation with 'secure_sum', or set reveal_histograms = true if the parties trust the server"
             )
 
         async def server(me: Party) -> Params:
-            return await _Server(self, form, aggregation, noise, me).run()
+            return await _Server(protocol=self, learner=form, aggregation=aggregation, noise=noise, me=me).run()
 
         async def client(me: Party) -> None:
             if self.apart:
@@ -276,17 +290,26 @@ class Boosting(Protocol):
         answers: tuple[type[Message], ...] = (*aggregation.messages, Withdraw, Scores)
         if self.apart:
             answers += (OwnTrees,)
+
         roles = {
             "server": Role(
-                server, sent_by("client", kinds=answers), starts=True, saves=GroveState,
-                result=Params, best=make_best_model_getter(self, learner),
+                server,
+                sent_by("client", kinds=answers),
+                starts=True,
+                saves=GroveState,
+                result=Params,
+                best=make_best_model_getter(self, learner),
             ),
             "client": Role(
-                client, sent_by("server", kinds=(*requests, *aggregation.answers)), invitations=requests,
-                several=True, owns=True,
-                vouched=("client",) if aggregation.signed else (), saves=RowScores,
+                client,
+                sent_by("server", kinds=(*requests, *aggregation.answers)),
+                invitations=requests,
+                several=True,
+                owns=True,
+                vouched=("client",) if aggregation.signed else (),
+                saves=RowScores,
             ),
-        }  # fmt: skip
+        }
         return aggregation.roles(roles, "client", "server")
 
 
@@ -303,15 +326,30 @@ class _Server:
 
     async def run(self) -> Params:
         """Grow the trees, and return the model."""
-        protocol, learner, me = self.protocol, self.learner, self.me
+        protocol = self.protocol
+        learner = self.learner
+        me = self.me
         self.aggregation.admit(me.roster["client"])
         if self.noise is not None:
             require_unweighted(me.data.test)
+
         state = me.saved
         if not isinstance(state, GroveState):
             params = get_initial_model(me, learner, me.rng("init"), me.data.test)
-            best = await report(protocol, learner, me, 0, params, Best(), {}, self._describe_loss(), last=False)
-            state = GroveState(0, params, best, 0, [*me.roster["client"]], agreement=me.agreement)
+            best = await report(
+                settings=protocol,
+                learner=learner,
+                me=me,
+                round=0,
+                params=params,
+                best=Best(),
+                metrics={},
+                notes=self._describe_loss(),
+                last=False,
+            )
+            state = GroveState(
+                round=0, params=params, best=best, sums=0, parties=list(me.roster["client"]), agreement=me.agreement
+            )
             await me.save(state)
         elif state.agreement != me.agreement:
             # The interrupted attempt may have revealed the next sum, so from now on no client may be missing. With DP,
@@ -319,36 +357,44 @@ class _Server:
             skipped = 1 if self.noise is None else self.noise.sums
             state = replaced(state, sums=state.sums + skipped, agreement=me.agreement)
             await me.save(state)
+
         if not state.binned:
             state = replaced(await self._compute_bins(state), binned=True)
             await me.save(state)
+
         while state.round < protocol.rounds and not protocol.stop.reached(state.best):
             before = replaced(state, best=protocol.evaluation.holding(state.best, state.params))
             grown, state = await self._grow_round(before)
             while grown is None:
                 grown, state = await self._grow_round(state)
+
             state = replaced(state, round=state.round + 1, params=grown)
             notes = dict.fromkeys(
-                sorted({*before.parties} - {*state.parties}), "sent nothing usable, and is in no later tree"
+                sorted(set(before.parties) - set(state.parties)), "sent nothing usable, and is in no later tree"
             )
             count = 1 if protocol.cyclic else len(state.parties)
-            metrics, last = {"contributors": float(count)}, state.round == protocol.rounds
+            metrics = {"contributors": float(count)}
+            last = state.round == protocol.rounds
             best = await report(protocol, learner, me, state.round, state.params, state.best, metrics, notes, last)
             state = replaced(state, best=best)
             await me.save(state)
+
         return state.params
 
     def _describe_loss(self) -> dict[str, str]:
         """Return the note that says which Cox model the run fits."""
         pooled = f"risk sets span all parties, with Breslow's ties within each of at most {TIME_BINS} time bins"
         stratified = "stratified by party: a risk set holds one party's rows"
-        return {"Cox loss": stratified if self.protocol.apart else pooled} if self.learner.loss == "cox" else {}
+        if self.learner.loss == "cox":
+            return {"Cox loss": stratified if self.protocol.apart else pooled}
+        return {}
 
     async def _compute_bins(self, state: GroveState) -> GroveState:
         """Run the setup; return the state with the bin edges, the base score and the fixed-point units."""
         model = self.learner.trees(state.params)
         if self.noise is not None:
             return replaced(state, params=encode_trees(replace(model, bins=self.noise.bins(len(model.bins.edges)))))
+
         search = BinSearch(self.learner, model)
         while not search.done:
             task = BinTask(*self._make_task_fields(state), *search.make_task_fields())
@@ -357,6 +403,7 @@ class _Server:
                 search = BinSearch(self.learner, model)
             else:
                 search.update(total)
+
         model, step, setup = search.finish()
         return replaced(state, params=encode_trees(model), step=step, memory=state.memory | setup.to_tensors())
 
@@ -368,11 +415,21 @@ class _Server:
         Raises:
             QuorumNotReached: too few parties are left.
         """
-        model, cyclic, active = self.learner.trees(state.params), self.protocol.cyclic, state.parties
+        model = self.learner.trees(state.params)
+        cyclic = self.protocol.cyclic
+        active = state.parties
         invited = [active[state.round % len(active)]] if cyclic else active
-        before = model.trees if cyclic else model.trees[-len(active) * self.learner.forest * len(model.start) :]
+        before = (
+            model.trees if cyclic else model.trees[-len(active) * self.learner.num_parallel_tree * len(model.start) :]
+        )
         total_weight = None if cyclic or state.setup is None else state.setup.weight
-        task = TreeTask(state.sums + 1, state.round + 1, encode_without_covers(model, before), cyclic, total_weight)
+        task = TreeTask(
+            round=state.sums + 1,
+            number=state.round + 1,
+            grown=encode_without_covers(model, before),
+            whole=cyclic,
+            total_weight=total_weight,
+        )
         quorum = share_of(len(self.me.roster["client"]), self.protocol.quorum)
         n_needed = quorum - (len(active) - len(invited))
         trees, arrived = await gather_trees(
@@ -380,6 +437,7 @@ class _Server:
         )
         if state.setup is not None:
             trees = [estimate_cover(tree, state.setup.bin_rows.array) for tree in trees]
+
         parties = [party for party in active if party in arrived.parties or party not in invited]
         if len(parties) < quorum:
             missing = "; ".join([*arrived.silent, *(f"{party}: {reason}" for party, reason in arrived.refused.items())])
@@ -387,7 +445,9 @@ class _Server:
                 f"{len(parties)} parties are left to grow trees, the quorum is {quorum}; missing: {missing}",
                 party=self.me.name,
                 round=state.round + 1,
+                missing={**dict.fromkeys(arrived.silent, ""), **arrived.refused},
             )
+
         state = replaced(state, sums=task.round, parties=parties)
         return (append_trees(state.params, model, trees) if trees else None), state
 
@@ -395,20 +455,27 @@ class _Server:
         """Run a boosting round; return the new model and state. The model is None if a dropout forces a restart."""
         if self.protocol.apart:
             return await self._collect_local_trees(state)
-        learner, model = self.learner, self.learner.trees(state.params)
-        count, frontiers = len(model.start) * learner.forest, list[Frontier]()
-        before, growing = encode_without_covers(model, model.trees[-count:]), [_ROOT] * count
+
+        learner = self.learner
+        model = self.learner.trees(state.params)
+        count = len(model.start) * learner.num_parallel_tree
+        frontiers = list[Frontier]()
+        before = encode_without_covers(model, model.trees[-count:])
+        growing = [_ROOT] * count
         leaves = np.array([(number, 0) for number in range(count)], np.int32)
         if self.noise is not None:
             self.noise.require_left(state.sums)
+
         hazards = None
         if model.loss == "cox":
             hazards, state = await self._compute_hazards(state, before)
             if hazards is None:
                 return None, state
+
         hessian_step = 2.0**-PRECISION if state.setup is None else state.setup.hessian_step
         while len(leaves):
             parts = list[Array]()
+
             # With DP a level is never split across requests: the budget covers one release per level.
             n_batches = -(-len(leaves) * self._histogram_size(model) // _MAX_ENTRIES) if self.noise is None else 1
             for batch in np.array_split(leaves, n_batches):
@@ -426,15 +493,20 @@ class _Server:
                 total, state = await self._aggregate(state, task, len(batch) * self._histogram_size(model))
                 if total is None:
                     return None, state
+
                 parts.append(np.rint(total).reshape(len(batch), -1, model.bins.count, 3) * task.units)
+
             sums = np.concatenate(parts)
             if not frontiers:
                 frontiers = [self._start_tree(state, number, count, root) for number, root in enumerate(sums)]
+
             for number, frontier in enumerate(frontiers):
                 if frontier.pending:
                     frontier.find_splits(sums[leaves[:, 0] == number])
+
             leaves = _split_leaves(frontiers)
-            growing = [frontier.tree(learner.learning_rate / learner.forest) for frontier in frontiers]
+            growing = [frontier.tree(learner.learning_rate / learner.num_parallel_tree) for frontier in frontiers]
+
         if model.loss == "absolute_error":
             return await self._refit_medians(state, model, growing)
         return append_trees(state.params, model, growing), state
@@ -447,18 +519,22 @@ class _Server:
         total, state = await self._aggregate(state, task, 2 * len(times.array) * LIMBS)
         if total is None:
             return None, state
+
         return Tensor(np.column_stack([times.array, accumulate_hazards(from_limbs(total).reshape(2, -1).T)])), state
 
     async def _refit_medians(
         self, state: GroveState, model: Trees, trees: Sequence[Tree]
     ) -> tuple[Params | None, GroveState]:
         """Set each leaf to its pooled median residual; return the new model (None after a dropout) and state."""
-        setup, growing = state.setup, encode_without_covers(model, trees)
+        setup = state.setup
+        growing = encode_without_covers(model, trees)
         assert setup is not None
+
         leaves = np.array(
             [(index, node) for index, tree in enumerate(trees) for node in np.flatnonzero(tree.column < 0)], np.int32
         )
-        search, is_filled = QuantileSearch.begin(len(leaves), 1), np.ones((len(leaves), 1), np.bool_)
+        search = QuantileSearch.begin(len(leaves), 1)
+        is_filled = np.ones((len(leaves), 1), np.bool_)
         while not search.ended(_RESOLUTION_ULPS):
             fields = Tensor(leaves), Tensor(search.low), Tensor(search.high), setup.spread, setup.hessian_step
             task = MedianTask(*self._make_task_fields(state), state.round + 1, growing, *fields)
@@ -466,10 +542,18 @@ class _Server:
             if total is None:
                 return None, state
             counts = np.rint(total).reshape(len(leaves), 1, -1)
-            search, is_filled = search.narrowed(counts[..., :-1], np.ceil(counts[..., -1] / 2)), counts[..., -1] > 0
-        values = (search.found * is_filled)[:, 0] * setup.spread * self.learner.learning_rate / self.learner.forest
+            search = search.narrowed(counts[..., :-1], np.ceil(counts[..., -1] / 2))
+            is_filled = counts[..., -1] > 0
+
+        values = (
+            (search.found * is_filled)[:, 0]
+            * setup.spread
+            * self.learner.learning_rate
+            / self.learner.num_parallel_tree
+        )
         for (index, node), value in zip(leaves.tolist(), values.tolist(), strict=True):
             trees[index].value[node] = value
+
         return append_trees(state.params, model, trees), state
 
     def _histogram_size(self, model: Trees) -> int:
@@ -479,11 +563,16 @@ class _Server:
     def _start_tree(self, state: GroveState, number: int, trees: int, root: Array) -> Frontier:
         """Start growing one of the round's trees from its root histogram."""
         column_sampler = make_column_sampler(
-            self.me.rng("columns", state.round, number), len(root), self.learner.columns
+            self.me.rng("columns", state.round, number), len(root), self.learner.colsample_bynode
         )
-        total, limits = root[0].sum(axis=0), self.learner.limits  # each row is in one bin of the first column
+
+        # each row is in one bin of the first column
+        total = root[0].sum(axis=0)
+        limits = self.learner.limits
         if self.noise is not None:  # each column's total has independent noise, so average them
-            total, limits = root.sum(axis=1).mean(axis=0), self.noise.limits(len(root), trees, len(state.parties))
+            total = root.sum(axis=1).mean(axis=0)
+            limits = self.noise.limits(len(root), trees, len(state.parties))
+
         return Frontier(total, limits, np.zeros(len(root), np.bool_), column_sampler)
 
     def _make_task_fields(self, state: GroveState) -> tuple[int, float, int, int, dict[str, Tensor]]:
@@ -501,11 +590,16 @@ class _Server:
         total, responders, memory = await exact_sum.collect(self.me, state.parties, state.stage_memory)
         setup = {key: tensor for key, tensor in state.memory.items() if key in SETUP_KEYS}
         after = replaced(state, sums=task.round, parties=responders, memory={**memory, **setup})
+
         return (total if len(responders) == len(state.parties) else None), after
 
 
 _ROOT: Final = Tree(
-    np.full(1, -1, np.int32), np.zeros((1, 1), np.bool_), np.zeros(1, np.int32), np.zeros(1), np.zeros(1)
+    column=np.full(1, -1, np.int32),
+    left=np.zeros((1, 1), np.bool_),
+    child=np.zeros(1, np.int32),
+    value=np.zeros(1),
+    gain=np.zeros(1),
 )
 """A tree before its first split."""
 
@@ -520,4 +614,5 @@ def _split_leaves(frontiers: Sequence[Frontier]) -> Array:
         for frontier, split in splits:
             frontier.apply_split(split)
         needed = [(output, node) for output, frontier in enumerate(frontiers) for node in frontier.pending]
+
     return np.array(needed, np.int32).reshape(-1, 2)

@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, Metrics, uses_dp_sgd
 from hansa.core.params import Params
@@ -65,6 +66,7 @@ class Setting:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedEx(Synchronous):
     """FedEx: each client samples a hyperparameter configuration, trains with it and reports its validation loss ratio.
@@ -91,24 +93,24 @@ class FedEx(Synchronous):
         learning_rates: multipliers on the learner's learning rate.
         local_epochs: numbers of local epochs; empty uses the learner's value.
         proximal: proximal coefficients.
-        rate: the step size for ``theta``, at least 0; at 0 only successive halving changes ``theta``.
+        policy_learning_rate: the step size for ``theta``, at least 0; at 0 only successive halving changes ``theta``.
         halve_every: eliminate the worse half of the remaining configurations every this many rounds; 0 disables it.
-        held_out: the fraction of each client's training examples used for validation, in (0, 1).
+        validation_fraction: the fraction of each client's training examples used for validation, in (0, 1).
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
     Raises:
         ConfigError: there are fewer than 2 or more than 20 configurations, the plan uses secure aggregation, or
-            ``rate`` and ``halve_every`` are both 0.
+            ``policy_learning_rate`` and ``halve_every`` are both 0.
         PlanError: the learner uses DP-SGD, which would not cover the reported losses.
     """
 
     learning_rates: tuple[float, ...] = (0.1, 0.3, 1.0, 3.0)
     local_epochs: tuple[int, ...] = ()
     proximal: tuple[float, ...] = (0.0,)
-    rate: float = 1.0
+    policy_learning_rate: float = 1.0
     halve_every: int = 0
-    held_out: float = 0.2
+    validation_fraction: float = 0.2
 
     reads_rows: ClassVar[str] = "holds out validation examples"
 
@@ -116,17 +118,22 @@ class FedEx(Synchronous):
         Synchronous.__post_init__(self)
         for value in self.learning_rates:
             validation.positive("FedEx.learning_rates", value)
+
         for epochs in self.local_epochs:
             validation.count("FedEx.local_epochs", epochs)
+
         for mu in self.proximal:
             validation.not_negative("FedEx.proximal", mu)
-        validation.not_negative("FedEx.rate", self.rate)
+
+        validation.not_negative("FedEx.policy_learning_rate", self.policy_learning_rate)
         validation.count("FedEx.halve_every", self.halve_every, 0)
-        validation.in_unit("FedEx.held_out", self.held_out, zero=False, one=False)
+        validation.in_unit("FedEx.validation_fraction", self.validation_fraction, zero=False, one=False)
         if not 2 <= len(set(self.settings)) == len(self.settings) <= _MAX_SETTINGS:
             raise ConfigError(f"FedEx needs 2 to {_MAX_SETTINGS} settings without duplicates, got {len(self.settings)}")
-        if not self.rate and not self.halve_every:
-            raise ConfigError("FedEx: rate and halve_every are both 0, so no setting would ever be preferred")
+        if not self.policy_learning_rate and not self.halve_every:
+            raise ConfigError(
+                "FedEx: policy_learning_rate and halve_every are both 0, so no setting would ever be preferred"
+            )
 
     @property
     def settings(self) -> Sequence[Setting]:
@@ -147,41 +154,52 @@ class FedEx(Synchronous):
     def algorithm(self, learner: Learner) -> Algorithm:
         if uses_dp_sgd(learner):
             raise PlanError(["FedEx uses the parties' losses without noise; use FedAvg, or remove 'private'"])
+
         require_work(
             learner,
             "FedEx",
             proximal=any(self.proximal),
             epochs=self.local_epochs,
-            learning_rate={*self.learning_rates} != {1},
+            learning_rate=set(self.learning_rates) != {1},
         )
-        settings, numbers = self.settings, range(1, len(self.settings) + 1)
+        settings = self.settings
+        numbers = range(1, len(self.settings) + 1)
 
         def passes(local: ClientRound) -> Sequence[Pass]:
             chosen = settings[sample_setting(local)]
             work = LocalWork(local.round, chosen.proximal, epochs=chosen.epochs, learning_rate=chosen.learning_rate)
-            return (Pass(work, fit=partial(_fit, learner, self.held_out)),)
+            return (Pass(work, fit=partial(_fit, learner, self.validation_fraction)),)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            scalars, number = dict(update.scalars), sample_setting(local) + 1
+            scalars = dict(update.scalars)
+            number = sample_setting(local) + 1
             ratio = scalars.pop("ratio")
             for j in numbers:
                 scalars[f"tried {j}"] = float(j == number)
                 scalars[f"ratio {j}"] = ratio * (j == number)
+
             return Update(update.delta, update.weight, scalars), local.own
 
         def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
             stats = np.array([[mean.scalars[f"{prefix} {j}"] for j in numbers] for prefix in ("tried", "ratio")])
-            theta, squares = update_theta(slots["chances"], slots["squares"], stats, self.rate)
+            theta, squares = update_theta(slots["chances"], slots["squares"], stats, self.policy_learning_rate)
             totals = slots["judged"] + stats
             if self.halve_every and round % self.halve_every == 0:
-                theta, totals = halve_settings(theta, totals), np.zeros_like(totals)
+                theta = halve_settings(theta, totals)
+                totals = np.zeros_like(totals)
+
             return moved(params, mean), {"chances": theta, "squares": squares, "judged": totals}
 
         names = tuple(f"{prefix} {j}" for prefix in ("tried", "ratio") for j in numbers)
         return Algorithm(
-            step, partial(_init_slots, len(settings)), ("chances",),
-            passes=passes, report=report, scalars=names, metrics=_metrics,
-        )  # fmt: skip
+            step,
+            partial(_init_slots, len(settings)),
+            ("chances",),
+            passes=passes,
+            report=report,
+            scalars=names,
+            metrics=_metrics,
+        )
 
 
 def sample_setting(local: ClientRound) -> int:
@@ -206,6 +224,7 @@ def update_theta(theta: Array, squares: Array, stats: Array, rate: float) -> tup
     squares = squares + np.abs(gradient).max() ** 2
     if not squares[0]:
         return theta, squares
+
     weights = theta * np.exp(-rate * math.sqrt(2 * math.log(len(theta)) / squares[0]) * gradient)
     return weights / weights.sum(), squares
 
@@ -221,6 +240,7 @@ def halve_settings(theta: Array, stats: Array) -> Array:
     survivors = alive[np.argsort(mean, kind="stable")[: (len(alive) + 1) // 2]]
     renormalized = np.zeros_like(theta)
     renormalized[survivors] = theta[survivors] / theta[survivors].sum()
+
     return renormalized
 
 
@@ -240,18 +260,24 @@ def _fit(learner: Learner, held_out: float, params: Params, data: Examples, work
     count = min(len(data) - 1, math.ceil(held_out * len(data)))
     if count < 1:
         return _attach_ratio(learner.fit(params, data, work, rng), 1.0)
-    validation_split, training_split = data.subset(order[:count]), data.subset(order[count:])
+
+    validation_split = data.subset(order[:count])
+    training_split = data.subset(order[count:])
     update = learner.fit(params, training_split, work, rng)
-    before, after = float(learner.evaluate(params, validation_split)["loss"]), math.inf
+    before = float(learner.evaluate(params, validation_split)["loss"])
+    after = math.inf
     if all_finite(update.delta.array):
         after = float(learner.evaluate(params + update.delta.array, validation_split)["loss"])
+
     if min(before, after) < 0:
         raise ConfigError(
             "FedEx compares losses by their ratio, and the loss of this learner can be below 0; use FedAvg"
         )
+
     ratio = (after + _EPS) / (before + _EPS)
     if ratio < 1:
         return _attach_ratio(update, ratio)
+
     # Send a zero update, or one client's bad configuration could wreck the global model.
     zero_update = Update(Tensor(np.zeros_like(update.delta.array)), update.weight, {**update.scalars, "loss": before})
     return _attach_ratio(zero_update, min(MAX_LOSS_RATIO, ratio))  # also maps NaN to the cap

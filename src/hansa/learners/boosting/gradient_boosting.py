@@ -67,6 +67,7 @@ class Trees:
         for tree in self.trees:
             inner = tree.column >= 0
             np.add.at(gains, tree.column[inner], tree.gain[inner])
+
         gains /= max(gains.sum(), np.finfo(float).tiny)
         return gains
 
@@ -85,16 +86,16 @@ class GradientBoosting:
     Args:
         rounds: the maximum number of trees per output; with three or more classes, each class is an output.
         learning_rate: the shrinkage applied to each tree.
-        depth: the maximum depth of a tree.
-        leaves: the maximum number of leaves, for leaf-wise (best-first) growth; None grows level by level.
-        bins: the number of bins per feature, up to 256; the last one holds missing values.
+        max_depth: the maximum depth of a tree.
+        max_leaves: the maximum number of leaves, for leaf-wise (best-first) growth; None grows level by level.
+        max_bins: the number of bins per feature, up to 256; the last one holds missing values.
         categorical: the indices of the categorical features.
         loss: ``"log_loss"`` for classes numbered from 0, ``"squared_error"`` or ``"absolute_error"`` for regression,
             ``"poisson"`` for counts and rates, or ``"cox"`` for survival times, which are negative if censored.
         min_samples_leaf: the minimum number of rows in a leaf.
         min_split_gain: the gain that a split must exceed.
         l2: the L2 penalty on leaf values.
-        held_out: the fraction of rows held out as a validation set for early stopping.
+        validation_fraction: the fraction of rows held out as a validation set for early stopping.
         patience: stop after this many rounds without a lower validation loss, and keep the best round.
         top_rate, other_rate: gradient-based one-side sampling (GOSS): the fraction of rows kept for having the largest
             gradients, and the fraction of all rows sampled from the rest. Their sum is at most 1; ``top_rate=1`` keeps
@@ -103,34 +104,37 @@ class GradientBoosting:
 
     rounds: int = 100
     learning_rate: float = 0.1
-    depth: int = 6
-    leaves: int | None = None
-    bins: int = 64
+    max_depth: int = 6
+    max_leaves: int | None = None
+    max_bins: int = 64
     categorical: tuple[int, ...] = ()
     loss: LossName = "log_loss"
     min_samples_leaf: int = 20
     min_split_gain: float = 0.0
     l2: float = 1.0
-    held_out: float = 0.0
+    validation_fraction: float = 0.0
     patience: int = 10
     top_rate: float = 1.0
     other_rate: float = 0.0
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        for name in ("rounds", "depth", "min_samples_leaf", "patience"):
+        for name in ("rounds", "max_depth", "min_samples_leaf", "patience"):
             validation.count(f"GradientBoosting.{name}", getattr(self, name))
+
         validation.positive("GradientBoosting.learning_rate", self.learning_rate)
         for name in ("min_split_gain", "l2"):
             validation.not_negative(f"GradientBoosting.{name}", getattr(self, name))
+
         validation.choice("GradientBoosting.loss", self.loss, LOSS_NAMES)
-        validation.in_unit("GradientBoosting.held_out", self.held_out, one=False)
+        validation.in_unit("GradientBoosting.validation_fraction", self.validation_fraction, one=False)
         validation.in_unit("GradientBoosting.top_rate", self.top_rate)
         validation.in_unit("GradientBoosting.other_rate", self.other_rate)
-        if self.leaves is not None:
-            validation.count("GradientBoosting.leaves", self.leaves, least=2)
-        if not 3 <= self.bins <= 256:
-            raise ConfigError(f"GradientBoosting.bins must be between 3 and 256, not {self.bins}")
+        if self.max_leaves is not None:
+            validation.count("GradientBoosting.max_leaves", self.max_leaves, least=2)
+
+        if not 3 <= self.max_bins <= 256:
+            raise ConfigError(f"GradientBoosting.max_bins must be between 3 and 256, not {self.max_bins}")
         if not 0 < self.top_rate + self.other_rate <= 1:
             raise ConfigError(
                 f"GradientBoosting.top_rate and other_rate are {self.top_rate} and {self.other_rate}; together they must be in (0, 1]"
@@ -140,7 +144,12 @@ class GradientBoosting:
     def limits(self) -> Limits:
         """The constraints and regularization of each tree."""
         return Limits(
-            self.depth, self.leaves, self.min_samples_leaf, self.min_split_gain, self.l2, get_max_step(self.loss)
+            self.max_depth,
+            self.max_leaves,
+            self.min_samples_leaf,
+            self.min_split_gain,
+            self.l2,
+            get_max_step(self.loss),
         )
 
     def train(
@@ -165,12 +174,14 @@ class GradientBoosting:
             raise DataError(f"length mismatch: x has {len(x)} rows, but y or weights has a different number")
         if weights is not None and not (np.isfinite(weights).all() and (weights >= 0).all()):
             raise DataError("sample weights must be finite and non-negative")
-        bins = bins or Bins.of(x, self.bins, self.categorical, weights=weights)
+
+        bins = bins or Bins.of(x, self.max_bins, self.categorical, weights=weights)
         codes = bins.codes(x)
-        state = Training(self, y, weights, bins.is_categorical, rng or Key.root(0))
+        state = Training(settings=self, y=y, weights=weights, categorical=bins.is_categorical, rng=rng or Key.root(0))
         while growth := state.next_tree():
             grow_tree(growth, codes, bins.count)
             state.add(growth)
+
         return Trees(state.loss, bins, state.start, state.trees[: state.best_tree_count], state.history)
 
 
@@ -193,16 +204,19 @@ class Training:
     def __init__(
         self, settings: GradientBoosting, y: Array, weights: Array | None, categorical: Array, rng: Key, n_test: int = 0
     ) -> None:
-        self.settings, self.categorical, self.rng = settings, categorical, rng
+        self.settings = settings
+        self.categorical = categorical
+        self.rng = rng
         self.loss, self.y = resolve_loss(settings.loss, y)
         self.weights = np.ones(len(y)) if weights is None else weights.astype(np.float64)
         order = rng.child("held out").permutation(len(y))
-        n_validation = round(settings.held_out * len(y))
+        n_validation = round(settings.validation_fraction * len(y))
         self.validation_rows, self.train_rows = (
             np.sort(rows[self.weights[rows] > 0]) for rows in (order[:n_validation], order[n_validation:])
         )
         if not len(self.train_rows):
             raise DataError("boosting needs a training row with a positive weight")
+
         train_weights = self.weights[self.train_rows]
         self.start = LOSSES[self.loss].start(self.y[self.train_rows], train_weights / train_weights.mean())
         self.scores = np.tile(self.start, (len(y) + n_test, 1))
@@ -223,28 +237,35 @@ class Training:
             stale = len(self.history) - self.best_tree_count // len(self.start)
             if round == self.settings.rounds or (self.history and stale >= self.settings.patience):
                 return None
-            train, self._grad_hess = self.train_rows, np.zeros((len(self.y), len(self.start), 2))
+            train = self.train_rows
+            self._grad_hess = np.zeros((len(self.y), len(self.start), 2))
             self._grad_hess[train] = LOSSES[self.loss].differentiate(
                 self.scores[train], self.y[train], self.weights[train]
             )
+
         grad_hess, rows = self._sample_goss(self._grad_hess[:, output], self.rng.child("sample", round, output))
         sampled = None if len(rows) == len(self.scores) else np.isin(np.arange(len(self.scores)), rows)
         padded = np.zeros((len(self.scores), 2))
         padded[: len(grad_hess)] = quantize(grad_hess)
+
         return Growth(padded, sampled, self.settings.limits, self.categorical)
 
     def add(self, growth: Growth) -> None:
         """Add a fully grown tree, and update the scores."""
         tree = growth.tree(self.settings.learning_rate)
         output = len(self.trees) % len(self.start)
+
         if self.loss == "absolute_error":
-            leaves, train = np.zeros(len(self.scores), np.intp), self.train_rows
+            leaves = np.zeros(len(self.scores), np.intp)
+            train = self.train_rows
             for leaf, rows in growth.rows.items():
                 leaves[rows] = leaf
             residuals = self.y[train] - self.scores[train, 0]
             tree = refit_medians(tree, leaves[train], residuals, self.weights[train], self.settings.learning_rate)
+
         for leaf, rows in growth.rows.items():
             self.scores[rows, output] += tree.value[leaf]
+
         self.trees.append(tree)
         if output == len(self.start) - 1 and len(self.validation_rows):
             rows = self.validation_rows
@@ -253,13 +274,16 @@ class Training:
 
     def _sample_goss(self, grad_hess: Array, rng: Key) -> tuple[Array, Array]:
         """Apply GOSS: return all rows' gradients and Hessians, with the small-gradient sample upweighted, and the sample."""
-        rows, settings = self.train_rows, self.settings
+        rows = self.train_rows
+        settings = self.settings
         if settings.top_rate == 1:
             return grad_hess, rows
+
         by_gradient = rows[np.argsort(-np.abs(grad_hess[rows, 0]), kind="stable")]
         n_top = round(settings.top_rate * len(rows))
         rest = by_gradient[n_top:]
         sampled = rest[rng.permutation(len(rest))[: round(settings.other_rate * len(rows))]]
         grad_hess = grad_hess.copy()
         grad_hess[sampled] *= len(rest) / max(len(sampled), 1)
+
         return grad_hess, np.concatenate([by_gradient[:n_top], sampled])

@@ -8,6 +8,7 @@ from typing import final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.rng import Key
@@ -24,6 +25,7 @@ from hansa.privacy.dp_sgd import DPSGDConfig, refuse_private
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class Linear(NetworkLearner):
     """Linear regression: minimize the mean squared error of ``x @ weight.T + bias``, initialized at zero.
@@ -48,7 +50,7 @@ class Linear(NetworkLearner):
         dtype: the dtype of the parameters and of all arithmetic.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``mse`` and ``mae``.
-        private: DP-SGD settings for example-level differential privacy; None disables it.
+        dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -62,7 +64,7 @@ class Linear(NetworkLearner):
     engine: Engine = "batched"
     dtype: Precision = "float32"
     metrics: tuple[MetricSpec, ...] | None = None
-    private: DPSGDConfig | None = None
+    dp_sgd: DPSGDConfig | None = None
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
@@ -79,6 +81,7 @@ class Linear(NetworkLearner):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class Softmax(NetworkLearner):
     """Multinomial logistic regression: the cross-entropy of ``softmax(x @ weight.T + bias)``, initialized at zero.
@@ -105,7 +108,7 @@ class Softmax(NetworkLearner):
         dtype: the dtype of the parameters and of all arithmetic.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``accuracy``.
-        private: DP-SGD settings for example-level differential privacy; None disables it.
+        dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -121,13 +124,13 @@ class Softmax(NetworkLearner):
     dtype: Precision = "float32"
     metrics: tuple[MetricSpec, ...] | None = None
     class_weights: ClassWeights = None
-    private: DPSGDConfig | None = None
+    dp_sgd: DPSGDConfig | None = None
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
         validation.not_negative("Softmax.l2", self.l2)
         self._metrics()
-        _check_class_weights("Softmax", self.class_weights, self.private)
+        _check_class_weights("Softmax", self.class_weights, self.dp_sgd)
         if self.classes is not None:
             validation.count("Softmax.classes", self.classes, least=2)
 
@@ -137,10 +140,17 @@ class Softmax(NetworkLearner):
 
     def shaped(self, features: int, last: int) -> Network:
         """Return the network for this many features and classes."""
-        return Network((features, last), "relu", "cross_entropy", self.l2, self.class_weights)
+        return Network(
+            widths=(features, last),
+            activation="relu",
+            loss="cross_entropy",
+            l2=self.l2,
+            class_weights=self.class_weights,
+        )
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class MLP(NetworkLearner):
     """A multilayer perceptron for classification or regression.
@@ -168,7 +178,7 @@ class MLP(NetworkLearner):
         dtype: the dtype of the parameters and of all arithmetic.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``accuracy``, or ``mse`` and ``mae``.
-        private: DP-SGD settings for example-level differential privacy; None disables it.
+        dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -186,7 +196,7 @@ class MLP(NetworkLearner):
     dtype: Precision = "float32"
     metrics: tuple[MetricSpec, ...] | None = None
     class_weights: ClassWeights = None
-    private: DPSGDConfig | None = None
+    dp_sgd: DPSGDConfig | None = None
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
@@ -194,14 +204,17 @@ class MLP(NetworkLearner):
             raise ConfigError(
                 f"MLP.hidden must list the width of at least one hidden layer, such as (32,), not {self.hidden!r}"
             )
+
         for index, width in enumerate(self.hidden):
             validation.count(f"MLP.hidden[{index}]", width)
+
         validation.choice("MLP.activation", self.activation, ("relu", "tanh"))
         validation.choice("MLP.loss", self.loss, ("cross_entropy", "mse"))
         self._metrics()
-        _check_class_weights("MLP", self.class_weights, self.private)
+        _check_class_weights("MLP", self.class_weights, self.dp_sgd)
         if self.classes is not None:
             validation.count("MLP.classes", self.classes, least=2)
+
         if self.loss == "mse" and (self.classes is not None or self.class_weights is not None):
             setting = "classes" if self.classes is not None else "class_weights"
             raise ConfigError(f"MLP.{setting} does not apply with loss 'mse'; remove it or use loss 'cross_entropy'")
@@ -222,7 +235,7 @@ class MLP(NetworkLearner):
 
     def pulled(self, params: Params, x: Array, slope: Array) -> Array:
         """Backpropagate ``slope``, a gradient with respect to the output of :meth:`represent`, to the parameters."""
-        refuse_private("MLP", self.private)
+        refuse_private("MLP", self.dp_sgd)
         return backpropagate_features("MLP", self.network(params), params, x, slope)
 
 
@@ -240,12 +253,15 @@ def _check_class_weights(name: str, class_weights: ClassWeights, private: DPSGDC
 
 def _outputs(example: Examples) -> int:
     """Return the number of targets of an example; 1 where another party has the targets."""
-    return max(int(np.prod(example.base[1].shape[1:], dtype=np.int64)), 1) if example.labelled else 1
+    if example.labelled:
+        return max(int(np.prod(example.base[1].shape[1:], dtype=np.int64)), 1)
+    return 1
 
 
 def _classes(name: str, classes: int | None, example: Examples) -> int:
     if classes is not None:
         return classes
+
     labels = example.base[1]
     labels = labels[:, 0] if labels.ndim == 2 and labels.shape[1] == 1 else labels
     inputs.check_labels(name, labels, None)

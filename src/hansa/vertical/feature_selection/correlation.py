@@ -22,6 +22,7 @@ from typing import Any, ClassVar, Final, Literal, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner
@@ -144,6 +145,7 @@ class Correlations(Message, frozen=True):
         indices = [self.parties[:i].count(party) for i, party in enumerate(self.parties)]
         names = [f"{party}_{index}" for party, index in zip(self.parties, indices, strict=True)]
         columns = dict(zip(names, self.matrix.array.T, strict=True))
+
         return {
             "party": np.array(self.parties),
             "column": np.array(indices),
@@ -162,6 +164,7 @@ HOST: Final = (
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class JointCorrelation(Protocol):
     """Pearson correlations across all parties' features, under homomorphic encryption. The guest learns the correlation
@@ -173,7 +176,7 @@ class JointCorrelation(Protocol):
     >>> ids, x = np.arange(90), np.random.default_rng(0).normal(size=(90, 2))
     >>> bank = hs.data.arrays(x[:, :1], ids % 2, ids=ids)
     >>> shop = hs.data.arrays(np.stack([x[:, 1], x.sum(axis=1)], axis=1), None, ids=ids)
-    >>> run = hs.simulate(hs.Plan(JointCorrelation(level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
+    >>> run = hs.simulate(hs.Plan(JointCorrelation(security_level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
     >>> run.results["host"].values.array > 10  # its second column is the sum of the other two
     array([ True,  True])
 
@@ -181,7 +184,7 @@ class JointCorrelation(Protocol):
         align: the PSI protocol that aligns the rows, unless an earlier run did.
         scheme: the encryption scheme. ``"okamoto-uchiyama"`` is faster, but secure only against semi-honest parties.
             ``"textbook-paillier"`` uses full-length randomizers, and is much slower than ``"paillier"``.
-        level: the security level of the parties' keys.
+        security_level: the security level of the parties' keys.
         deadline: the timeout for each message, in seconds.
         share_weights: whether the guest sends its row weights to the hosts, who need them for weighted correlations.
             Weights that depend on the labels reveal them. Without it, a table with weights is rejected.
@@ -192,7 +195,7 @@ class JointCorrelation(Protocol):
 
     align: PSI = field(default_factory=PSI)
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "paillier"
-    level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
+    security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
     share_weights: bool = False
 
@@ -201,7 +204,7 @@ class JointCorrelation(Protocol):
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.choice("JointCorrelation.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
-        validation.choice("JointCorrelation.level", self.level, ("112-bit", "128-bit", "toy"))
+        validation.choice("JointCorrelation.security_level", self.security_level, ("112-bit", "128-bit", "toy"))
         validation.positive("JointCorrelation.deadline", self.deadline)
         if self.align.output != "all":
             raise ConfigError("JointCorrelation: every party needs the intersection; remove align.output")
@@ -229,13 +232,22 @@ class JointCorrelation(Protocol):
         weights = sent_by("guest", kinds=(RowWeights,)) if self.share_weights else {}
         return {
             "guest": Role(
-                guest, opening.GUEST | GUEST | sent_by("host", kinds=(Withdraw,)), starts=True, owns=True,
+                guest,
+                opening.GUEST | GUEST | sent_by("host", kinds=(Withdraw,)),
+                starts=True,
+                owns=True,
                 result=Correlations,
             ),
             "host": Role(
-                needed(host), opening.HOST | HOST | weights, starts=True, several=True, owns=True, peers=True, result=Inflation
+                needed(host),
+                opening.HOST | HOST | weights,
+                starts=True,
+                several=True,
+                owns=True,
+                peers=True,
+                result=Inflation,
             ),
-        }  # fmt: skip
+        }
 
 
 async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Array | None]:
@@ -244,7 +256,8 @@ async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Arra
     Raises:
         ConfigError: the guest has weights that the plan does not let it share.
     """
-    rows, guest = await common_rows(me, protocol.align, labelled=False), me.roster["guest"][0]
+    rows = await common_rows(me, protocol.align, labelled=False)
+    guest = me.roster["guest"][0]
     weights = normalize_weights(rows, is_guest=me.name == guest)
     if not protocol.share_weights:
         if weights is not None:
@@ -253,6 +266,7 @@ async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Arra
                 " they may see them, or remove weight="
             )
         return rows.x, None
+
     if me.name == guest:
         weights = np.ones(len(rows)) if weights is None else weights
         await broadcast(me, me.roster["host"], RowWeights(Tensor(weights)))
@@ -260,20 +274,25 @@ async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Arra
         weights = (await expect(me, RowWeights, [guest], protocol.deadline))[1].values.array
         if weights.shape != (len(rows),) or not (np.isfinite(weights).all() and weights.min() >= 0 and weights.any()):
             raise MessageError(f"malformed row weights from '{guest}': expected {len(rows)} non-negative numbers")
+
     return rows.x[weights > 0], weights[weights > 0]
 
 
 async def run_guest(protocol: JointCorrelation, me: Party, x: Array, weights: Array | None = None) -> Correlations:
     """Assemble the correlation matrix at the guest, whose features of the aligned rows are ``x``."""
-    features, hosts = _standardize(me, x, weights), me.roster["host"]
+    features = _standardize(me, x, weights)
+    hosts = me.roster["host"]
     key, products, _ = await _request_products(protocol, me, features, hosts)
     parts = {me.name: HostProducts(Tensor(features.T @ features / len(features)), [], products, key)}
     for host in hosts:
         _, parts[host] = await expect(me, HostProducts, [host], protocol.deadline)
-    matrix = _assemble_matrix(protocol, len(features), [*parts.values()])
-    vifs, ends = compute_vif(matrix), np.cumsum([len(part.own.array) for part in parts.values()])
+
+    matrix = _assemble_matrix(protocol, len(features), list(parts.values()))
+    vifs = compute_vif(matrix)
+    ends = np.cumsum([len(part.own.array) for part in parts.values()])
     for host, host_vifs in zip(hosts, np.split(vifs, ends[:-1])[1:], strict=True):
         await me.send(host, Inflation(Tensor(host_vifs)))
+
     parties = [name for name, part in parts.items() for _ in part.own.array]
     return Correlations(parties, Tensor(matrix), Tensor(vifs))
 
@@ -281,15 +300,20 @@ async def run_guest(protocol: JointCorrelation, me: Party, x: Array, weights: Ar
 async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Array | None = None) -> Inflation:
     """Multiply each earlier party's encrypted features by this host's, then have each later host do the same."""
     features = _standardize(me, x, weights)
-    (guest,), hosts = me.roster["guest"], me.roster["host"]
-    position, masks, n_other = hosts.index(me.name), list[bytes](), 0
+    (guest,) = me.roster["guest"]
+    hosts = me.roster["host"]
+
+    position = hosts.index(me.name)
+    masks = list[bytes]()
+    n_other = 0
     for i, other in enumerate([guest, *hosts[:position]]):
         _, columns = await expect(me, EncryptedColumns, [other], protocol.deadline)
         n_other += columns.columns
         masks.append(me.secret("mask", i))
         if not columns.columns:
             continue
-        encryption = EncryptedInnerProducts(protocol.scheme, protocol.level, len(features), columns.columns)
+
+        encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, len(features), columns.columns)
         products = await me.compute(
             encryption.multiply,
             columns.key,
@@ -299,7 +323,9 @@ async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Arr
             me.secret("coins", i),
         )
         await me.send(other, MaskedProducts(Tensor(products)))
+
     key, decrypted, n_later = await _request_products(protocol, me, features, hosts[position + 1 :])
+
     # The other parties may pool their features. They cannot read a product with this host's before the next message.
     if len(features) <= n_other + n_later + features.shape[1]:
         others = ", ".join(f"'{name}'" for name in (guest, *hosts) if name != me.name)
@@ -307,6 +333,7 @@ async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Arr
             f"too few aligned rows: with {n_other + n_later} features at {others} and {len(features)} rows, the "
             f"correlations would reveal the values of '{me.name}'; use fewer features or more rows"
         )
+
     await me.send(guest, HostProducts(Tensor(features.T @ features / len(features)), masks, decrypted, key))
     return (await expect(me, Inflation, [guest], protocol.deadline))[1]
 
@@ -320,10 +347,13 @@ async def _request_products(
     """
     if not others:
         return [], [], 0
+
     if not features.shape[1]:  # a guest with labels only
         await broadcast(me, others, EncryptedColumns([], 0, Tensor(np.zeros(0, np.uint8))))
         return [], [Tensor(np.zeros(0, np.uint8)) for _ in others], 0
-    encryption, secret = EncryptedInnerProducts(protocol.scheme, protocol.level, *features.shape), me.secret("key")
+
+    encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, *features.shape)
+    secret = me.secret("key")
     key, values = await me.compute(
         encryption.encrypt_features, secret, encryption.encode(features), me.secret("columns")
     )
@@ -332,6 +362,7 @@ async def _request_products(
     for other in others:
         _, products = await expect(me, MaskedProducts, [other], protocol.deadline)
         decrypted.append(Tensor(await me.compute(encryption.decrypt_masked, secret, products.values.array)))
+
     return key, decrypted, encryption.count_features(key, sum(part.shape[0] for part in decrypted))
 
 
@@ -348,11 +379,12 @@ def _assemble_matrix(protocol: JointCorrelation, rows: int, parts: Sequence[Host
         if part.own.array.shape != (widths[i],) * 2 or len(part.masks) != i or len(part.opened) != len(parts) - 1 - i:
             raise MessageError("malformed HostProducts: wrong block shape, or wrong number of masks or products")
         matrix[ends[i] : ends[i + 1], ends[i] : ends[i + 1]] = part.own.array
-        encryption = EncryptedInnerProducts(protocol.scheme, protocol.level, rows, widths[i])
+        encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, rows, widths[i])
         for j, masked in enumerate(part.opened if widths[i] else (), i + 1):
             block = encryption.unmask(part.key, masked.array, parts[j].masks[i], widths[j])
             matrix[ends[i] : ends[i + 1], ends[j] : ends[j + 1]] = block
             matrix[ends[j] : ends[j + 1], ends[i] : ends[i + 1]] = block.T
+
     return matrix
 
 
@@ -364,12 +396,17 @@ def _standardize(me: Party, x: Array, weights: Array | None) -> Array:
     """
     if x.ndim != 2 or x.dtype.kind not in "biuf":
         raise DataError(f"'{me.name}' needs a table of numbers, not {x.dtype} of shape {x.shape}")
+
     x = x.astype(np.float64)
-    if len(constant := np.flatnonzero((x == x[:1]).all(axis=0))):
+    constant = np.flatnonzero((x == x[:1]).all(axis=0))
+    if len(constant):
         raise DataError(f"column {constant[0]} of '{me.name}' is constant on the aligned rows; remove it")
+
     center, scale = compute_moments(x, weights)
     features: Array = (x - center) / scale
-    return features if weights is None else features * np.sqrt(weights / weights.mean())[:, None]
+    if weights is None:
+        return features
+    return features * np.sqrt(weights / weights.mean())[:, None]
 
 
 def compute_vif(correlations: Array) -> Array:

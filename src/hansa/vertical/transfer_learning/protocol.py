@@ -27,6 +27,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner, LocalWork
@@ -178,6 +179,7 @@ class TransferPart(Resumable, frozen=True):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class TransferLearning(Protocol):
     """Federated transfer learning (Liu et al., 2018): a host learns to predict the guest's labels for rows that the guest
@@ -190,7 +192,7 @@ class TransferLearning(Protocol):
     >>> y = (x.sum(axis=1) > 0).astype(int)
     >>> bank = hs.data.arrays(x[:260, :2], y[:260], ids=np.arange(260))
     >>> shop = hs.data.arrays(x[200:, 2:], None, ids=np.arange(200, 300))
-    >>> run = hs.simulate(hs.Plan(TransferLearning(epochs=10, width=2, level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
+    >>> run = hs.simulate(hs.Plan(TransferLearning(epochs=10, width=2, security_level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
     >>> probs = run.results["host"].predict(x[260:, 2:])
     >>> bool(np.mean((probs > np.median(probs)) == y[260:]) > 0.6)
     True
@@ -198,7 +200,7 @@ class TransferLearning(Protocol):
     Args:
         epochs: the number of full-batch steps on the aligned rows.
         width: the dimension of the hidden representation.
-        alignment: the weight of the alignment loss, the squared distance between a row's two representations.
+        alignment_loss_weight: the weight of the alignment loss, the squared distance between a row's two representations.
         l2: the coefficient of the penalty ``w**2 / 2`` on the weights of the standardized features.
         label_share: the weight of the true label in the host's training target, in [0, 1]. The remainder is the
             prediction of a ridge regression on the guest's features. A low value is more reliable when the overlap is
@@ -211,7 +213,7 @@ class TransferLearning(Protocol):
         align: the PSI protocol that aligns the rows, unless an earlier run did.
         scheme: the encryption scheme. ``"okamoto-uchiyama"`` is faster, but secure only against semi-honest parties.
             ``"textbook-paillier"`` uses full-length randomizers, and is much slower than ``"paillier"``.
-        level: the security level of the keys.
+        security_level: the security level of the keys.
         deadline: the timeout for each message, in seconds.
     """
 
@@ -220,7 +222,7 @@ class TransferLearning(Protocol):
 
     epochs: int = 40
     width: int = 4
-    alignment: float = 0.01
+    alignment_loss_weight: float = 0.01
     l2: float = 0.05
     label_share: float = 1.0
     optimizer: Optimizer = field(default_factory=lambda: Adam(0.05))
@@ -228,7 +230,7 @@ class TransferLearning(Protocol):
     test: float = 0.2
     align: PSI = field(default_factory=PSI)
     scheme: Literal["paillier", "textbook-paillier", "okamoto-uchiyama"] = "paillier"
-    level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
+    security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
 
     @property
@@ -240,15 +242,18 @@ class TransferLearning(Protocol):
         coerce_fields(self)
         for setting in ("epochs", "width"):
             validation.count(f"TransferLearning.{setting}", getattr(self, setting))
-        for setting in ("alignment", "l2"):
+
+        for setting in ("alignment_loss_weight", "l2"):
             validation.not_negative(f"TransferLearning.{setting}", getattr(self, setting))
+
         validation.choice("TransferLearning.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
-        validation.choice("TransferLearning.level", self.level, ("112-bit", "128-bit", "toy"))
+        validation.choice("TransferLearning.security_level", self.security_level, ("112-bit", "128-bit", "toy"))
         validation.in_unit("TransferLearning.test", self.test, one=False)
         validation.in_unit("TransferLearning.label_share", self.label_share)
         validation.positive("TransferLearning.deadline", self.deadline)
         if self.label_epsilon is not None:
             validation.positive("TransferLearning.label_epsilon", self.label_epsilon)
+
         if self.align.output != "all":
             raise ConfigError("TransferLearning: every party needs the intersection to train; remove align.output")
 
@@ -271,35 +276,49 @@ class TransferLearning(Protocol):
         between = (EncryptedRepresentations, HiddenSums, DecryptedSums)
         return {
             "guest": Role(
-                program, resumption.GUEST | opening.GUEST | sent_by("host", kinds=(*between, HostScores)), starts=True, owns=True,
-                saves=TransferPart, result=TransferPart,
+                program,
+                resumption.GUEST | opening.GUEST | sent_by("host", kinds=(*between, HostScores)),
+                starts=True,
+                owns=True,
+                saves=TransferPart,
+                result=TransferPart,
             ),
             "host": Role(
-                needed(program), resumption.HOST | opening.HOST | sent_by("guest", kinds=(*between, Translator)), starts=True, several=True, owns=True,
-                saves=TransferPart, result=TransferPart,
+                needed(program),
+                resumption.HOST | opening.HOST | sent_by("guest", kinds=(*between, Translator)),
+                starts=True,
+                several=True,
+                owns=True,
+                saves=TransferPart,
+                result=TransferPart,
             ),
-        }  # fmt: skip
+        }
 
 
 async def _train(protocol: TransferLearning, me: Party) -> TransferPart:
     """Run the program of the guest or of the host."""
-    (guest,), hosts = me.roster["guest"], me.roster["host"]
+    (guest,) = me.roster["guest"]
+    hosts = me.roster["host"]
     if len(hosts) != 1:
         raise ConfigError(f"TransferLearning needs exactly one host, but the run has {len(hosts)}")
+
     part = await resume_checkpoint(me, TransferPart, protocol.deadline)
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
     train, test = rows.divided(protocol.test)
     if part is None:
         part = await _init_part(protocol, me, train)
+
     side = _GradientExchange(protocol, me, hosts[0] if me.name == guest else guest, train, test)
     for step in range(part.epoch + 1, protocol.epochs + 1):
-        previous, part = part, apply_step(protocol, part, await side.gradient(part, step), step)
+        previous = part
+        part = apply_step(protocol, part, await side.gradient(part, step), step)
         metrics = dict[str, float]()
         if step == protocol.epochs:
             part, metrics = await side.finish(part)
         if part.labels is not None:
             await me.send(OBSERVER, Progress(step, metrics))
         part = await save_checkpoint(me, part, previous)
+
     return await finalize_part(me, part, protocol.deadline)
 
 
@@ -316,6 +335,7 @@ async def _init_part(protocol: TransferLearning, me: Party, train: Aligned) -> T
         raise DataError(
             "transfer learning does not support sample weights, which both parties would need; remove weight="
         )
+
     require_enough_rows(me.name, protocol.width * (x.shape[1] + 1), len(train))
     labels = None
     if train.labelled:
@@ -326,10 +346,20 @@ async def _init_part(protocol: TransferLearning, me: Party, train: Aligned) -> T
         if not binary or y.min() == y.max():  # checked after randomization, since the host sees the run fail
             raise DataError("transfer learning needs binary labels, with both 0 and 1 present")
         labels = Tensor(2.0 * y - 1.0)
+
     center, scale = compute_moments(x)
     weights = init_weights(x.shape[1], protocol.width, me.rng("network"))
     slots = [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, weights.reshape(1, -1))]
-    return TransferPart(0, Tensor(weights), slots, Tensor(center), Tensor(scale), train.alignment, labels)
+
+    return TransferPart(
+        epoch=0,
+        weights=Tensor(weights),
+        slots=slots,
+        center=Tensor(center),
+        scale=Tensor(scale),
+        alignment=train.alignment,
+        labels=labels,
+    )
 
 
 def require_enough_rows(party: str, coordinates: int, rows: int) -> None:
@@ -362,14 +392,17 @@ class _GradientExchange:
 
     async def gradient(self, part: TransferPart, step: int) -> Array:
         """Return the gradient of the joint loss with respect to this party's weights."""
-        me, protocol, secret = self.me, self.protocol, self.me.secret("key")
+        me = self.me
+        protocol = self.protocol
+        secret = self.me.secret("key")
         terms = self._compute_guest_terms(part) if part.labels is not None else compute_host_terms(part, self.train.x)
-        matmul = EncryptedMatmul(protocol.scheme, protocol.level, len(terms.statistics), protocol.width)
-        key = await me.compute(derive_public_key, secret, protocol.scheme, protocol.level)
+        matmul = EncryptedMatmul(protocol.scheme, protocol.security_level, len(terms.statistics), protocol.width)
+        key = await me.compute(derive_public_key, secret, protocol.scheme, protocol.security_level)
         values = await me.compute(matmul.encrypt, secret, terms.statistics, me.secret("representations", step))
         await me.send(self.other, EncryptedRepresentations(step, key, Tensor(values)))
         peer = await self._receive(EncryptedRepresentations, step)
-        mask, coins = me.secret("mask", step), me.secret("sums", step)
+        mask = me.secret("mask", step)
+        coins = me.secret("sums", step)
         masked = await me.compute(matmul.multiply, peer.key, peer.values.array, terms.factors, mask, coins)
         await me.send(self.other, HiddenSums(step, Tensor(masked)))
         request = await self._receive(HiddenSums, step)
@@ -384,6 +417,7 @@ class _GradientExchange:
             raise MessageError(
                 f"gradient size mismatch: expected {terms.local_term.size} values from '{self.other}', got {cross_term.size}"
             )
+
         return cross_term + terms.local_term
 
     async def _receive(self, kind: Any, step: int) -> Any:
@@ -393,7 +427,12 @@ class _GradientExchange:
         x, y, indices = self._select_labelled(part)
         common = np.searchsorted(indices, self.train.rows)
         return compute_guest_terms(
-            part, x, y, common, blend_targets(self.protocol, part.columns(x), y, common), self.protocol.alignment
+            part,
+            x,
+            y,
+            common,
+            blend_targets(self.protocol, part.columns(x), y, common),
+            self.protocol.alignment_loss_weight,
         )
 
     def _select_labelled(self, part: TransferPart) -> tuple[Array, Array, Array]:
@@ -404,7 +443,9 @@ class _GradientExchange:
 
     async def finish(self, part: TransferPart) -> tuple[TransferPart, dict[str, float]]:
         """Exchange the translator and test scores. Return the final part and, at the guest, the host model's metrics."""
-        me, deadline, metrics = self.me, self.protocol.deadline, dict[str, float]()
+        me = self.me
+        deadline = self.protocol.deadline
+        metrics = dict[str, float]()
         if part.labels is None:
             _, message = await expect(me, Translator, [self.other], deadline)
             if message.values.shape != (self.protocol.width,):
@@ -423,10 +464,13 @@ class _GradientExchange:
             _, response = await expect(me, HostScores, [self.other], deadline)
             if response.values.shape != (len(self.test),) or not np.isfinite(response.values.array).all():
                 raise MessageError(f"malformed scores from '{self.other}': expected one finite score per test row")
+
             metrics = compute_metrics("classes", test_labels, response.values.array)
+
         dataset = self.me.data.dataset
         if dataset is not None and dataset.has_table and dataset.raw.kept is not None:
             part = replace(part, positions=Tensor(dataset.raw.kept))
+
         return replace(part, scores=Tensor(part.predict(self.train.own.x))), metrics
 
 
@@ -450,9 +494,11 @@ def compute_host_terms(part: TransferPart, x: Array) -> GradientTerms:
 
     Its gradient is the mean over the rows of ``x * tanh' * (M u - c)``, where the guest knows ``M`` and ``c``.
     """
-    u, columns = part.represent(x), part.columns(x)
+    u = part.represent(x)
+    columns = part.columns(x)
     jacobian = columns * (1 - u.T[..., None] ** 2)  # du_k / dW_k = x tanh', per hidden unit k
     products = np.einsum("il,kia->kla", u, jacobian) / len(x)
+
     return GradientTerms(
         np.concatenate([u, u.T @ u]), np.concatenate([-jacobian, products], axis=1), np.zeros_like(part.weights.array)
     )
@@ -480,6 +526,7 @@ def blend_targets(protocol: TransferLearning, columns: Array, y: Array, common: 
     share = protocol.label_share
     if share == 1:
         return y[common]
+
     penalty = np.diag(np.append(np.full(columns.shape[1] - 1, protocol.l2 * len(y)), 0.0))
     weights = np.linalg.lstsq(columns.T @ columns + penalty, columns.T @ y, rcond=None)[0]
     return share * y[common] + (1 - share) * np.clip(columns[common] @ weights, -1.0, 1.0)
@@ -497,7 +544,9 @@ def compute_guest_terms(
         targets: the host's targets for the aligned rows, from :func:`blend_targets`.
         alignment: the weight of the alignment loss.
     """
-    u, columns, rows = part.represent(x), part.columns(x), len(common)
+    u = part.represent(x)
+    columns = part.columns(x)
+    rows = len(common)
     translator = compute_translator(u, y)
     u_aligned = u[common]
     quadratic = np.outer(translator, translator) / 4 + alignment * np.eye(len(translator))
@@ -513,6 +562,7 @@ def compute_guest_terms(
         axis=1,
     )
     local_term = np.einsum("ik,kia->ak", u_aligned, alignment_jacobian) / rows
+
     return GradientTerms(np.concatenate([linear, rows * quadratic]), factors, local_term)
 
 
@@ -522,7 +572,8 @@ def apply_step(protocol: TransferLearning, part: TransferPart, gradient: Array, 
     Raises:
         NonFinite: training diverged.
     """
-    weights, slots = part.weights.array.copy(), [slot.array.copy() for slot in part.slots]
+    weights = part.weights.array.copy()
+    slots = [slot.array.copy() for slot in part.slots]
     gradient = gradient.copy()
     gradient[:-1] += protocol.l2 * weights[:-1]
     rate = learning_rate(protocol.optimizer, LocalWork(round=step), step - 1, step - 1)
@@ -532,4 +583,5 @@ def apply_step(protocol: TransferLearning, part: TransferPart, gradient: Array, 
         raise NonFinite(
             "training diverged: the network's weights contain NaN or infinity", remedy="lower the learning rate"
         )
+
     return replace(part, epoch=step, weights=Tensor(weights), slots=[Tensor(slot) for slot in slots])

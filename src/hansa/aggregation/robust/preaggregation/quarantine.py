@@ -10,7 +10,6 @@ Quarantine starts when the count reaches the ``strikes`` setting and ends when i
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Final, NamedTuple, final
@@ -21,10 +20,11 @@ from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import M
 from hansa.aggregation.robust.round_context import Comparison
 from hansa.aggregation.robust.vectors import Vectors
+from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.message import Message
 from hansa.core.pipeline import ClientStage
-from hansa.core.protocol import Release, StageState, Verdict
+from hansa.core.protocol import Quarantined, Release, StageState, Verdict
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mixed
 from hansa.errors import ConfigError, nearest
@@ -44,18 +44,19 @@ class _StrikeRecord(NamedTuple):
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class Quarantine(Filter[M]):
     """Excludes parties whose updates are repeatedly outliers. See :func:`quarantine`."""
 
     strikes: float = 3.0
     decay: float = 0.9
-    far: float = 3.0
+    outlier_threshold: float = 3.0
     released: tuple[str, ...] = ()
 
     orders: ClassVar[tuple[type[Message], ...]] = (Release,)
     effect: ClassVar[str] = (
-        "gives a party a strike for each update that is excluded or has an outlier score of at least {far:g};"
+        "gives a party a strike for each update that is excluded or has an outlier score of at least {outlier_threshold:g};"
         " strikes decay by a factor of {decay:g} per round, and a party that reaches {strikes:g} is quarantined"
     )
 
@@ -68,8 +69,8 @@ class Quarantine(Filter[M]):
                 f"quarantine: strikes must be above {_RELEASE_THRESHOLD:g} and below {1 / (1 - self.decay):g},"
                 f" the limit 1 / (1 - decay) of one strike per round, not {self.strikes}"
             )
-        if not 1 < self.far < math.inf:
-            raise ConfigError(f"quarantine: far must be above 1, not {self.far}")
+        if not 1 < self.outlier_threshold < math.inf:
+            raise ConfigError(f"quarantine: outlier_threshold must be above 1, not {self.outlier_threshold}")
 
     def admit(self, parties: Sequence[str]) -> None:
         for name in self.released:
@@ -78,30 +79,32 @@ class Quarantine(Filter[M]):
 
     def flaws(self, vectors: Vectors, given: Comparison) -> Sequence[str]:
         """Return why each update is excluded; empty if it is accepted."""
+        return [str(exclusion) for exclusion in self.find_exclusions(vectors, given)]
+
+    def find_exclusions(self, vectors: Vectors, given: Comparison) -> Sequence[Quarantined | str]:
+        """Exclude the quarantined parties, but no more than the rule tolerates: those with the highest average scores."""
         quarantined = {
             party: record for party, record in _load_records(given).items() if record.since and party in given.parties
         }
         max_excluded = given.faulty or (len(given.parties) - 1) // 2
         worst = sorted(quarantined, key=lambda party: -quarantined[party].score)[:max_excluded]
-        return [
-            f"it is in quarantine since round {quarantined[party].since:g}, with {quarantined[party].strikes:.1f} strikes"
-            if party in worst
-            else ""
-            for party in given.parties
-        ]
+
+        exclusions = {party: Quarantined(int(quarantined[party].since), quarantined[party].strikes) for party in worst}
+        return [exclusions.get(party, "") for party in given.parties]
 
     def learn(self, given: Comparison, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
         """Return the aggregator's state for the next round."""
         records = _load_records(given)
         for party, verdict in zip(given.parties, verdicts, strict=True):
             strikes, since, score = records.get(party, _StrikeRecord())
-            struck = verdict.score >= self.far or (bool(verdict.reason) and not since)
+            struck = verdict.score >= self.outlier_threshold or (bool(verdict.reason) and not since)
             strikes = self.decay * strikes + struck
             if since and strikes < _RELEASE_THRESHOLD:
                 since = 0.0
             elif not since and strikes >= self.strikes and party not in self.released:
                 since = float(given.round)
             records[party] = _StrikeRecord(strikes, since, self.decay * score + (1 - self.decay) * verdict.score)
+
         return {
             party: Tensor(np.array(record))
             for party, record in records.items()
@@ -118,14 +121,9 @@ def _load_records(context: Comparison) -> dict[str, _StrikeRecord]:
     }
 
 
-def parse_quarantine_start(verdict: Verdict) -> int | None:
-    """Return the round in which the party's quarantine began, or None if the verdict does not report one."""
-    match = re.match(r"it is in quarantine since round (\d+)", verdict.reason)
-    return None if match is None else int(match[1])
-
-
+@accepts_spellings_of(Quarantine)
 def quarantine(
-    strikes: float = 3.0, *, decay: float = 0.9, far: float = 3.0, released: Sequence[str] = ()
+    strikes: float = 3.0, *, decay: float = 0.9, outlier_threshold: float = 3.0, released: Sequence[str] = ()
 ) -> ClientStage[M, Mixed]:
     """Exclude parties whose updates are repeatedly outliers, before a robust rule aggregates the rest.
 
@@ -135,7 +133,7 @@ def quarantine(
     strike. Its verdict gives the reason, in the round record and in the report.
 
     The stage cannot distinguish a Byzantine party from an honest one with atypical data. After checking such a party,
-    list it in ``released``. In a running federation, an operator releases a party with ``hansa resume --party``; new
+    list it in ``released``. In a running federation, an operator releases a party with ``hansa quarantine release``; new
     strikes can then quarantine it again.
 
     *Guarantees*: at most f parties, and always fewer than half, are excluded per round: those with the highest average
@@ -144,7 +142,7 @@ def quarantine(
     Args:
         strikes: the strike count at which a quarantine starts.
         decay: the factor by which strikes decay per round.
-        far: the outlier score that earns a strike: the distance to the aggregate divided by the median such distance.
+        outlier_threshold: the outlier score that earns a strike: the distance to the aggregate divided by the median such distance.
         released: names of parties that an operator has vetted. They are scored but never quarantined.
 
     Raises:
@@ -153,4 +151,4 @@ def quarantine(
     >>> import hansa as hs
     >>> pipeline = hs.screen() | hs.quarantine(released=["north"]) | hs.multi_krum(2)
     """
-    return Quarantine(strikes, decay, far, tuple(released))
+    return Quarantine(strikes, decay, outlier_threshold, tuple(released))

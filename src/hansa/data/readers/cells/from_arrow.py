@@ -27,20 +27,25 @@ def convert_arrow_column(column: Any) -> Sequence[str]:
         return DictionaryCells.of([""], np.zeros(len(column), np.uint8))
     if types.is_floating(kind):
         return NumberCells(np.array(column.to_numpy()))
+
     if types.is_integer(kind) or types.is_boolean(kind):
         integers = column.cast(pa.uint8()) if types.is_boolean(kind) else column
         absent = np.array(column.is_null().to_numpy()) if column.null_count else None
         return NumberCells(np.array(integers.fill_null(0).to_numpy()), absent)
+
     if types.is_decimal(kind):
         return _convert_decimals(column)
     if types.is_date(kind):
         return DateCells(column.to_numpy().astype("datetime64[D]"))
     if types.is_timestamp(kind):
-        return DateCells(np.array(column.to_numpy()), partial(_format_cells, column) if kind.tz else None)
-    if not (types.is_dictionary(kind) or _is_string(kind)):
-        raise TypeError(str(kind))
-    if not types.is_dictionary(kind):
+        read_text = partial(_format_cells, column) if kind.tz else None
+        return DateCells(np.array(column.to_numpy()), read_text)
+
+    if _is_string(kind):
         column = column.cast(pa.large_string()).dictionary_encode()
+    elif not types.is_dictionary(kind):
+        raise TypeError(str(kind))
+
     encoded = column.combine_chunks()
     dictionary = ["" if text is None else text for text in encoded.dictionary.to_pylist()]
     codes = encoded.indices.cast(pa.int64()).fill_null(-1).to_numpy()
@@ -60,7 +65,8 @@ def _convert_decimals(column: Any) -> NumberCells:
             integers = column.cast(pa.int64())
             return NumberCells(integers.fill_null(0).to_numpy(), column.is_null().to_numpy(), read_text)
         except pa.ArrowInvalid:
-            pass
+            pass  # a value exceeds int64
+
     # Arrow's direct cast from decimal to float64 is not correctly rounded.
     return NumberCells(column.cast(pa.string()).cast(pa.float64()).to_numpy(), None, read_text)
 

@@ -19,20 +19,28 @@ _EARLIEST_TIME: Final = 1e-30
 """Stands in for the time 0, which has no sign to mark censoring."""
 
 
-def parse_outcome_columns(table: RawTable, options: TableOptions) -> list[Column]:
-    """Return the ``event`` or ``exposure`` column, or nothing if the options name neither.
+def parse_outcome_column(table: RawTable, options: TableOptions) -> Column | None:
+    """Return the ``event`` or ``exposure`` column, or None if the options name neither.
 
     Raises:
         DataError: the options contradict each other.
     """
     if options.event_value and not options.event:
         raise DataError("event_value= needs event=, the column that holds it")
+
     name = options.event or options.exposure
     if not name:
-        return []
+        return None
     if (options.event and options.exposure) or options.threshold is not None or options.task == "classes":
-        raise DataError("event=, exposure=, threshold= and task=classes exclude each other; keep one")
-    return [column_types.read(name, table.columns[name], table.origins, options.spelling, bool(options.event), "")]
+        raise DataError("event=, exposure=, threshold= and task=classification exclude each other; keep one")
+    return column_types.read(
+        name,
+        table.columns[name],
+        table.origins,
+        options.spelling,
+        categories=bool(options.event),
+        categorical_option="",
+    )
 
 
 def combine_outcome(
@@ -48,26 +56,35 @@ def combine_outcome(
     """
     if target.numbers is None or (target.numbers < 0).any():
         raise DataError(f"with event= or exposure=, the target '{options.target}' must hold numbers of at least 0")
+
     if options.event:
         times = np.maximum(target.numbers, _EARLIEST_TIME)
-        return replace(target, numbers=np.where(_read_events(outcome, options), times, -times)), weights
+        signed_times = np.where(_read_events(outcome, options), times, -times)
+        return replace(target, numbers=signed_times), weights
+
     exposure = outcome.numbers
     if exposure is None or not (np.isfinite(exposure) & (exposure > 0)).all():
         raise DataError(f"column '{options.exposure}' for exposure must hold positive numbers; remove the other rows")
-    return replace(target, numbers=target.numbers / exposure), exposure if weights is None else exposure * weights
+
+    rates = replace(target, numbers=target.numbers / exposure)
+    if weights is None:
+        return rates, exposure
+    return rates, exposure * weights
 
 
 def _read_events(column: Column, options: TableOptions) -> Array:
-    cells = [*column.strings]
-    labels = {text: _normalize(text) for text in {*cells}}
+    """Return whether each row is an event, by ``event_value`` or else by the usual spellings of true and false."""
+    cells = list(column.strings)
+    labels = {text: _normalize(text) for text in set(cells)}
     events = {_normalize(text) for text in options.event_value}
-    if not events and not {*labels.values()} <= _INDICATORS.keys():
+    if not events and not set(labels.values()) <= _INDICATORS.keys():
         raise DataError(
             f"which value of column '{options.event}' is the event? Set event_value to one or more of"
             f" {', '.join(map(repr, sorted(labels)[:6]))}"
         )
     if events and len(labels) > 1 and events.isdisjoint(labels.values()):
         raise DataError(f"column '{options.event}' has several values, but none of event_value; check its spelling")
+
     is_event = {text: label in events if events else _INDICATORS[label] for text, label in labels.items()}
     return np.array([is_event[text] for text in cells], np.bool_)
 

@@ -37,8 +37,11 @@ def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = Non
     categorical = [name for name, code in options.codebook.items() if code.categories]
     for name in {*options.ids, *categorical} & columns.keys():
         if any(cell.startswith("'") for cell in columns[name]):
-            columns[name] = [*map(unescape_cell, columns[name])]
-    return replace(table, columns=columns) if len(columns) == len(table.columns) else table
+            columns[name] = list(map(unescape_cell, columns[name]))
+
+    if len(columns) < len(table.columns):  # two names differ only by the guard, so it is not Hansa's
+        return table
+    return replace(table, columns=columns)
 
 
 _READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
@@ -54,7 +57,12 @@ _READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
 
 def detect_scheme(path: Path, declared: str) -> str:
     """Return a file's format: by its content, or else CSV if its suffix says so, or else the declared scheme."""
-    return sniff_scheme(path) or ("csv" if find_scheme(path.name) == "csv" and declared != "libsvm" else declared)
+    sniffed = sniff_scheme(path)
+    if sniffed:
+        return sniffed
+    if find_scheme(path.name) == "csv" and declared != "libsvm":
+        return "csv"
+    return declared
 
 
 def adapt_options(
@@ -68,14 +76,20 @@ def adapt_options(
     schemes = [detect_scheme(path, scheme) for path in paths]
     if scheme in schemes:
         return scheme, reader_options
-    actual = schemes[0]
+
+    # Options that have their default values do not count as set.
     settings = asdict(reader_options["layout"]) if scheme == "csv" else reader_options
     settings = {key: value for key, value in settings.items() if value not in ("", 0, (), "auto")}
-    accepted = inspect.signature(read_libsvm if actual == "libsvm" else _READERS[actual]).parameters
-    if unknown := [key for key in settings if key not in accepted]:
+
+    actual = schemes[0]
+    reader = read_libsvm if actual == "libsvm" else _READERS[actual]
+    accepted = inspect.signature(reader).parameters
+    unknown = [key for key in settings if key not in accepted]
+    if unknown:
         raise DataError(
             f"{paths[0]} has the format {actual}; use {actual}: instead of {scheme}:, and check {unknown[0]}="
         )
+
     return actual, settings
 
 
@@ -83,36 +97,49 @@ def read_files(
     paths: Sequence[Path], options: TableOptions, scheme: str, reader_options: Mapping[str, Any]
 ) -> list[RawTable]:
     """Read one table per file. ``reader_options`` apply to the files that have the format ``scheme``."""
-    schemes = [detect_scheme(path, scheme) for path in paths]
-    sparse_paths = [path for path, found in zip(paths, schemes, strict=True) if found == "libsvm"]
-    sparse = iter(
-        read_libsvm(sparse_paths, options, **reader_options if scheme == "libsvm" else {}) if sparse_paths else ()
-    )
-    return [
-        next(sparse)
-        if found == "libsvm"
-        else _READERS[found](path, options, **reader_options if found == scheme else {})
-        for path, found in zip(paths, schemes, strict=True)
-    ]
+    formats = [detect_scheme(path, scheme) for path in paths]
+
+    def get_options(file_format: str) -> Mapping[str, Any]:
+        return reader_options if file_format == scheme else {}
+
+    # LIBSVM files are read together, so that they get the same columns.
+    tables: dict[int, RawTable] = {}
+    libsvm_paths = {index: path for index, path in enumerate(paths) if formats[index] == "libsvm"}
+    if libsvm_paths:
+        libsvm_tables = read_libsvm(list(libsvm_paths.values()), options, **get_options("libsvm"))
+        tables.update(zip(libsvm_paths, libsvm_tables, strict=True))
+
+    for index, file_format in enumerate(formats):
+        if file_format != "libsvm":
+            tables[index] = _READERS[file_format](paths[index], options, **get_options(file_format))
+
+    return [tables[index] for index in range(len(paths))]
 
 
 def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mapping[str, Any]]) -> RawTable:
     """Read a file for prediction, with the reader options that training used for its format."""
     scheme = detect_scheme(path, find_scheme(path.name) or "csv")
+
     # Dropped columns are copied to the output, and the target may be absent.
-    options = replace(
-        options, drop=(), target=options.target if scheme == "libsvm" else "", party="", weight="", split_by="random"
-    )
+    target = options.target if scheme == "libsvm" else ""
+    options = replace(options, drop=(), target=target, party="", weight="", split_by="random")
+
     reader_options: dict[str, Any] = {"sort": False} if scheme == "sql" else dict(formats.get(scheme, {}))
     if "sheet" in reader_options and not has_sheet(path, reader_options["sheet"]):
         del reader_options["sheet"]
-    if (layout := reader_options.get("layout", CsvDialect())) != CsvDialect():
+
+    layout = reader_options.get("layout", CsvDialect())
+    if layout != CsvDialect():
         # The new file need not have the training file's layout; its own is right if it yields the model's columns.
         with suppress(DataError):
             table = _read_csv(path, options)
             has_columns = options.codebook.keys() <= match_columns(table, options.codebook).columns.keys()
-            if options.codebook and has_columns and not (table.layouts[0].encoding == "cp1252" and layout.encoding):
+
+            # cp1252 is only a guess, so an encoding that training declared takes precedence.
+            guessed_encoding = table.layouts[0].encoding == "cp1252"
+            if options.codebook and has_columns and not (guessed_encoding and layout.encoding):
                 return table
+
     return read_files([path], options, scheme, reader_options)[0]
 
 
@@ -123,18 +150,20 @@ def require_file(path: str) -> Path:
         return candidate
     if candidate.is_dir():
         raise DataError(f"{path} is a folder; specify a file in it, or a glob such as {path.rstrip('/')}/*")
+
     folder = candidate.parent
     if not folder.is_dir():
         raise DataError(f"the file {path} does not exist, nor does the folder {folder}")
-    raise DataError(
-        f"the file {path} does not exist: {nearest(candidate.name, [entry.name for entry in folder.iterdir()][:1000])}"
-    )
+
+    neighbours = [entry.name for entry in folder.iterdir()][:1000]
+    raise DataError(f"the file {path} does not exist: {nearest(candidate.name, neighbours)}")
 
 
 def expand_glob(pattern: str) -> list[Path]:
     """Return the files that match a pattern, in sorted order."""
     if Path(pattern).is_file() or not glob.has_magic(pattern):
         return [require_file(pattern)]
+
     paths = [Path(path) for path in sorted(glob.glob(pattern)) if Path(path).is_file()]
     paths = [path for path in paths if not path.name.startswith("~$")]  # the lock file of an open workbook
     if not paths:

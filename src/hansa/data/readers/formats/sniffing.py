@@ -41,11 +41,13 @@ def sniff_scheme(path: Path) -> str:
             head = file.read(_HEAD_BYTES)
     except OSError as error:
         raise DataError(f"{path} cannot be read: {error.strerror or error}") from None
+
     for signature, scheme in _SIGNATURES:
         if re.match(signature, head, re.DOTALL):
             return scheme
+
     try:
-        if head.startswith(b"PK\x03\x04"):
+        if head.startswith(b"PK\x03\x04"):  # a zip archive: either a workbook, or one compressed table
             with zipfile.ZipFile(path) as archive:
                 members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
                 if _WORKBOOK_MEMBERS.intersection(members):
@@ -53,12 +55,14 @@ def sniff_scheme(path: Path) -> str:
                 if len(members) == 1:
                     with archive.open(members[0]) as member:
                         head = member.read(_HEAD_BYTES)
+
         for magic, module in _DECOMPRESSORS:
             if head.startswith(magic):
                 with module.open(path) as file:
                     head = file.read(_HEAD_BYTES)
     except (OSError, EOFError, ValueError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile):
         return ""  # the reader reports the damage
+
     is_utf16 = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return _sniff_text(head.decode("utf-16" if is_utf16 else "utf-8-sig", "replace"))
 
@@ -66,7 +70,12 @@ def sniff_scheme(path: Path) -> str:
 def _sniff_text(text: str) -> str:
     if _JSON.match(text):
         return "jsonl"
-    lines = [line for raw in text.splitlines()[:50] if (line := raw.partition("#")[0].strip())]
+
+    uncommented = [line.partition("#")[0].strip() for line in text.splitlines()[:50]]
+    lines = [line for line in uncommented if line]
     if len(text) >= _HEAD_BYTES // 2 and lines:
         lines[-1] = lines[-1].rpartition(" ")[0] or "0"  # the last entry may be truncated
-    return "libsvm" if any(":" in line for line in lines) and all(map(_LIBSVM.fullmatch, lines)) else ""
+
+    if any(":" in line for line in lines) and all(map(_LIBSVM.fullmatch, lines)):
+        return "libsvm"
+    return ""

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from hansa.config.source_strings import is_connection_string, redact
@@ -19,10 +19,16 @@ from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import ConfigError, DataError
 
-Result = tuple[list[str], list[Sequence[Any]]]
 _CONNECT_TIMEOUT_SECONDS: Final = 30
 _POSTGRESQL_URL: Final = re.compile(r"postgres(?:ql)?(?:\+\w+)?://")
 _LITERAL_OR_COMMENT: Final = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+
+
+class _Result(NamedTuple):
+    """A query's column names and rows."""
+
+    names: list[str]
+    rows: list[Sequence[Any]]
 
 
 def resolve_connection(location: str) -> str:
@@ -36,19 +42,24 @@ def resolve_connection(location: str) -> str:
         connection = _read_file(location.removeprefix("file:")).strip()
     else:
         return location.removeprefix("sqlite:///")
+
     # Anything else may be a bare password, which the error for a missing file would quote.
     if not is_connection_string(connection) and not os.path.isfile(connection):
         raise DataError(
             f"{location} holds neither a connection string (postgresql://USER@HOST/DATABASE) nor a SQLite file"
         )
+
     return connection.removeprefix("sqlite:///")
 
 
 def build_query(query: str, query_file: str, table: str) -> str:
     """Return the statement that one of the three options gives; empty if none is set."""
-    if sum(map(bool, (query, query_file, table))) > 1:
+    given = [option for option in (query, query_file, table) if option]
+    if len(given) > 1:
         raise DataError("set only one of query=, query_file= and table=")
-    return _select_all(*table.split(".")) if table else _read_file(query_file) if query_file else query
+    if table:
+        return _select_all(*table.split("."))
+    return _read_file(query_file) if query_file else query
 
 
 def read_query(location: str, settings: Mapping[str, str], options: TableOptions) -> RawTable:
@@ -57,7 +68,8 @@ def read_query(location: str, settings: Mapping[str, str], options: TableOptions
     is_altered = "/" in settings.get("query", "") or re.match(r"postgres[\w+]*:/", location)
     if is_altered or settings.keys() - {"query", "query_file", "table"}:
         raise DataError("to predict from SQL, write sql:FILE, sql:env:NAME or sql:file:PATH with table= or query_file=")
-    statement = build_query(*(settings.get(key, "") for key in ("query", "query_file", "table")))
+
+    statement = build_query(settings.get("query", ""), settings.get("query_file", ""), settings.get("table", ""))
     connection = resolve_connection(location)
     if is_connection_string(connection):
         return read_postgresql(connection, statement, f"sql:{redact(location)}", options, sort=False)
@@ -83,7 +95,8 @@ def read_sqlite(path: Path, options: TableOptions, *, query: str = "", sort: boo
     except sqlite3.Error as error:
         reason = "only a SELECT statement is allowed" if "authoriz" in str(error) else error
         raise DataError(f"{path}: the SQLite query failed: {reason}") from None
-    return _build(result, query, path.name, path.stem, options, sort)
+
+    return _build(result, query, options, name=path.name, stem=path.stem, sort=sort)
 
 
 def read_postgresql(
@@ -94,27 +107,40 @@ def read_postgresql(
         raise DataError(f"{name}: only SQLite and PostgreSQL are supported; return a data frame from a python: source")
     if not query:
         raise DataError(f"{name} needs query=, query_file= or table=")
+
     psycopg = import_library("psycopg", f"source {name}", "sql")
     try:
         parameters = psycopg.conninfo.conninfo_to_dict(_POSTGRESQL_URL.sub("postgresql://", connection_string, 1))
     except (psycopg.Error, ValueError):
         parameters = None  # libpq's message quotes the string
+
     # libpq takes the rest of a password with an unescaped @ or / for the host, port or database, and would report it.
     if parameters is None or any("@" in str(parameters.get(key, ""))[1:] for key in ("host", "port", "dbname")):
         raise DataError(f"{name}: invalid connection string; percent-encode special characters in the password")
+
+    parameters = {"connect_timeout": _CONNECT_TIMEOUT_SECONDS, **parameters}
     try:
-        with closing(psycopg.connect(**{"connect_timeout": _CONNECT_TIMEOUT_SECONDS, **parameters})) as connection:
+        with closing(psycopg.connect(**parameters)) as connection:
             connection.read_only = True
             connection.execute("SET TIME ZONE 'UTC'")
             # A prepared statement is a single one, so it cannot commit and continue outside the transaction.
             result = _fetch(connection.execute(query, prepare=True))
     except psycopg.Error as error:
-        reason = redact((str(error).splitlines() or [type(error).__name__])[0])
-        for password in filter(None, {text := str(parameters.get("password", "")), unquote(text)}):
-            reason = reason.replace(password, "***")
+        reason = _describe_error(error, password=str(parameters.get("password", "")))
     else:
-        return _build(result, query, name, "query", options, sort)
+        return _build(result, query, options, name=name, stem="query", sort=sort)
+
     raise DataError(f"{name}: the PostgreSQL query failed: {reason}")  # outside the handler, so that it has no context
+
+
+def _describe_error(error: Exception, password: str) -> str:
+    """Return the first line of a database error, without the password."""
+    lines = str(error).splitlines()
+    reason = redact(lines[0] if lines else type(error).__name__)
+    if password:
+        for spelling in {password, unquote(password)}:
+            reason = reason.replace(spelling, "***")
+    return reason
 
 
 def _read_file(path: str) -> str:
@@ -125,20 +151,24 @@ def _read_file(path: str) -> str:
 
 
 def _select_all(*name: str) -> str:
-    return "SELECT * FROM " + ".".join('"' + part.replace('"', '""') + '"' for part in name)  # noqa: S608
+    quoted_parts = ['"' + part.replace('"', '""') + '"' for part in name]
+    return "SELECT * FROM " + ".".join(quoted_parts)  # noqa: S608
 
 
-def _fetch(cursor: Any) -> Result:
-    return ([column[0] for column in cursor.description], cursor.fetchall()) if cursor.description else ([], [])
+def _fetch(cursor: Any) -> _Result:
+    if not cursor.description:
+        return _Result(names=[], rows=[])
+    return _Result(names=[column[0] for column in cursor.description], rows=cursor.fetchall())
 
 
-def _build(result: Result, query: str, name: str, stem: str, options: TableOptions, sort: bool) -> RawTable:
+def _build(result: _Result, query: str, options: TableOptions, *, name: str, stem: str, sort: bool) -> RawTable:
     names, rows = result
     if sort and not _is_ordered(query):
         # Without ORDER BY a database may return any order, and a seeded split would differ between runs.
-        rows.sort(key=lambda row: [*map(_get_sort_key, row)])
+        rows.sort(key=lambda row: list(map(_get_sort_key, row)))
+
     origins = RowOrigins.of(f"{name}, row", range(1, len(rows) + 1))
-    columns = [*zip(*rows, strict=True)] or [() for _ in names]
+    columns = list(zip(*rows, strict=True)) or [() for _ in names]
     return build_table(names, columns, origins, f"the query on {name}", stem, options)
 
 
@@ -148,13 +178,19 @@ def _is_ordered(query: str) -> bool:
     >>> _is_ordered("select * from t order by day"), _is_ordered("select rank() over (order by day) from t")
     (True, False)
     """
-    text, count = _LITERAL_OR_COMMENT.sub(" ", query), 1
-    while count:
-        text, count = re.subn(r"\([^()]*\)", " ", text)
+    text = _LITERAL_OR_COMMENT.sub(" ", query)
+
+    # Remove everything in parentheses, from the innermost outwards.
+    removed = 1
+    while removed:
+        text, removed = re.subn(r"\([^()]*\)", " ", text)
     return bool(re.search(r"\border\s+by\b", text, re.IGNORECASE))
 
 
 def _get_sort_key(value: object) -> tuple[int, Any]:
+    """Order values of any type: missing ones first, then numbers, then the rest as text."""
     if value is None or value != value:  # noqa: PLR0124
         return 0, 0
-    return (1, value) if isinstance(value, int | float | Decimal) else (2, str(value))
+    if isinstance(value, int | float | Decimal):
+        return 1, value
+    return 2, str(value)

@@ -53,14 +53,14 @@ class Policy:
         submitters: the allowed submitters, as :func:`submitter_name` spells them: ``"ada"``, or ``"operator/ada"`` for
             an operator.
         data: the names of the data bindings that runs may use.
-        code: the objects that a plan may import and call, such as a PyTorch model (``"package.module:Name"`` or
+        allowed_imports: the objects that a plan may import and call, such as a PyTorch model (``"package.module:Name"`` or
             ``"package.module:*"``); the pretrained models that it may load
             (``"hf:distilbert/distilbert-base-uncased"``); and the uploaded initial models that it may start from
             (``"sha256:..."`` or ``"sha256:*"``). scikit-learn estimators need no entry, as their learner checks them.
-        servers: the machines that may run the server role: ``"hub"``, or party names.
-        require: stages that the aggregation must contain. A stage that the protocol never uses does not count.
-        forbid: stages that the aggregation must not contain.
-        digests: if not empty, only plans with these digests are allowed.
+        aggregators: the machines that may run the server role: ``"hub"``, or party names.
+        require_stages: stages that the aggregation must contain. A stage that the protocol never uses does not count.
+        forbid_stages: stages that the aggregation must not contain.
+        plan_digests: if not empty, only plans with these digests are allowed.
         min_parties: the minimum number of parties in an aggregate after dropouts, that is, the quorum of the cohort.
         min_rows: for analytics queries, the minimum number of rows behind each value in an answer. Row-level noise
             with an epsilon of at most 10 also satisfies it.
@@ -88,7 +88,7 @@ class Policy:
         min_batch_size: the minimum number of rows in a training batch, including an epoch's last one.
         max_label_epsilon: per dataset, the maximum ``label_epsilon`` of each vertical run that uses labels; ``"*"``
             covers all other datasets.
-        published_only: reject plans that can use a construction which is neither standard nor adapted.
+        published_constructions_only: reject plans that can use a construction which is neither standard nor adapted.
         peers: if not empty, the only other nodes allowed in a secure sum or as direct peers, each name with its key
             fingerprint. The hub then cannot invent parties.
         trust_hub: whether ``max_epsilon`` credits noise that the hub could remove or omit. If false, distributed noise
@@ -101,11 +101,11 @@ class Policy:
     learners: tuple[str, ...] = ()
     submitters: tuple[str, ...] = ()
     data: tuple[str, ...] = ()
-    code: tuple[str, ...] = ()
-    servers: tuple[str, ...] = (HUB,)
-    require: tuple[Annotated[Required, schema.Text(Required)], ...] = ()
-    forbid: tuple[str, ...] = ()
-    digests: tuple[str, ...] = ()
+    allowed_imports: tuple[str, ...] = ()
+    aggregators: tuple[str, ...] = (HUB,)
+    require_stages: tuple[Annotated[Required, schema.Text(Required)], ...] = ()
+    forbid_stages: tuple[str, ...] = ()
+    plan_digests: tuple[str, ...] = ()
     min_parties: int = 2
     min_rows: int = 5
     min_intersection: int = 0
@@ -126,25 +126,26 @@ class Policy:
     min_quorum: float = field(default=0.0, kw_only=True)
     min_batch_size: int = field(default=1, kw_only=True)
     max_label_epsilon: Mapping[str, float] = field(default_factory=dict, kw_only=True)
-    published_only: bool = field(default=False, kw_only=True)
+    published_constructions_only: bool = field(default=False, kw_only=True)
     peers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     trust_hub: bool = field(default=True, kw_only=True)
     rules: tuple[Rule, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
         errors = [
-            f"digests contains {digest!r}, but a plan digest is 64 hexadecimal digits"
-            for digest in self.digests
+            f"plan_digests contains {digest!r}, but a plan digest is 64 hexadecimal digits"
+            for digest in self.plan_digests
             if not re.fullmatch(r"[0-9a-f]{64}", digest)
         ]
-        for setting, names in (("submitters", self.submitters), ("servers", self.servers)):
+        for setting, names in (("submitters", self.submitters), ("aggregators", self.aggregators)):
             errors += [
                 f"{setting} contains {name!r}, which is not a valid name; use lower-case letters, digits and '-'"
                 for name in names
                 if name != ANY
                 and not PARTY.fullmatch(name.removeprefix("operator/") if setting == "submitters" else name)
             ]
-        errors += _validate_code(self.code)
+
+        errors += _validate_code(self.allowed_imports)
         errors += _validate_approvers(self.approvers, self.approval)
         errors += floors.validate_floors(self)
         if self.min_parties < 1:
@@ -153,6 +154,7 @@ class Policy:
             errors.append(f"max_rounds must be 0 (no limit) or more, not {self.max_rounds}")
         if not (isfinite(self.max_deadline) and self.max_deadline > 0):
             errors.append(f"max_deadline must be a finite number above 0, not {self.max_deadline:g}")
+
         errors += [
             f"max_epsilon of {name!r} must be a positive number, not {limit:g}"
             for name, limit in self.max_epsilon.items()
@@ -166,7 +168,9 @@ class Policy:
         ]
         if not 0 < self.max_delta < 1:
             errors.append(f"max_delta must be between 0 and 1, not {self.max_delta:g}")
-        if errors := errors or list(self._validate_rules()):
+
+        errors = errors or list(self._validate_rules())
+        if errors:
             raise ConfigError("\n".join(errors))
 
     def _validate_rules(self) -> Iterator[str]:
@@ -177,9 +181,11 @@ class Policy:
             except ConfigError as error:
                 yield from (f"rules[{index}].{line}" for line in str(error).splitlines())
                 continue
+
             runs = list(product(variant.data, variant.submitters, variant.protocols))
             if runs and all(any(other._covers(*run) for other in earlier) for run in runs):
                 yield f"rules[{index}] never applies, because earlier rules match all of its runs; move it before them"
+
             earlier.append(variant)
 
     def _covers(self, data: str, submitter: str, protocol: str) -> bool:
@@ -232,21 +238,23 @@ class Policy:
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
 class HubPolicy:
     """The ``[policy]`` table of a hub: the code that submitted plans may make it import and call.
 
     Args:
-        code: the objects allowed in addition to Hansa's built-in components, as in :class:`Policy`. Plugins from other
+        allowed_imports: the objects allowed in addition to Hansa's built-in components, as in :class:`Policy`. Plugins from other
             packages also need an entry, ``"package.module:Name"``, as their package declares it.
         lines: the table's line numbers in its file, for error messages.
     """
 
-    code: tuple[str, ...] = ()
+    allowed_imports: tuple[str, ...] = ()
     lines: Lines = field(default=Lines("policy"), compare=False, repr=False, metadata={schema.ASIDE: True})
 
     def __post_init__(self) -> None:
-        if errors := _validate_code(self.code):
+        errors = _validate_code(self.allowed_imports)
+        if errors:
             raise ConfigError("\n".join(errors))
 
     def require_listed(self, code: Collection[str]) -> None:
@@ -256,16 +264,17 @@ class HubPolicy:
             ConfigError: an object is not in the allowlist.
         """
         for name in code:
-            if not registry.is_listed(name, self.code):
+            if not registry.is_listed(name, self.allowed_imports):
                 raise ConfigError(
-                    f"{self.lines.place('policy.code')}: [policy] code does not allow {abbreviate(name)} at the hub: let a node "
+                    f"{self.lines.place('policy.allowed_imports')}: [policy] allowed_imports does not allow {abbreviate(name)} at the hub: let a node "
                     f"that allows it run the server (--server NODE), or ask the hub's operator to list it"
                 )
 
 
 def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str]:
     """Return an error message for each problem in the ``approvers`` setting."""
-    errors, keys = [], set()
+    errors = []
+    keys = set()
     for name, line in approvers.items():
         if not PARTY.fullmatch(name):
             errors.append(f"approvers contains the invalid name {name!a}; use lower-case letters, digits and '-'")
@@ -273,17 +282,19 @@ def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str
             keys.add(read_key(line))
         except TrustError as error:
             errors.append(f"approvers: the key of {name!a}: {error}")
+
     if approvers and not errors and len(keys) < max(2, len(approvers)):
         errors.append("approvers needs at least two users, each with a distinct key")
     if approvers and approval != "manual":
         errors.append('approvers requires approval = "manual"')
+
     return errors
 
 
 def _validate_code(code: Collection[str]) -> list[str]:
-    """Return an error message for each malformed entry in the ``code`` setting."""
+    """Return an error message for each malformed entry in the ``allowed_imports`` setting."""
     return [
-        f"code contains the invalid entry {name!r}; write package.module:Name or package.module:*, or hf:NAME "
+        f"allowed_imports contains the invalid entry {name!r}; write package.module:Name or package.module:*, or hf:NAME "
         "for a pretrained model"
         for name in code
         if name != ANY
@@ -295,7 +306,7 @@ def _validate_code(code: Collection[str]) -> list[str]:
 
 def importable(policy: Policy) -> tuple[str, ...]:
     """Return what a plan may import on a node: the allowlisted code, and the registered components of installed packages."""
-    return (*policy.code, *registry.installed())
+    return (*policy.allowed_imports, *registry.installed())
 
 
 def find_empty_allowlists(policy: Policy) -> list[str]:
@@ -304,7 +315,7 @@ def find_empty_allowlists(policy: Policy) -> list[str]:
     >>> find_empty_allowlists(Policy(submitters=("ada",), data=("hearts",)))
     ['protocols', 'learners']
     """
-    names = ("submitters", "data", "protocols", "learners", "servers")
+    names = ("submitters", "data", "protocols", "learners", "aggregators")
     return min(([name for name in names if not getattr(variant, name)] for variant in policy.variants), key=len)
 
 
@@ -316,6 +327,7 @@ def describe_unbound(policy: Policy, bound: Collection[str]) -> Iterator[str]:
     budgets = ("max_epsilon", "max_queries", "max_rows_per_day", "max_label_epsilon")
     named = {setting: getattr(policy, setting) for setting in ("data", *budgets)}
     named |= {f"rules[{index}].data": rule.data for index, rule in enumerate(policy.rules)}
+
     for setting, names in named.items():
         for name in (name for name in names if name != ANY and name not in bound):
             yield (

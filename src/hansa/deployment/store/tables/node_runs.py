@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, final
 
 import msgspec
 
+from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.tables.bundles import BundleTable
+from hansa.deployment.wire import translation
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, Offer, Start
+from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, OLDEST, Offer, Start
+from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
 
 UNDER_WAY: Final = ("offered", "examined", "pending", "approved", "accepted", "started")
@@ -31,13 +34,15 @@ _NEXT: Final = "next"
 class NodeRun:
     """A run at its node.
 
-    Its state is "offered", "examined", "pending", "approved", "accepted", "refused", "started" or "ended".
+    Its state is "offered", "examined", "pending", "approved", "accepted", "refused", "started" or "ended". ``code``
+    is the code of ``reason``, if it has one.
     """
 
     run: str
     state: str
     reason: str
     since: float
+    code: Code | None = field(default=None, kw_only=True)
 
 
 @final
@@ -59,12 +64,16 @@ class NodeRunTable:
         self._db.write("DELETE FROM approvals WHERE run = ?", offer.run)
         if keeps_approval:
             self.keep_approval(offer.run, _OWNER, str(offer.attempt), now)
+
         self._db.write(
             "INSERT INTO node_runs (run, state, offer, since) VALUES (?, 'offered', ?, ?) ON CONFLICT (run) DO UPDATE SET"
-            " state = 'offered', reason = '', offer = excluded.offer, described = NULL, shape = NULL, start = NULL,"
+            " state = 'offered', reason = '', detail = NULL,"
+            " offer = excluded.offer, described = NULL, shape = NULL, start = NULL,"
             " began = NULL, ended = NULL, since = excluded.since",
-            offer.run, encode(offer), now,
-        )  # fmt: skip
+            offer.run,
+            encode(offer),
+            now,
+        )
 
     def recall(self, name: str) -> None:
         """Mark a machine as revoked in every in-progress run whose offer includes it, until the run is offered again."""
@@ -79,12 +88,16 @@ class NodeRunTable:
     def described(self, run: str) -> Described | None:
         """Return the description of a run's plan, if it could be read here."""
         rows = self._db.read("SELECT described FROM node_runs WHERE run = ?", run)
-        return decode(rows[0][0], Described, own=True) if rows and rows[0][0] is not None else None
+        if rows and rows[0][0] is not None:
+            return decode(rows[0][0], Described, own=True)
+        return None
 
     def shape(self, run: str) -> DataShape | None:
         """Return the shape of this node's data for a run, where it has some."""
         rows = self._db.read("SELECT shape FROM node_runs WHERE run = ?", run)
-        return msgspec.json.decode(rows[0][0], type=DataShape) if rows and rows[0][0] is not None else None
+        if rows and rows[0][0] is not None:
+            return msgspec.json.decode(rows[0][0], type=DataShape)
+        return None
 
     def keep_shape(self, run: str, shape: DataShape) -> None:
         """Store the shape of this node's data for a run."""
@@ -105,9 +118,29 @@ class NodeRunTable:
         rows = self._db.read("SELECT began FROM node_runs WHERE run = ?", run)
         return None if not rows or rows[0][0] is None else float(rows[0][0])
 
-    def set_state(self, run: str, state: str, reason: str = "") -> None:
-        """Set the state of a run."""
-        self._db.write("UPDATE node_runs SET state = ?, reason = ? WHERE run = ?", state, reason, run)
+    def set_state(self, run: str, state: str, reason: str = "", *, code: Code | None = None) -> None:
+        """Set the state of a run; ``code`` is that of the reason."""
+        self._db.write(
+            "UPDATE node_runs SET state = ?, reason = ?, detail = ? WHERE run = ?",
+            state,
+            reason,
+            encode_code(code),
+            run,
+        )
+
+    def hub_protocol(self) -> int:
+        """Return the protocol version of the last connection to the hub, or the oldest version if there was none.
+
+        It is stored because a node that restarts queues messages for the hub before it has connected again.
+        """
+        rows = self._db.read("SELECT version FROM hub_protocol")
+        return int(rows[0][0]) if rows else OLDEST
+
+    def set_hub_protocol(self, version: int) -> None:
+        """Store the protocol version that the hub and this node have negotiated."""
+        if version != self.hub_protocol():
+            self._db.write("DELETE FROM hub_protocol")
+            self._db.write("INSERT INTO hub_protocol VALUES (?)", version)
 
     def state(self, run: str) -> str:
         """Return the state of a run; empty for an unknown one."""
@@ -137,16 +170,19 @@ class NodeRunTable:
     def start(self, run: str) -> Start | None:
         """Return the start of a run, once it has begun."""
         rows = self._db.read("SELECT start FROM node_runs WHERE run = ?", run)
-        return decode(rows[0][0], Start, MAX_PACKET) if rows and rows[0][0] is not None else None
+        if rows and rows[0][0] is not None:
+            return decode(rows[0][0], Start, MAX_PACKET)
+        return None
 
     def all(self, states: Sequence[str]) -> list[NodeRun]:
         """Return the runs in one of ``states``, the oldest first."""
         placeholders = ", ".join("?" for _ in states)
         rows = self._db.read(
-            f"SELECT run, state, reason, since FROM node_runs WHERE state IN ({placeholders}) ORDER BY since, run",  # noqa: S608
+            f"SELECT run, state, reason, since, detail FROM node_runs WHERE state IN ({placeholders})"  # noqa: S608
+            " ORDER BY since, run",
             *states,
         )
-        return [NodeRun(*row) for row in rows]
+        return [_decode_run(*row) for row in rows]
 
     def list_approved(self, data: str) -> Iterator[str]:
         """Yield the runs on ``data`` that this node approved or started, the latest first."""
@@ -186,8 +222,11 @@ class NodeRunTable:
         self._db.write(
             "INSERT INTO approvals VALUES (?, ?, ?, ?) ON CONFLICT (run, approver) DO UPDATE SET"
             " signature = excluded.signature, time = excluded.time",
-            run, approver, signature, now,
-        )  # fmt: skip
+            run,
+            approver,
+            signature,
+            now,
+        )
 
     def preapprove_next_attempt(self, run: str, now: float) -> None:
         """Extend the owner's approval of a run to its next offer, if that has the same plan, data and parties."""
@@ -215,8 +254,13 @@ class NodeRunTable:
         self._db.write(
             "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (run, party) DO UPDATE SET"
             " tag = excluded.tag, size = excluded.size, inline = excluded.inline, blob = excluded.blob",
-            run, party, body.tag, body.size, body.inline, body.blob,
-        )  # fmt: skip
+            run,
+            party,
+            body.tag,
+            body.size,
+            body.inline,
+            body.blob,
+        )
 
     def results(self, run: str) -> dict[str, Body]:
         """Return the results of this node's programs in a run, by party."""
@@ -231,3 +275,9 @@ def _is_covered_by(offer: Offer, approved: Offer) -> bool:
         and offer.hosts.items() <= approved.hosts.items()
         and len(offer.hosts) + sum(offer.others.values()) <= len(approved.hosts) + sum(approved.others.values())
     )
+
+
+def _decode_run(run: str, state: str, reason: str, since: float, detail: bytes | None) -> NodeRun:
+    if detail is None:  # an older release stored the state
+        detail = translation.upgrade_node_reason(state, reason)
+    return NodeRun(run, state, reason, since, code=decode_code(detail, ANSWER_CODES))

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, final
 
 import msgspec
 
+from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.tables.mailbox import Mailbox
-from hansa.deployment.wire.api import Event
+from hansa.deployment.wire import translation
+from hansa.deployment.wire.api import Event, EventV1
 from hansa.deployment.wire.data_shape import DataShape
+from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
 
 ACTIVE: Final = ("joining", "running")
@@ -75,7 +78,7 @@ class Seat:
 
     ``address`` is where other nodes can dial the machine, or empty. ``shape`` is its self-reported data shape.
     ``finished`` is 1 if a self-starting program has ended, 2 if it failed permanently, and :data:`LEFT` if the party has
-    left the run.
+    left the run. ``code`` is the code of ``reason``, if it has one.
     """
 
     party: str
@@ -85,6 +88,7 @@ class Seat:
     address: str
     shape: DataShape | None
     finished: int
+    code: Code | None = field(default=None, kw_only=True)
 
 
 @final
@@ -105,8 +109,13 @@ class RunTable:
         self._db.write(
             "INSERT INTO runs (run, name, owner_kind, owner, described, request, status, created)"
             " VALUES (?, ?, ?, ?, ?, ?, 'queued', ?)",
-            run, name, *owner, encode(described), request, now,
-        )  # fmt: skip
+            run,
+            name,
+            *owner,
+            encode(described),
+            request,
+            now,
+        )
 
     def get(self, run: str) -> Record | None:
         """Return the run called ``run``."""
@@ -116,11 +125,9 @@ class RunTable:
     def all(self, statuses: Sequence[str] = ()) -> list[Record]:
         """Return all runs, or those in one of ``statuses``, the oldest first."""
         placeholders = ", ".join("?" for _ in statuses)
-        return (
-            self._select(f"WHERE status IN ({placeholders}) ORDER BY created, run", *statuses)
-            if statuses
-            else self._select("ORDER BY created, run")
-        )
+        if statuses:
+            return self._select(f"WHERE status IN ({placeholders}) ORDER BY created, run", *statuses)
+        return self._select("ORDER BY created, run")
 
     def heads(
         self, host: str, before: tuple[float, str] | None = None, begins: str = ""
@@ -136,8 +143,13 @@ class RunTable:
         rows = self._db.read(
             "SELECT run, owner_kind, owner, EXISTS (SELECT 1 FROM seats WHERE seats.run = runs.run AND host = ?) FROM runs"
             " WHERE (created < ? OR (created = ? AND run < ?)) AND substr(run, 1, ?) = ? ORDER BY created DESC, run DESC",
-            host, created, created, last, len(begins), begins,
-        )  # fmt: skip
+            host,
+            created,
+            created,
+            last,
+            len(begins),
+            begins,
+        )
         return [(run, (kind, owner), bool(seated)) for run, kind, owner, seated in rows]
 
     def set(self, run: str, **values: Any) -> None:
@@ -164,6 +176,7 @@ class RunTable:
         """Delete a run with its participants, events and result."""
         for (blob,) in self._db.read("SELECT blob FROM runs WHERE run = ?", run):
             self._mailbox.release(blob)
+
         self._flush_traffic()
         self._seats.pop(run, None)
         for table in ("events", "seats", "traffic", "commitments", "runs"):
@@ -180,30 +193,41 @@ class RunTable:
         if len(self._seats) >= _CACHED_RUNS:
             del self._seats[next(iter(self._seats))]  # the least recently used
         self._seats[run] = seats
-        return [*seats.values()]
+        return list(seats.values())
 
     def _read_seats(self, condition: str, *values: str) -> dict[str, Seat]:
-        columns = "party, host, answer, reason, address, shape, finished"
+        columns = "party, host, answer, reason, address, shape, finished, detail"
         rows = self._db.read(f"SELECT {columns} FROM seats WHERE {condition} ORDER BY rowid", *values)  # noqa: S608 - constant SQL
         return {row[0]: _decode_seat(*row) for row in rows}
 
     def _update_seats(self, run: str, column: str, key: str, **values: Any) -> None:
         """Set columns of the run's seats whose ``column`` equals ``key``."""
-        names, condition = ", ".join(f"{name} = ?" for name in values), f"run = ? AND {column} = ?"
+        names = ", ".join(f"{name} = ?" for name in values)
+        condition = f"run = ? AND {column} = ?"
         self._db.write(f"UPDATE seats SET {names} WHERE {condition}", *values.values(), run, key)  # noqa: S608 - our own names
         if run in self._seats:
             self._seats[run].update(self._read_seats(condition, run, key))
 
     def set_answer(
-        self, run: str, host: str, answer: str, reason: str, address: str = "", shape: DataShape | None = None
+        self,
+        run: str,
+        host: str,
+        answer: str,
+        reason: str,
+        address: str = "",
+        shape: DataShape | None = None,
+        *,
+        code: Code | None = None,
     ) -> None:
-        """Store a machine's answer for all its parties."""
+        """Store a machine's answer for all its parties; ``code`` is that of the reason."""
         shape_json = None if shape is None else msgspec.json.encode(shape)
-        self._update_seats(run, "host", host, answer=answer, reason=reason, address=address, shape=shape_json)
+        self._update_seats(
+            run, "host", host, answer=answer, reason=reason, address=address, shape=shape_json, detail=encode_code(code)
+        )
 
-    def set_reason(self, run: str, host: str, reason: str) -> None:
+    def set_reason(self, run: str, host: str, reason: str, *, code: Code | None = None) -> None:
         """Replace the reason of a machine's answer, keeping its address and data shape."""
-        self._update_seats(run, "host", host, reason=reason)
+        self._update_seats(run, "host", host, reason=reason, detail=encode_code(code))
 
     def set_finished(self, run: str, party: str, how: int) -> None:
         """Record that a self-starting party ended (1) or failed (2), or that a party left (:data:`LEFT`)."""
@@ -221,8 +245,9 @@ class RunTable:
             self._db.write(
                 "INSERT INTO traffic VALUES (?, ?, ?, ?) ON CONFLICT (run, tag)"
                 " DO UPDATE SET messages = traffic.messages + excluded.messages, bytes = traffic.bytes + excluded.bytes",
-                *key, *counts,
-            )  # fmt: skip
+                *key,
+                *counts,
+            )
 
     def traffic(self, run: str) -> dict[str, tuple[int, int]]:
         """Return the message count and bytes that passed through the hub for a run, by tag."""
@@ -232,46 +257,78 @@ class RunTable:
 
     def clear_answers(self, run: str) -> None:
         """Remove all answers, so that the parties can be asked again."""
-        self._db.write("UPDATE seats SET answer = '', reason = '', finished = 0 WHERE run = ?", run)
+        self._db.write("UPDATE seats SET answer = '', reason = '', detail = NULL, finished = 0 WHERE run = ?", run)
         self._seats.pop(run, None)
 
     def add_event(
-        self, now: float, run: str, kind: str, text: str, party: str = "", round: int | None = None,
-        progress: bytes | None = None, pace: bytes | None = None,
-    ) -> Event:  # fmt: skip
-        """Add an event to a run and return it."""
+        self,
+        now: float,
+        run: str,
+        kind: str,
+        text: str,
+        party: str = "",
+        round: int | None = None,
+        progress: bytes | None = None,
+        pace: bytes | None = None,
+        *,
+        code: Code | None = None,
+    ) -> Event:
+        """Add an event to a run and return it; ``code`` is that of the text."""
+        detail = encode_code(code)
         number = self._db.write(
-            "INSERT INTO events (time, run, kind, party, round, text, data, pace) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-            now, run, kind, party, round, text, progress, pace,
-        )  # fmt: skip
-        return Event(number, now, run, kind, party, round, text, progress, pace)
+            "INSERT INTO events (time, run, kind, party, round, text, data, pace, detail)"
+            " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            now,
+            run,
+            kind,
+            party,
+            round,
+            text,
+            progress,
+            pace,
+            detail,
+        )
+        return Event(number, now, run, kind, party, round, text, progress, pace, detail)
 
     def events(self, run: str, after: int = 0, limit: int = 1000, kind: str = "") -> list[Event]:
         """Return one page of a run's events numbered above ``after``, oldest first, capped at :data:`MAX_PAGE_BYTES` bytes."""
         clause = "FROM events WHERE run = ? AND number > ? AND (? = '' OR kind = ?)"
         sizes = self._db.read(
-            f"SELECT number, LENGTH(text) + COALESCE(LENGTH(data), 0) {clause} ORDER BY number LIMIT ?",
-            run, after, kind, kind, limit,
-        )  # fmt: skip
-        last, page_bytes = after, 0
+            f"SELECT number, LENGTH(text) + COALESCE(LENGTH(data), 0) + COALESCE(LENGTH(detail), 0) {clause}"
+            " ORDER BY number LIMIT ?",
+            run,
+            after,
+            kind,
+            kind,
+            limit,
+        )
+        last = after
+        page_bytes = 0
         for number, size in sizes:
             page_bytes += size
             if page_bytes > MAX_PAGE_BYTES and last != after:
                 break
             last = number
+
         rows = self._db.read(
-            f"SELECT number, time, run, kind, party, round, text, data, pace {clause} AND number <= ? ORDER BY number",
-            run, after, kind, kind, last,
-        )  # fmt: skip
-        return [Event(*row) for row in rows]
+            f"SELECT number, time, run, kind, party, round, text, data, pace, detail {clause}"
+            " AND number <= ? ORDER BY number",
+            run,
+            after,
+            kind,
+            kind,
+            last,
+        )
+        return [_decode_event(row) for row in rows]
 
     def sent_since(self, run: str, since: float) -> dict[str, tuple[int, int]]:
         """Return each party's message count and bytes since ``since``, computed from the run's events."""
         rows = self._db.read(
             "SELECT party, COUNT(*), SUM(COALESCE(LENGTH(data), LENGTH(text))) FROM events"
             " WHERE run = ? AND time >= ? AND kind IN ('round', 'trouble', 'refused') GROUP BY party",
-            run, since,
-        )  # fmt: skip
+            run,
+            since,
+        )
         return {party: (messages, size) for party, messages, size in rows}
 
     def count_by_status(self) -> dict[str, int]:
@@ -302,15 +359,46 @@ def _decode_description(frame: bytes) -> Described:
 
 
 def _decode_seat(
-    party: str, host: str, answer: str, reason: str, address: str, shape: bytes | None, finished: int
+    party: str,
+    host: str,
+    answer: str,
+    reason: str,
+    address: str,
+    shape: bytes | None,
+    finished: int,
+    detail: bytes | None,
 ) -> Seat:
+    if detail is None:  # an older release stored the answer
+        detail = translation.upgrade_reason(answer, reason)
+
     decoded = None if shape is None else msgspec.json.decode(shape, type=DataShape)
-    return Seat(party, host, answer, reason, address, decoded, finished)
+    return Seat(party, host, answer, reason, address, decoded, finished, code=decode_code(detail, ANSWER_CODES))
+
+
+def _decode_event(row: Sequence[Any]) -> Event:
+    *fields, detail = row
+    if detail is None:  # an older release stored the event
+        return translation.upgrade_event(EventV1(*fields))
+    return Event(*row)
 
 
 def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Record:
     described, request, status, cause, party, remedy, round, created, started, ended, attempt, anew, *body = rest
     return Record(
-        run, name, (kind, owner), _decode_description(bytes(described)), request, status, cause, party, remedy, round, created, started, ended, attempt, bool(anew),
-        Body(*body) if body[0] else None,
-    )  # fmt: skip
+        run=run,
+        name=name,
+        owner=(kind, owner),
+        described=_decode_description(bytes(described)),
+        request=request,
+        status=status,
+        cause=cause,
+        party=party,
+        remedy=remedy,
+        round=round,
+        created=created,
+        started=started,
+        ended=ended,
+        attempt=attempt,
+        anew=bool(anew),
+        result=Body(*body) if body[0] else None,
+    )

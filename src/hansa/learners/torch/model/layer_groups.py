@@ -19,15 +19,15 @@ V = TypeVar("V")
 
 
 def check_layers(rates: Mapping[str, float], unfreezes: Mapping[str, int]) -> None:
-    """Check the settings ``rates`` and ``unfreezes`` of :class:`hansa.learners.Torch`.
+    """Check the settings ``rates`` and ``unfreeze_at_round`` of :class:`hansa.learners.Torch`.
 
     Raises:
         ConfigError: a factor is negative or not finite, or a round is below 1.
     """
     for name, rate in rates.items():
-        validation.not_negative(f"Torch.rates[{name!r}]", rate)
+        validation.not_negative(f"Torch.layer_lr_scales[{name!r}]", rate)
     for name, first in unfreezes.items():
-        validation.count(f"Torch.unfreezes[{name!r}]", first)
+        validation.count(f"Torch.unfreeze_at_round[{name!r}]", first)
 
 
 def reject_layer_settings(rates: Mapping[str, float], unfreezes: Mapping[str, int]) -> None:
@@ -37,7 +37,9 @@ def reject_layer_settings(rates: Mapping[str, float], unfreezes: Mapping[str, in
         ConfigError: one of them is set.
     """
     if rates or unfreezes:
-        raise ConfigError("this protocol does not support per-layer settings; remove Torch.rates and Torch.unfreezes")
+        raise ConfigError(
+            "this protocol does not support per-layer settings; remove Torch.layer_lr_scales and Torch.unfreeze_at_round"
+        )
 
 
 def resolve_per_tensor(names: Iterable[str], layers: Mapping[str, V], default: V) -> dict[str, V]:
@@ -54,12 +56,14 @@ def resolve_per_tensor(names: Iterable[str], layers: Mapping[str, V], default: V
     Raises:
         ConfigError: a layer has no tensor.
     """
-    names = [*names]
+    names = list(names)
     matches = {name: [layer for layer in layers if name == layer or name.startswith(f"{layer}.")] for name in names}
-    if unmatched := layers.keys() - {layer for prefixes in matches.values() for layer in prefixes}:
+    unmatched = layers.keys() - {layer for prefixes in matches.values() for layer in prefixes}
+    if unmatched:
         unknown = min(unmatched)
         layer_names = {name.rpartition(".")[0] or name for name in names}
         raise ConfigError(f"the model has no layer {unknown!r} to train; {nearest(unknown, sorted(layer_names))}")
+
     return {name: layers[max(prefixes, key=len)] if prefixes else default for name, prefixes in matches.items()}
 
 
@@ -71,12 +75,14 @@ def apply_unfreezing(
     Args:
         works: the algorithm's local works.
         layout: the model's layout.
-        rates, unfreezes: the learner's settings.
+        rates, unfreeze_at_round: the learner's settings.
     """
     if not rates and not unfreezes:
         return works
+
     names = [name for name in layout.names if name not in layout.buffers]
-    rate, first_round = resolve_per_tensor(names, rates, 1.0), resolve_per_tensor(names, unfreezes, 0)
+    rate = resolve_per_tensor(names, rates, 1.0)
+    first_round = resolve_per_tensor(names, unfreezes, 0)
     cache: dict[int, LocalWork] = {}
     for work in works:
         if id(work) not in cache:
@@ -85,4 +91,5 @@ def apply_unfreezing(
             )
             trains = trains if work.trains is None else trains & work.trains
             cache[id(work)] = work if len(trains) == len(names) else replace(work, trains=trains)
+
     return [cache[id(work)] for work in works]
