@@ -147,14 +147,19 @@ class Console:
 
             oidc_routes = OidcRoutes(oidc, self._owner_view.federation, secure, self._start_oidc_session).routes
 
-        protected = [routing.Route("/logout", self._logout, methods=["POST"], scriptable=True), *ROUTES]
+        routes = [
+            Route("/login", self._login, methods=["GET", "POST"]),
+            *oidc_routes,
+            Route("/static/{name}", _serve_static),
+        ]
+
+        # All further routes need a session.
+        logout = routing.Route("/logout", self._logout, methods=["POST"], scriptable=True)
+        for route in (logout, *ROUTES):
+            routes.append(Route(route.path, partial(self._dispatch, route), methods=list(route.methods)))
+
         app = Starlette(
-            routes=[
-                Route("/login", self._login, methods=["GET", "POST"]),
-                *oidc_routes,
-                Route("/static/{name}", _serve_static),
-                *(Route(each.path, partial(self._dispatch, each), methods=list(each.methods)) for each in protected),
-            ],
+            routes=routes,
             middleware=[
                 Middleware(_SecurityMiddleware, hosts=hosts, scheme="https" if secure else "http"),
                 Middleware(GZipMiddleware),
@@ -165,6 +170,7 @@ class Console:
         self.app: ASGIApp = app
 
     async def _dispatch(self, route: routing.Route, request: Request) -> Response:
+        """Authenticate a request, check the CSRF token of a POST, and call the route's handler."""
         try:
             self._sessions.require(_session_token(request))
         except TrustError:
@@ -174,7 +180,8 @@ class Console:
 
         context = await to_thread.run_sync(self._authenticate, request)
         if request.method == "POST":
-            context = replace(context, form=dict(parse_qsl((await _read_body(request)).decode("ascii", "replace"))))
+            body = (await _read_body(request)).decode("ascii", "replace")
+            context = replace(context, form=dict(parse_qsl(body)))
             # Only a browser can be made to send a forged request, and a page cannot remove its fetch metadata.
             exempt = route.scriptable and "sec-fetch-site" not in request.headers
             token = context.form.get(pages.CSRF_FIELD, "").encode()
@@ -225,6 +232,7 @@ class Console:
         return session
 
     async def _login(self, request: Request) -> Response:
+        """Show the login page, or start a session for the secret or the login token that the page posts."""
         if request.method == "GET":
             self._offer_link()
             provider = "" if self._oidc is None else urlsplit(self._oidc.settings.issuer).netloc
@@ -313,14 +321,14 @@ class _SecurityMiddleware:
 
         async def with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
+                other_headers = [(name, value) for name, value in message["headers"] if name.decode() not in _HEADERS]
                 security_headers = [(name.encode(), value.encode()) for name, value in _HEADERS.items()]
-                message["headers"] = [
-                    header for header in message["headers"] if header[0].decode() not in _HEADERS
-                ] + security_headers
+                message["headers"] = other_headers + security_headers
             await send(message)
 
         rejection = self._reject(Request(scope))
-        await (rejection or self._app)(scope, receive, with_headers)
+        responder = rejection or self._app
+        await responder(scope, receive, with_headers)
 
     def _reject(self, request: Request) -> Response | None:
         host = request.headers.get("host", "")

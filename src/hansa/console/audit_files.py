@@ -14,7 +14,7 @@ import threading
 from array import array
 from collections.abc import Mapping
 from dataclasses import dataclass
-from itertools import pairwise, takewhile
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, BinaryIO, Final, final
 
@@ -30,7 +30,10 @@ from hansa.deployment.audit_log.reader import LOG_FILE, MAX_LINE, read_signed, s
 from hansa.deployment.identity.credentials import Credentials
 from hansa.errors import AuditError, ConfigError
 
-_TILE: Final = re.compile(r"(entries|[0-7])/((?:x[0-9]{3}/){0,5}[0-9]{3})(?:\.p/([1-9][0-9]{0,2}))?")
+_TILE: Final = re.compile(
+    r"(?P<level>entries|[0-7])/(?P<index>(?:x[0-9]{3}/){0,5}[0-9]{3})(?:\.p/(?P<width>[1-9][0-9]{0,2}))?"
+)
+"""The path of a tile, such as ``0/x001/234.p/44``. Only a partial tile states its width."""
 
 
 class StoredRecord(msgspec.Struct, frozen=True):
@@ -92,8 +95,10 @@ class AuditFiles:
         self._reset()
 
     def _reset(self) -> None:
-        self._offsets, self._digest = array("Q", [0]), hashlib.sha256()
-        self._tree, self._index = MerkleTree(), LogIndex()
+        self._offsets = array("Q", [0])  # Line i occupies the bytes from offset i to offset i + 1.
+        self._digest = hashlib.sha256()  # It covers the indexed lines, and shows whether any of them has changed.
+        self._tree = MerkleTree()
+        self._index = LogIndex()
 
     @property
     def exists(self) -> bool:
@@ -116,24 +121,28 @@ class AuditFiles:
         Raises:
             AuditError, StoreError: as :meth:`head`, or the log cannot be read.
         """
-        head = self.head()  # first: concurrent appends only make the log longer than its head
+        # The head is read first, because concurrent appends only make the log longer than its head.
+        head = self.head()
+
         with self._lock:
             self._refresh()
             index = self._index
             missing = max(0, head.size - len(self._tree))
             positions = index.select(wanted)
-            opening = b"".join(self._read_lines(0, 1))
+            first_record = parse_record(b"".join(self._read_lines(0, 1)))
+            record_kinds, message_kinds = index.list_kinds()
 
             return LogView(
-                head,
-                not missing and self._tree.root(head.size) == head.root,
-                missing,
-                "continues_sha256" in parse_record(opening).fields,
-                positions[positions < head.size],
-                index.sum_transfers(wanted),
-                dict(index.runs),
-                index.list_receivers(),
-                *index.list_kinds(),
+                head=head,
+                is_intact=not missing and self._tree.root(head.size) == head.root,
+                missing=missing,
+                continues_legacy="continues_sha256" in first_record.fields,
+                positions=positions[positions < head.size],
+                transfers=index.sum_transfers(wanted),
+                runs=dict(index.runs),
+                receivers=index.list_receivers(),
+                record_kinds=record_kinds,
+                message_kinds=message_kinds,
             )
 
     def records(self, first: int, most: int) -> list[bytes]:
@@ -152,14 +161,17 @@ class AuditFiles:
         if match is None:
             raise ConfigError("the audit log has no such file")
 
-        index = int(re.sub(r"[x/]", "", match[2]))
-        width = int(match[3] or TILE_WIDTH)
-        level = 0 if match[1] == "entries" else int(match[1])
+        index = int(re.sub(r"[x/]", "", match["index"]))
+        width = int(match["width"] or TILE_WIDTH)
+        wants_entries = match["level"] == "entries"
+        level = 0 if wants_entries else int(match["level"])
+        records_needed = (index * TILE_WIDTH + width) * TILE_WIDTH**level
+
         with self._lock:
-            if (index * TILE_WIDTH + width) * TILE_WIDTH**level > len(self._tree):  # not covered by the page's view
+            if records_needed > len(self._tree):
                 self._refresh()
 
-            if match[1] == "entries":
+            if wants_entries:
                 entries = self._read_lines(index * TILE_WIDTH, width)
                 return b"".join(len(line).to_bytes(2, "big") + line for line in entries)
 
@@ -170,13 +182,16 @@ class AuditFiles:
 
     def _read_lines(self, first: int, most: int) -> list[bytes]:
         offsets = self._offsets[first : first + most + 1]
+        lines = []
         try:
             with self._path.open("rb") as file:
-                return [
-                    os.pread(file.fileno(), min(end - start, MAX_LINE) - 1, start) for start, end in pairwise(offsets)
-                ]
+                for start, end in pairwise(offsets):
+                    size_without_newline = min(end - start, MAX_LINE) - 1
+                    lines.append(os.pread(file.fileno(), size_without_newline, start))
         except OSError as error:
             raise store_error(self._path, error) from error
+
+        return lines
 
     def _refresh(self) -> None:
         """Index the lines that were appended, or all lines again if an indexed one has changed."""
@@ -189,18 +204,24 @@ class AuditFiles:
                 if _hash_prefix(file, self._offsets[-1]) != self._digest.digest():
                     self._reset()
                     file.seek(0)
-                for line in takewhile(lambda line: line.endswith(b"\n"), file):
-                    self._digest.update(line)
-                    self._offsets.append(self._offsets[-1] + len(line))
-                    # An overlong line must have been tampered with, and truncating it does not hide that.
-                    entry = line[:-1][: MAX_LINE - 1]
-                    record = parse_record(entry)
-                    self._tree.append(entry)
-                    self._index.add(record.kind, record.time, record.fields)
+                for line in file:
+                    if not line.endswith(b"\n"):  # The writer is in the middle of this line.
+                        break
+                    self._index_line(line)
 
             self._file_state = (state.st_size, state.st_mtime_ns)
         except OSError as error:
             raise store_error(self._path, error) from error
+
+    def _index_line(self, line: bytes) -> None:
+        self._digest.update(line)
+        self._offsets.append(self._offsets[-1] + len(line))
+
+        # An overlong line must have been tampered with, and truncating it does not hide that.
+        entry = line.removesuffix(b"\n")[: MAX_LINE - 1]
+        record = parse_record(entry)
+        self._tree.append(entry)
+        self._index.add(record.kind, record.time, record.fields)
 
 
 def _hash_prefix(file: BinaryIO, size: int) -> bytes:

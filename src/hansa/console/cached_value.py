@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar, final
+from typing import Final, Generic, NamedTuple, TypeVar, final
 
 T = TypeVar("T")
 
@@ -13,6 +13,11 @@ PERIOD: Final = 1.0
 """Minimum TTL, in seconds."""
 _TTL_FACTOR: Final = 30
 """The TTL as a multiple of the CPU time of a refresh, which limits refreshes to 1/30 of a core."""
+
+
+class _Entry(NamedTuple, Generic[T]):
+    value: T
+    expires: float
 
 
 @final
@@ -37,26 +42,32 @@ class CachedValue(Generic[T]):
         self._now = now
         self._cpu_time = busy
         self._lock = threading.Lock()
-        self._cached: tuple[T, float] | None = None
+        self._cached: _Entry[T] | None = None
 
     @property
     def is_fresh(self) -> bool:
         """Whether :meth:`get` returns at once."""
         cached = self._cached
-        return cached is not None and self._now() < cached[1]
+        return cached is not None and self._now() < cached.expires
 
     def get(self) -> T:
         """Return the cached value, recomputing it if it has expired. Exceptions from ``make`` propagate."""
         cached = self._cached
-        if cached is not None and self._now() < cached[1]:
-            return cached[0]
+        if cached is not None and self._now() < cached.expires:
+            return cached.value
 
         with self._lock:
-            if self._cached is None or self._now() >= self._cached[1]:
-                cpu_start = self._cpu_time()
-                first = self._cached is None
-                value = self._make()
-                # Later reads are incremental, so the first one's cost does not predict theirs.
-                cost = 0.0 if first else _TTL_FACTOR * (self._cpu_time() - cpu_start)
-                self._cached = value, self._now() + max(PERIOD, cost)
-            return self._cached[0]
+            # Another thread may have refreshed the value while this one waited for the lock.
+            if self._cached is None or self._now() >= self._cached.expires:
+                self._cached = self._compute()
+            return self._cached.value
+
+    def _compute(self) -> _Entry[T]:
+        cpu_start = self._cpu_time()
+        value = self._make()
+
+        # Later reads are incremental, so the first one's cost does not predict theirs.
+        ttl = PERIOD
+        if self._cached is not None:
+            ttl = max(PERIOD, _TTL_FACTOR * (self._cpu_time() - cpu_start))
+        return _Entry(value, expires=self._now() + ttl)

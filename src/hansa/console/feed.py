@@ -6,18 +6,19 @@ a slow viewer delays only itself, and one that reconnects receives exactly what 
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, BinaryIO, Final, Protocol, final
-from urllib.parse import quote
+from typing import Any, BinaryIO, Final, NamedTuple, Protocol, final
 
 from hansa.artifacts import saved_run
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import dumps, finite
 from hansa.console.cached_value import CachedValue
+from hansa.console.pages import make_run_url
 from hansa.console.run_rows import RunRow
 from hansa.errors import ConfigError
 from hansa.reporting import report
@@ -135,6 +136,13 @@ class Cursor:
         return Cursor(feed, int(change[:18]), int(rounds[:18]))
 
 
+class Section(NamedTuple):
+    """A section of a run's page, with the number of the change that last updated it."""
+
+    change: int
+    html: str
+
+
 @final
 @dataclass(frozen=True)
 class Snapshot:
@@ -142,14 +150,14 @@ class Snapshot:
 
     Args:
         run: the run.
-        changes: for each section, the number of its last change and its HTML.
+        changes: the page's sections, by name.
         cursor: the snapshot's cursor.
         levels: the number of the change that last updated the curves' baselines.
         sent: cached deltas to this snapshot, by starting cursor. Most viewers share one cursor.
     """
 
     run: SavedRun
-    changes: Mapping[str, tuple[int, str]]
+    changes: Mapping[str, Section]
     cursor: Cursor
     levels: int = 0
     sent: dict[Cursor, bytes] = field(default_factory=dict, compare=False)
@@ -157,7 +165,7 @@ class Snapshot:
     @property
     def parts(self) -> dict[str, str]:
         """The parts of the page, by name."""
-        return {name: html for name, (_, html) in self.changes.items()}
+        return {name: section.html for name, section in self.changes.items()}
 
 
 @final
@@ -234,17 +242,21 @@ def _encode_delta(snapshot: Snapshot, cursor: Cursor) -> bytes:
     resumable = cursor.feed == current.feed and cursor.rounds <= current.rounds
     start = cursor if resumable else Cursor()
     events = [
-        _encode_event("part", {"name": name, "html": html})
-        for name, (change, html) in snapshot.changes.items()
-        if change > start.change
+        _encode_event("part", {"name": name, "html": section.html})
+        for name, section in snapshot.changes.items()
+        if section.change > start.change
     ]
+
+    new_records = snapshot.run.records[cursor.rounds : current.rounds]
     if not resumable or snapshot.levels > start.change:
-        events.append(_encode_event("curves", {}))
-    elif new := snapshot.run.records[cursor.rounds : current.rounds]:
-        events.append(_encode_event("rounds", points(new)))
+        events.append(_encode_event("curves", {}))  # This makes the page fetch all curves again.
+    elif new_records:
+        events.append(_encode_event("rounds", points(new_records)))
 
     # Only the last event carries the ID, so a viewer that gets a partial delta reconnects with its old cursor.
-    return b"".join([*events[:-1], *(f"id: {current}\n".encode() + last for last in events[-1:])])
+    if events:
+        events[-1] = f"id: {current}\n".encode() + events[-1]
+    return b"".join(events)
 
 
 def _build_snapshot(run: SavedRun, previous: Snapshot | None) -> Snapshot:
@@ -255,12 +267,12 @@ def _build_snapshot(run: SavedRun, previous: Snapshot | None) -> Snapshot:
         return replace(previous, run=run)
 
     cursor = Cursor(previous.cursor.feed, previous.cursor.change + 1, len(run.records))
+    url = f"{make_run_url(run.folder.name)}/"
+
     changes = dict(previous.changes)
-    for name, html in report.render_sections(
-        run, f"/runs/{quote(run.folder.name, safe='', errors='replace')}/"
-    ).items():
-        if name not in changes or changes[name][1] != html:
-            changes[name] = (cursor.change, html)
+    for name, html in report.render_sections(run, url).items():
+        if name not in changes or changes[name].html != html:
+            changes[name] = Section(cursor.change, html)
 
     same_baselines = run.table("baselines") == previous.run.table("baselines")
     return Snapshot(run, changes, cursor, previous.levels if same_baselines else cursor.change)
@@ -268,7 +280,7 @@ def _build_snapshot(run: SavedRun, previous: Snapshot | None) -> Snapshot:
 
 def curves(run: SavedRun) -> dict[str, Any]:
     """Return the curves of a run: the charts with their lines, and the points of at most :data:`MAX_POINTS` rounds."""
-    step = -(-len(run.records) // MAX_POINTS) or 1
+    step = max(1, math.ceil(len(run.records) / MAX_POINTS))
     sampled = [*run.records[:-1:step], *run.records[-1:]]
     charts = curve_groups(run)
     series = points(sampled)

@@ -6,7 +6,7 @@ import os
 import threading
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, final
+from typing import BinaryIO, NamedTuple, final
 
 from hansa.artifacts.saved_run import IncrementalReader, SavedRun, read_tail
 from hansa.console.feed import RunEvent
@@ -14,6 +14,13 @@ from hansa.console.run_rows import RunRow, make_row
 from hansa.errors import ConfigError
 from hansa.monitoring.run_folder import holds_run
 from hansa.reporting.facts import get_status
+
+
+class _CachedRow(NamedTuple):
+    """A run's row, and the state of the files from which it was made."""
+
+    stamp: object
+    row: RunRow
 
 
 @final
@@ -32,7 +39,7 @@ class Folders:
             raise ConfigError(f"{folder} is a single run; pass its parent folder instead: {folder.resolve().parent}")
 
         self._folder = folder
-        self._rows: dict[str, tuple[object, RunRow]] = {}
+        self._rows: dict[str, _CachedRow] = {}
         self._readers: dict[str, IncrementalReader] = {}
         self._lock = threading.Lock()
         self.notice = ""
@@ -46,20 +53,23 @@ class Folders:
                 stamp = [_stamp(os.path.join(self._folder, name, file)) for file in ("status.json", "metrics.jsonl")]
                 reader = self._readers.get(name)
                 cached = self._rows.get(name)
-                if cached is None or cached[0] != stamp:
+                if cached is None or cached.stamp != stamp:
                     reader = reader or IncrementalReader(self._folder / name)
                     try:
-                        cached = stamp, make_row(reader.read(), modified)
+                        row = make_row(reader.read(), modified)
                     except ConfigError as error:
-                        cached = stamp, RunRow(key=name, name=name, status="damaged", note=str(error), began=modified)
-
+                        row = RunRow(key=name, name=name, status="damaged", note=str(error), began=modified)
+                    cached = _CachedRow(stamp, row)
                 rows[name] = cached
-                if reader is not None and cached[1].status == "running":
+
+                # A reader holds all of a run's records, so it is kept only while more are expected.
+                if reader is not None and cached.row.status == "running":
                     readers[name] = reader
 
             self._rows = rows
             self._readers = readers
-        return [row for _, row in rows.values()]
+
+        return [cached.row for cached in rows.values()]
 
     def _scan(self) -> list[tuple[float, str]]:
         """Return each run's modification time and name, most recent first."""
@@ -77,9 +87,9 @@ class Folders:
         ``words`` is matched against the directory name. A corrupt run is listed with the error as its cause.
         """
         names = [name for _, name in self._scan() if words.lower() in name.lower()]
-        return [_read_summary(self._folder / name) for name in names[first : first + most]], max(
-            0, len(names) - first - most
-        )
+        page = [_read_summary(self._folder / name) for name in names[first : first + most]]
+        n_older = max(0, len(names) - first - most)
+        return page, n_older
 
     def open(self, name: str) -> IncrementalReader:
         """Open a run by its directory name, rejecting path traversal.
@@ -107,13 +117,12 @@ class Folders:
             RunEvent(time=None, kind="trouble", party=party, round=None, text=str(reason))
             for party, reason in run.table("failures").items()
         ]
+
         status = get_status(run)
         cause = str(run.status.get("cause") or "")
-
-        return [
-            *events,
-            RunEvent(time=None, kind="status", party="", round=None, text=f"{status}: {cause}" if cause else status),
-        ]
+        ending = f"{status}: {cause}" if cause else status
+        events.append(RunEvent(time=None, kind="status", party="", round=None, text=ending))
+        return events
 
     def model(self, name: str, file: str) -> BinaryIO:
         """Return a model of a run, open for reading.

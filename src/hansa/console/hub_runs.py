@@ -134,23 +134,12 @@ class HubRun:
             HansaError: the hub refuses, or cannot be reached.
         """
         if self._saved is not None and monotonic() - self._checked_at >= POLL_INTERVAL:
-            # No event says that a run was deleted, or that an invited node has disconnected.
-            view = client.find_run(self._credentials(), self._run)
-            self._checked_at = monotonic()
-            if view.status != self._saved.status.get("status") or _list_answers(view) != _list_answers(
-                self._view or view
-            ):
-                self._changed.set()
-            self._view = view
+            self._poll(self._saved)
 
         if self._changed.is_set():
-            self._changed.clear()  # clear first: the status may change again during the fetch
+            self._changed.clear()  # This comes first, because the status may change again during the fetch.
             try:
-                with tempfile.TemporaryDirectory() as tmp_dir:
-                    fetching.fetch(self._credentials(), self._run, Path(tmp_dir, self._run), model=False)
-                    saved = _add_wait(read_run(Path(tmp_dir, self._run)), self._view)
-                    has_model = saved.status.get("status") in TERMINAL and saved.number("parameters")
-                    self._saved = replace(saved, models={model_file.FILE: 0} if has_model else {})
+                self._saved = self._fetch()
             except BaseException:
                 self._changed.set()
                 raise
@@ -164,6 +153,27 @@ class HubRun:
         if len(records) > len(self._saved.records):
             return replace(self._saved, records=records)
         return self._saved
+
+    def _poll(self, saved: SavedRun) -> None:
+        """Look for the changes that no event reports: the run was deleted, or an invited node has disconnected."""
+        view = client.find_run(self._credentials(), self._run)
+        self._checked_at = monotonic()
+
+        status_changed = view.status != saved.status.get("status")
+        answers_changed = self._view is not None and _list_answers(view) != _list_answers(self._view)
+        if status_changed or answers_changed:
+            self._changed.set()
+        self._view = view
+
+    def _fetch(self) -> SavedRun:
+        """Fetch the run's files. The model stays at the hub, and is listed with the size 0 if there should be one."""
+        with tempfile.TemporaryDirectory() as tmp_dir:
+            folder = Path(tmp_dir, self._run)
+            fetching.fetch(self._credentials(), self._run, folder, model=False)
+            saved = _add_wait(read_run(folder), self._view)
+
+        has_model = saved.status.get("status") in TERMINAL and saved.number("parameters")
+        return replace(saved, models={model_file.FILE: 0} if has_model else {})
 
     def _has_ended(self) -> bool:
         return self._saved is not None and self._saved.status.get("status") in TERMINAL

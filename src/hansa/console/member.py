@@ -21,13 +21,18 @@ M = TypeVar("M", bound=Message)
 
 @final
 class Member:
-    """A federation member using the console.
+    """A federation member using the console. It is one of three kinds of user:
+
+    - The **owner** started the console, and acts with the identity in its home.
+    - A **guest** is another member, logged in at an operator's console. The hub applies the guest's own permissions.
+    - An **officer** logged in at a node's console by single sign-on. Officers see the owner's pages, and those with the
+      role ``approver`` may also decide on runs.
 
     Args:
         home: the console owner's home, which holds its identity.
         credentials: returns the credentials for hub requests. It is a callable because certificates get renewed.
-        guest: returns the kind of a member logged in at an operator's console; None for the owner.
-        officer: the single sign-on user at a node's console, who sees the owner's pages; None for the owner.
+        guest: for a guest, returns its member kind, which the hub may change.
+        officer: for an officer, the single sign-on user.
     """
 
     def __init__(
@@ -42,7 +47,8 @@ class Member:
 
         self._home = home
         self._credentials = credentials
-        self._guest = guest
+        self._get_guest_kind = guest
+        self._is_guest = guest is not None
         self._files = AuditFiles(home)
         self._officer = officer
 
@@ -54,28 +60,39 @@ class Member:
     @property
     def kind(self) -> str:
         """The member's kind."""
-        return self._credentials().identity.kind if self._guest is None else self._guest()
+        if self._get_guest_kind is not None:
+            return self._get_guest_kind()
+        return self._credentials().identity.kind
 
     @property
     def links(self) -> Mapping[str, str]:
         """The pages available to this member besides the runs."""
-        return self.list_links(self.kind, owner=self._guest is None)
+        return self.list_links(self.kind, owner=not self._is_guest)
 
     @property
     def may_decide(self) -> bool:
         """Whether the user may approve and refuse runs."""
-        return self._guest is None and (self._officer is None or self._officer.role == "approver")
+        if self._is_guest:
+            return False
+        return self._officer is None or self._officer.role == "approver"
 
     def list_links(self, kind: str, *, owner: bool) -> Mapping[str, str]:
         """Return the URLs by label of the pages that a kind of member may open, as the console's owner or as a guest."""
-        pages = {
-            "Data": ("/data", kind == "node" or _may(kind, "see", "catalogue")),
-            "Members": ("/members", _may(kind, "see", "member")),
-            "Requests": ("/requests", owner and kind == "node"),
-            "Sent": ("/sent", owner and kind == "node" and self._files.exists),
-            "Audit log": ("/audit", self._files.exists and (owner or _may(kind, "see", "audit"))),
-        }
-        return {name: url for name, (url, visible) in pages.items() if visible}
+        links = {}
+        if kind == "node" or _may(kind, "see", "catalogue"):
+            links["Data"] = "/data"
+        if _may(kind, "see", "member"):
+            links["Members"] = "/members"
+
+        owns_node = owner and kind == "node"
+        if owns_node:
+            links["Requests"] = "/requests"
+        if owns_node and self._files.exists:
+            links["Sent"] = "/sent"
+        if self._files.exists and (owner or _may(kind, "see", "audit")):
+            links["Audit log"] = "/audit"
+
+        return links
 
     def audit(self) -> AuditFiles:
         """Return the audit log in this home.
@@ -91,7 +108,7 @@ class Member:
 
     def _may_audit(self) -> bool:
         """Return whether the member may see the log. The owner can read the file anyway; others need the hub permission."""
-        return self._guest is None or _may(self.kind, "see", "audit")
+        return not self._is_guest or _may(self.kind, "see", "audit")
 
     def ask(self, request: Message, answer: type[M]) -> M:
         """Send a request to the hub, which authorizes it as this member's.
@@ -105,9 +122,10 @@ class Member:
         try:
             return client.ask(self.credentials, request, answer)
         except NotAuthorized:
-            if self._guest is None:
+            if not self._is_guest:
                 raise
 
+            # A hub of 0.2.0 refuses a guest's requests other than reads, whatever the guest's permissions.
             hub = client.ask(self.credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
             if hub.protocol > 1 or isinstance(request, api.ListMembers):
                 raise
@@ -124,10 +142,12 @@ class Member:
         """
         from hansa.deployment.hub.authorization import Resource, may
 
-        return may(self.kind, self._name, verb, Resource(resource, (self.kind, owner) if owner else None))
+        run_owner = (self.kind, owner) if owner else None
+        return may(self.kind, self._name, verb, Resource(resource, run_owner))
 
     @property
     def _name(self) -> str:
+        """The name under which the hub knows this user: a single sign-on name, the owner's, or a guest certificate's."""
         from hansa.deployment.identity.certificates import read_undated
 
         credentials = self._credentials()
@@ -178,7 +198,7 @@ class Member:
             owner_socket.ask(self._home, owner_socket.Refuse(run, reason), api.Done)
 
     def _require_owner(self) -> None:
-        if self._guest is not None:
+        if self._is_guest:
             raise NotAuthorized("only a node's owner may approve or refuse runs, at that node's console")
 
 

@@ -42,6 +42,8 @@ class MemberLogins:
         self._credentials = credentials
         self._clock = clock
         self._tokens = LoginTokenVerifier(credentials().authority_pem, clock)
+
+        # For each guest's certificate, when the hub last confirmed its membership, and its kind.
         self._kinds: dict[str, tuple[float, str]] = {}
 
     def admit(self, text: str, console: str) -> Principal:
@@ -70,9 +72,12 @@ class MemberLogins:
         if not 0 <= now - checked_at < MEMBERSHIP_TTL:
             greeting = client.ask(self._credentials_for(guest), api.Greet("", packets.PROTOCOL), api.Greeting)
             kind = greeting.kind
-            self._kinds = {
-                certificate: entry for certificate, entry in self._kinds.items() if now - entry[0] < MEMBERSHIP_TTL
-            } | {guest: (now, kind)}
+            unexpired = {
+                certificate: (since, known_kind)
+                for certificate, (since, known_kind) in self._kinds.items()
+                if now - since < MEMBERSHIP_TTL
+            }
+            self._kinds = unexpired | {guest: (now, kind)}
 
         return kind
 
@@ -83,9 +88,8 @@ class MemberLogins:
 
     def open_view(self, guest: str) -> tuple[HubRuns, Member]:
         """Return the runs that a guest may see, and its pages."""
-        return HubRuns(lambda: self._credentials_for(guest)), Member(
-            self._home, lambda: self._credentials_for(guest), partial(self.kind, guest)
-        )
+        credentials = partial(self._credentials_for, guest)
+        return HubRuns(credentials), Member(self._home, credentials, guest=partial(self.kind, guest))
 
     def _credentials_for(self, guest: str) -> Credentials:
         return replace(self._credentials(), member=guest)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, final
 
@@ -35,10 +36,17 @@ class MemberView:
     def __init__(self, source: Source, member: Member | None) -> None:
         self.source = source
         self._member = member
-        self.links = {} if member is None else member.links
-        identity = None if member is None else member.credentials.identity
-        self.federation = "" if identity is None else identity.federation
-        self.owner = Principal("", "", "link") if identity is None else Principal(identity.name, identity.kind, "link")
+
+        if member is None:
+            self.links: Mapping[str, str] = {}
+            self.federation = ""
+            self.owner = Principal(name="", role="", method="link")
+        else:
+            self.links = member.links
+            identity = member.credentials.identity
+            self.federation = identity.federation
+            self.owner = Principal(name=identity.name, role=identity.kind, method="link")
+
         self._feeds = lru_cache(_FEED_CACHE_SIZE)(lambda name: Feed(source.open(name), time.monotonic))
         self._feeds_lock = threading.Lock()
         self._list = CachedValue(source.list_rows, time.monotonic)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final
+from urllib.parse import quote
 
 from hansa.console.sessions import Principal
 from hansa.reporting.html import paragraph
@@ -14,6 +15,11 @@ CSRF_FIELD: Final = "csrf"
 """The name of the form field that holds the session's CSRF token."""
 OIDC_PATH: Final = "/login/oidc"
 """Where single sign-on starts."""
+
+
+def make_run_url(name: str) -> str:
+    """Return the path of a run's page."""
+    return f"/runs/{quote(name, safe='', errors='replace')}"
 
 
 def frame(
@@ -62,11 +68,19 @@ def header(
         csrf_token: the session's token.
         path: the requested path, whose link is marked as current.
     """
-    current = "/" if path.startswith(("/runs/", "/compare")) else "/".join(path.split("/")[:2])
-    anchors = "".join(
-        f'<a href="{url}"{" aria-current=page" if url == current else ""}>{text(label)}</a>'
-        for label, url in (links if principal is None else {"Runs": "/", **links}).items()
-    )
+    if path.startswith(("/runs/", "/compare")):
+        current = "/"
+    else:
+        current = "/".join(path.split("/")[:2])
+
+    if principal is not None:
+        links = {"Runs": "/", **links}
+
+    anchors = ""
+    for label, url in links.items():
+        marker = " aria-current=page" if url == current else ""
+        anchors += f'<a href="{url}"{marker}>{text(label)}</a>'
+
     scope = f"<small>federation</small>{text(federation)}" if federation else "<small>folder</small>local runs"
     user = ""
     if principal is not None:
@@ -88,15 +102,24 @@ def form(action: str, csrf_token: str, *content: str, kind: str = "") -> str:
 def panel(title: str, *content: str, kind: str = "", level: int = 2) -> str:
     """Render HTML content as a titled card; empty if there is no content."""
     inside = "\n".join(filter(None, content))
+    if not inside:
+        return ""
+
     heading = f"<h{level}>{text(title)}</h{level}>" if title else ""
-    if inside:
-        return f'<section class="{f"panel {kind}".strip()}">{heading}{inside}</section>'
-    return ""
+    classes = f"panel {kind}".strip()
+    return f'<section class="{classes}">{heading}{inside}</section>'
 
 
 def badge(label: str, tone: str = "") -> str:
     """Render a status label. ``tone`` is ``good``, ``open``, ``bad`` or empty for neutral."""
-    return f'<span class="{f"state {tone}".strip()}">{text(label)}</span>'
+    classes = f"state {tone}".strip()
+    return f'<span class="{classes}">{text(label)}</span>'
+
+
+def option(value: str, label: str, chosen: str) -> str:
+    """Render one option of a drop-down list, which is selected if it has the ``chosen`` value."""
+    selected = " selected" if value == chosen else ""
+    return f'<option value="{text(value)}"{selected}>{text(label)}</option>'
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]], kind: str = "") -> str:
@@ -105,14 +128,15 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]], kind: str = "") ->
     The first cell is the row's heading. A column named "actions" or "" is not labelled on a phone.
     """
     labels = ["" if name in ("", "actions") else f' data-name="{text(name)}"' for name in head[1:]]
-    body = "".join(
-        f'<tr><th scope="row">{first}</th>'
-        + "".join(f"<td{label}>{cell}</td>" for label, cell in zip(labels, cells, strict=True))
-        + "</tr>"
-        for first, *cells in rows
-    )
+    body = ""
+    for heading, *cells in rows:
+        values = "".join(f"<td{label}>{cell}</td>" for label, cell in zip(labels, cells, strict=True))
+        body += f'<tr><th scope="row">{heading}</th>{values}</tr>'
+    if not body:
+        return ""
+
     names = "".join(f'<th scope="col">{text(name)}</th>' for name in head)
-    return body and f'<table class="words stacked {kind}"><thead><tr>{names}</tr></thead><tbody>{body}</tbody></table>'
+    return f'<table class="words stacked {kind}"><thead><tr>{names}</tr></thead><tbody>{body}</tbody></table>'
 
 
 def render_confirmation(top: str, question: str, consequences: Sequence[str], action: str, back: str) -> str:
@@ -167,6 +191,5 @@ def login(guests: bool, federation: str = "", *, provider: str = "", exclusive: 
         sso = paragraph(f"Log in with your account at {provider}.") + render_oidc_buttons("Log in with single sign-on")
         content = panel("", status, sso) if exclusive else panel("", sso) + panel("Without single sign-on", status)
 
-    return frame(
-        "Login", [header({}, federation), f'<main class="narrow"><h1>Log in</h1>{content}</main>'], ["login.js"]
-    )
+    main = f'<main class="narrow"><h1>Log in</h1>{content}</main>'
+    return frame("Login", [header({}, federation), main], scripts=["login.js"])

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
-from hansa.console.pages import badge, frame, panel
+from hansa.console.pages import badge, frame, make_run_url, option, panel
 from hansa.console.run_rows import RunRow
 from hansa.console.runs.selection import (
     FACETS,
@@ -45,18 +46,14 @@ def render_run_list(top: str, rows: Sequence[RunRow], notice: str, selection: Se
     try:
         matches = select_rows(rows, selection)
     except ConfigError as error:
-        matches, notice = [], str(error)
+        matches = []
+        notice = str(error)
 
     varying = list_varying_settings(matches)
-    extra = list(dict.fromkeys(key for key in selection.columns if ":" in key))[:_MAX_CHOICES]
-    extra = extra or choose_columns(matches, varying)
-    sort_key = selection.sort.removeprefix("-").replace("best:", "final:", 1)
-    extra += [sort_key] * (":" in sort_key and sort_key not in extra)
-    fixed = [
-        key for key in FIELDS if key in ("name", "status") or any(get_value(row, key) is not None for row in matches)
-    ]
-    columns = [*fixed, *extra]
-    page = min(page, max(1, -(-len(matches) // size)))
+    columns = _list_columns(matches, varying, selection)
+
+    last_page = max(1, math.ceil(len(matches) / size))
+    page = min(page, last_page)
     shown = matches[(page - 1) * size : page * size]
 
     if rows:
@@ -75,10 +72,31 @@ def render_run_list(top: str, rows: Sequence[RunRow], notice: str, selection: Se
     return frame("Runs", content, ["runs.js"], styles=["runs.css"])
 
 
+def _list_columns(matches: Sequence[RunRow], varying: Sequence[str], selection: Selection) -> list[str]:
+    """Return the keys of the fixed columns that have a value, and then those of metrics and settings."""
+    fixed = [
+        key for key in FIELDS if key in ("name", "status") or any(get_value(row, key) is not None for row in matches)
+    ]
+
+    chosen = list(dict.fromkeys(key for key in selection.columns if ":" in key))[:_MAX_CHOICES]
+    extra = chosen or choose_columns(matches, varying)
+
+    # The column that orders the table is always shown. A best value appears in the column of the final one.
+    sort_key = selection.sort.removeprefix("-").replace("best:", "final:", 1)
+    if ":" in sort_key and sort_key not in extra:
+        extra.append(sort_key)
+
+    return fixed + extra
+
+
 def _make_url(selection: Selection, page: int = 1) -> str:
-    pairs = [("text", selection.text), *selection.facets.items(), ("sort", selection.sort)]
-    pairs += [*(("column", key) for key in selection.columns), ("page", str(page) * (page > 1))]
-    return text(f"/?{urlencode([pair for pair in pairs if pair[1]], errors='replace')}")
+    parameters = [("text", selection.text), *selection.facets.items(), ("sort", selection.sort)]
+    parameters += [("column", key) for key in selection.columns]
+    if page > 1:
+        parameters.append(("page", str(page)))
+
+    query = urlencode([(name, value) for name, value in parameters if value], errors="replace")
+    return text(f"/?{query}")
 
 
 def _label(key: str) -> str:
@@ -87,14 +105,13 @@ def _label(key: str) -> str:
         return FIELDS.get(key, key)
     if kind == "setting":
         return name
-    return f"{'best ' * (kind == 'best')}{name.replace('_', ' ')}"
+
+    metric = name.replace("_", " ")
+    return f"best {metric}" if kind == "best" else metric
 
 
 def _render_select(name: str, label: str, options: Sequence[tuple[str, str]], chosen: str, kind: str = "") -> str:
-    listed = "".join(
-        f'<option value="{text(value)}"{" selected" * (value == chosen)}>{text(shorten(shown, 40))}</option>'
-        for value, shown in options
-    )
+    listed = "".join(option(value, shorten(shown, 40), chosen) for value, shown in options)
     return f'<label class="{kind}">{label}<select name="{name}" aria-label="{label}">{listed}</select></label>'
 
 
@@ -109,58 +126,97 @@ def _render_filters(
     controls = [f'<label class="query">Search{search}</label>']
     for name in FACETS:
         chosen = selection.facets.get(name, "")
-        values = sorted({*list(dict.fromkeys(getattr(row, name) for row in rows))[:_MAX_CHOICES], chosen} - {""})
+        occurring = list(dict.fromkeys(getattr(row, name) for row in rows))[:_MAX_CHOICES]
+        values = sorted({*occurring, chosen} - {""})
         if values:
             options = [("", "all"), *((value, value) for value in values)]
             controls.append(_render_select(name, FIELDS[name].capitalize(), options, chosen))
 
-    orders = [(sign + key, f"{_label(key)} {arrow}") for key in columns for sign, arrow in (("-", "↓"), ("", "↑"))]
-    orders += [(selection.sort, _label(selection.sort.removeprefix("-")))] * (selection.sort not in dict(orders))
-    controls.append(_render_select("sort", "Sort by", orders, selection.sort, "narrow-only"))
-    metrics = [f"final:{name}" for name in dict.fromkeys(name for row in matches for name in row.final)]
-    keys = dict.fromkeys([*columns, *metrics[:_MAX_CHOICES], *(f"setting:{name}" for name in varying[:_MAX_CHOICES])])
-    groups = "".join(
-        f"<fieldset><legend>{legend}</legend>"
-        + "".join(
-            f'<label><input type="checkbox" name="column" value="{text(key)}"{" checked" * (key in columns)}>'
-            f"{text(_label(key))}</label>"
-            for key in keys
-            if key.startswith(prefix)
-        )
-        + "</fieldset>"
-        for legend, prefix in (("Metrics", "final:"), ("Settings that differ", "setting:"))
-    )
+    controls.append(_render_sort_select(columns, selection))
+    controls.append("<button>Apply</button>")
+    if selection != Selection():
+        controls.append('<a href="/">Reset</a>')
+    controls.append(_render_column_chooser(matches, varying, columns, selection))
+
+    return f'<form class="toolbar" role="search" action="/">{"".join(controls)}</form>'
+
+
+def _render_sort_select(columns: Sequence[str], selection: Selection) -> str:
+    """Render the drop-down list of orders, which a narrow screen shows in place of the table's heading."""
+    orders = []
+    for key in columns:
+        orders.append((f"-{key}", f"{_label(key)} ↓"))
+        orders.append((key, f"{_label(key)} ↑"))
+
+    if selection.sort not in dict(orders):
+        orders.append((selection.sort, _label(selection.sort.removeprefix("-"))))
+    return _render_select("sort", "Sort by", orders, selection.sort, "narrow-only")
+
+
+def _render_column_chooser(
+    matches: Sequence[RunRow], varying: Sequence[str], columns: Sequence[str], selection: Selection
+) -> str:
+    metric_names = dict.fromkeys(name for row in matches for name in row.final)
+    metrics = [f"final:{name}" for name in metric_names][:_MAX_CHOICES]
+    settings = [f"setting:{name}" for name in varying[:_MAX_CHOICES]]
+    keys = dict.fromkeys([*columns, *metrics, *settings])
+
+    groups = ""
+    for legend, prefix in (("Metrics", "final:"), ("Settings that differ", "setting:")):
+        boxes = "".join(_render_checkbox(key, key in columns) for key in keys if key.startswith(prefix))
+        groups += f"<fieldset><legend>{legend}</legend>{boxes}</fieldset>"
 
     # A chooser that the user has not touched is not submitted, so that the columns keep following the filter.
-    chooser = f'<details id="columns"{" data-chosen" * bool(selection.columns)}><summary>Columns</summary><div>{groups}</div></details>'
-    reset = '<a href="/">Reset</a>' * (selection != Selection())
-    return f'<form class="toolbar" role="search" action="/">{"".join(controls)}<button>Apply</button>{reset}{chooser}</form>'
+    marker = " data-chosen" if selection.columns else ""
+    return f'<details id="columns"{marker}><summary>Columns</summary><div>{groups}</div></details>'
+
+
+def _render_checkbox(key: str, is_checked: bool) -> str:
+    checked = " checked" if is_checked else ""
+    return f'<label><input type="checkbox" name="column" value="{text(key)}"{checked}>{text(_label(key))}</label>'
 
 
 def _render_bar(matches: int, total: int, selection: Selection, page: int, size: int) -> str:
     first = (page - 1) * size + 1
     last = min(matches, page * size)
-    span = f"{first:,}–{last:,} of " * (matches > size)
-    links = [f'<a href="{_make_url(selection, page - 1)}" rel="prev">Previous</a>'] * (page > 1)
-    links += [f'<a href="{_make_url(selection, page + 1)}" rel="next">Next</a>'] * (last < matches)
+
+    summary = count(matches, "run")
+    if matches > size:
+        summary = f"{first:,}–{last:,} of {summary}"
+    if matches < total:
+        summary += f", filtered from {total:,}"
+
+    links = ""
+    if page > 1:
+        links += f'<a href="{_make_url(selection, page - 1)}" rel="prev">Previous</a>'
+    if last < matches:
+        links += f'<a href="{_make_url(selection, page + 1)}" rel="next">Next</a>'
 
     return (
         '<div class="bar"><button id="compare" class="primary">Compare selected runs</button>'
         '<button id="unselect" type="button" hidden>Clear selection</button>'
-        f"<span>{span}{count(matches, 'run')}{f', filtered from {total:,}' * (matches < total)}</span>{''.join(links)}</div>"
+        f"<span>{summary}</span>{links}</div>"
     )
 
 
 def _render_sort_link(key: str, label: str, selection: Selection) -> str:
     """Render a link that sorts by a column, best or newest first, or reverses the current order."""
-    kind, _, name = key.partition(":")
-    descending = not smaller_is_better(name) if kind in ("final", "best") else key == "began"
-    arrow = {key: "↑", f"-{key}": "↓"}.get(selection.sort, "")
-    descending = arrow == "↑" if arrow else descending
-    url = _make_url(replace(selection, sort="-" * descending + key))
-    breakable = text(label).replace(".", ".<wbr>")
+    content = text(label).replace(".", ".<wbr>")  # A dotted setting may wrap after each dot.
 
-    return f'<a href="{url}" aria-label="Sort by {text(_label(key))}">{breakable}{f"&nbsp;{arrow}" * bool(arrow)}</a>'
+    kind, _, name = key.partition(":")
+    if selection.sort == key:
+        content += "&nbsp;↑"
+        descending = True
+    elif selection.sort == f"-{key}":
+        content += "&nbsp;↓"
+        descending = False
+    elif kind in ("final", "best"):
+        descending = not smaller_is_better(name)
+    else:
+        descending = key == "began"
+
+    url = _make_url(replace(selection, sort=f"-{key}" if descending else key))
+    return f'<a href="{url}" aria-label="Sort by {text(_label(key))}">{content}</a>'
 
 
 def _get_class(key: str) -> str:
@@ -176,8 +232,11 @@ def _render_table(rows: Sequence[RunRow], columns: Sequence[str], selection: Sel
         links = _render_sort_link(key, _label(key), selection)
         if best != key and any(get_value(row, best) is not None for row in rows):
             links += f"<small>{_render_sort_link(best, 'best', selection)}</small>"
-        order = "descending" if selection.sort.startswith("-") else "ascending"
-        sorted_by = f' aria-sort="{order}"' * (selection.sort.removeprefix("-") in (key, best))
+
+        sorted_by = ""
+        if selection.sort.removeprefix("-") in (key, best):
+            order = "descending" if selection.sort.startswith("-") else "ascending"
+            sorted_by = f' aria-sort="{order}"'
         head.append(f'<th scope="col" class="{_get_class(key)}"{sorted_by}>{links}</th>')
 
     body = "".join(_render_row(row, columns) for row in rows)
@@ -188,8 +247,8 @@ def _render_table(rows: Sequence[RunRow], columns: Sequence[str], selection: Sel
 
 
 def _render_row(row: RunRow, columns: Sequence[str]) -> str:
-    link = f'<a href="/runs/{quote(row.key, safe="", errors="replace")}">{text(row.name)}</a>'
-    identifier = f"<small>{text(row.key[:8])}</small>" * (row.key != row.name)
+    link = f'<a href="{make_run_url(row.key)}">{text(row.name)}</a>'
+    identifier = f"<small>{text(row.key[:8])}</small>" if row.key != row.name else ""
     cells = "".join(
         f'<td class="{_get_class(key)}" data-name="{text(_label(key))}">{_render_cell(row, key)}</td>'
         for key in columns[1:]
@@ -202,30 +261,58 @@ def _render_row(row: RunRow, columns: Sequence[str]) -> str:
 
 
 def _render_cell(row: RunRow, key: str) -> str:
-    value = get_value(row, key)
     kind, _, name = key.partition(":")
     if key == "status":
-        note = f'<small title="{text(row.note[:1000])}">{text(row.note[:300])}</small>' * bool(row.note)
-        return badge(row.status, STATUS_CLASSES.get(row.status, "" if row.status == "stopped" else "open")) + note
-
+        return _render_status(row)
     if kind == "final" and name in row.final:
-        shown = "not finite" if value is None else format_metric(strip_split(name), value)
-        best = format_metric(strip_split(name), row.best[name]) if name in row.best else shown
-        return f"<strong>{text(shown)}</strong>" + f"<small>best {text(best)}</small>" * (best != shown)
+        return _render_metric(row, name)
 
+    value = get_value(row, key)
     if value is None:
         return ""
-
     if key == "round":
-        planned = None if row.protocol == "analysis" else row.rounds
-        bar = progress(value, planned, "rounds done") * (row.status == "running")
-        return f"{value:,}" if planned is None else f"{value:,} of {planned:,.0f}{bar}"
-
+        return _render_rounds(row, value)
     if key == "epsilon":
-        return f"{'≤ ' * ('epsilon' not in row.final and row.status != 'completed')}{value:.3g}"
-    if key in ("seconds", "began"):
-        return duration(value) if key == "seconds" else _render_time(value)
+        is_upper_bound = "epsilon" not in row.final and row.status != "completed"
+        return f"≤ {value:.3g}" if is_upper_bound else f"{value:.3g}"
+    if key == "seconds":
+        return duration(value)
+    if key == "began":
+        return _render_time(value)
+
     return f'<span title="{text(str(value)[:500])}">{text(shorten(str(value), 32))}</span>'
+
+
+def _render_status(row: RunRow) -> str:
+    tone = "" if row.status == "stopped" else STATUS_CLASSES.get(row.status, "open")
+    html = badge(row.status, tone)
+    if row.note:
+        html += f'<small title="{text(row.note[:1000])}">{text(row.note[:300])}</small>'
+    return html
+
+
+def _render_metric(row: RunRow, name: str) -> str:
+    """Render a metric's final value, and its best value if that reads differently."""
+    value = row.final[name]
+    final = "not finite" if value is None else format_metric(strip_split(name), value)
+    html = f"<strong>{text(final)}</strong>"
+
+    if name in row.best:
+        best = format_metric(strip_split(name), row.best[name])
+        if best != final:
+            html += f"<small>best {text(best)}</small>"
+    return html
+
+
+def _render_rounds(row: RunRow, done: int) -> str:
+    # The number of rounds of an analysis is only a bound.
+    if row.rounds is None or row.protocol == "analysis":
+        return f"{done:,}"
+
+    html = f"{done:,} of {row.rounds:,.0f}"
+    if row.status == "running":
+        html += progress(done, row.rounds, "rounds done")
+    return html
 
 
 def _render_time(seconds: float) -> str:

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
-from urllib.parse import quote
 
 from hansa.console.feed import RunEvent
-from hansa.console.pages import frame, panel, table
+from hansa.console.pages import frame, make_run_url, option, panel, table
 from hansa.reporting.html import count, paragraph
 from hansa.reporting.svg_charts import text
 
@@ -27,51 +26,42 @@ def render_log(header: str, name: str, events: Sequence[RunEvent], kind: str, qu
         query: a case-insensitive substring to filter by; empty for all.
     """
     matches = [
-        item for item in events if kind in ("", item.kind) and query.lower() in f"{item.party} {item.text}".lower()
+        event for event in events if kind in ("", event.kind) and query.lower() in f"{event.party} {event.text}".lower()
     ]
-    rows = [
-        [
-            _format_time(item.time) or "–",
-            item.kind,
-            "" if item.round is None else f"{item.round:,}",
-            item.party,
-            item.text,
-        ]
-        for item in reversed(matches[-MAX_EVENTS:])
-    ]
-    kinds = ["", *sorted({item.kind for item in events})]
-    choices = "".join(
-        f'<option value="{text(item)}"{" selected" if item == kind else ""}>{text(item or "all")}</option>'
-        for item in kinds
-    )
-    run_url = f"/runs/{quote(name, safe='', errors='replace')}"
-    truncation_note = f"; showing the newest {MAX_EVENTS}" if len(matches) > MAX_EVENTS else ""
+    rows = [_render_cells(event) for event in reversed(matches[-MAX_EVENTS:])]
 
-    return frame(
-        f"Events of {name}",
-        [
-            header,
-            f'<main><h1>Events of {text(name)}</h1><p><a href="{run_url}">Back to the run</a></p>',
-            f'<form action="{run_url}/log" class="toolbar"><label>Kind <select name="kind" aria-label="Kind">{choices}</select></label>',
-            f'<label>Text <input name="text" value="{text(query)}"></label> <button>Filter</button></form>',
-            paragraph(f"{count(len(matches), 'event')} of {len(events):,}{truncation_note}.", "faint"),
-            panel(
-                "",
-                table(
-                    ["time, UTC", "kind", "round", "party", "message"], (list(map(text, row)) for row in rows), "log"
-                ),
-            ),
-            "</main>",
-        ],
-        styles=["runs.css"],
-    )
+    summary = f"{count(len(matches), 'event')} of {len(events):,}"
+    if len(matches) > MAX_EVENTS:
+        summary += f"; showing the newest {MAX_EVENTS}"
+
+    kinds = ["", *sorted({event.kind for event in events})]
+    choices = "".join(option(choice, choice or "all", kind) for choice in kinds)
+    run_url = make_run_url(name)
+
+    content = [
+        header,
+        f'<main><h1>Events of {text(name)}</h1><p><a href="{run_url}">Back to the run</a></p>',
+        f'<form action="{run_url}/log" class="toolbar"><label>Kind <select name="kind" aria-label="Kind">{choices}</select></label>',
+        f'<label>Text <input name="text" value="{text(query)}"></label> <button>Filter</button></form>',
+        paragraph(f"{summary}.", "faint"),
+        panel("", table(["time, UTC", "kind", "round", "party", "message"], rows, "log")),
+        "</main>",
+    ]
+    return frame(f"Events of {name}", content, styles=["runs.css"])
+
+
+def _render_cells(event: RunEvent) -> list[str]:
+    round_number = "" if event.round is None else f"{event.round:,}"
+    cells = [_format_time(event.time) or "–", event.kind, round_number, event.party, event.text]
+    return [text(cell) for cell in cells]
 
 
 def _format_time(seconds: float | None) -> str:
     """Format a POSIX timestamp in UTC; return an empty string if it is missing or out of range."""
+    if seconds is None:
+        return ""
+
     try:
-        if seconds is None:
-            return ""
         return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}"
     except (ValueError, OverflowError, OSError):
         return ""

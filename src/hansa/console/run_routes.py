@@ -38,9 +38,12 @@ _KEEPALIVE_INTERVAL: Final = 10.0
 
 
 def _list_runs(context: Context) -> str:
-    facets = {name: value for name in FACETS if (value := context.query(name))}
-    columns = tuple(context.request.query_params.getlist("column"))
-    selection = Selection(context.query("text"), facets, context.query("sort") or Selection.sort, columns)
+    selection = Selection(
+        text=context.query("text"),
+        facets={name: context.query(name) for name in FACETS if context.query(name)},
+        sort=context.query("sort") or Selection.sort,
+        columns=tuple(context.request.query_params.getlist("column")),
+    )
     rows = context.view.list_rows()
     notice = context.view.source.notice
 
@@ -56,17 +59,18 @@ def _show_run(context: Context) -> str:
 
 
 async def _stream_events(context: Context) -> Response:
+    """Send the changes of a run's page as server-sent events, until the session or the server ends."""
     feed = await to_thread.run_sync(context.view.feed, context.path["name"])
 
-    def since(place: Cursor) -> tuple[bytes, Cursor]:
+    def since(cursor: Cursor) -> tuple[bytes, Cursor]:
         context.reauthenticate()
-        return feed.since(place)
+        return feed.since(cursor)
 
     start = Cursor.of(context.request.headers.get("last-event-id") or context.query("place"))
     first = await to_thread.run_sync(since, start)
 
     async def changes() -> AsyncIterator[bytes]:
-        events, place = first
+        events, cursor = first
         yield b"retry: 2000\n\n"
 
         idle_seconds = 0.0
@@ -79,8 +83,11 @@ async def _stream_events(context: Context) -> Response:
             idle_seconds += PERIOD
 
             try:
-                cached = context.is_cached() and feed.is_fresh  # a cached poll cannot block, so it needs no thread
-                events, place = since(place) if cached else await to_thread.run_sync(since, place)
+                # A cached poll cannot block, so it needs no thread.
+                if context.is_cached() and feed.is_fresh:
+                    events, cursor = since(cursor)
+                else:
+                    events, cursor = await to_thread.run_sync(since, cursor)
             except HansaError:  # the session has ended, or the run was removed
                 return
 

@@ -78,26 +78,22 @@ def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     stages = [key for key in flattened if key.startswith("aggregation[") and key.endswith("].name")]
     pipeline = " | ".join(str(flattened.pop(key)) for key in stages)
     flattened.pop("name", None)
-    return flattened | ({"aggregation": pipeline} if pipeline else {})
+    if pipeline:
+        flattened["aggregation"] = pipeline
+    return flattened
 
 
 def select_primary(final: Mapping[str, float | None], best: Mapping[str, float]) -> str:
     """Return the primary metric, as the run's report selects it."""
-    return saved_run.select_primary_metric(
-        [
-            RoundRecord(
-                round=0, metrics={m: best[m] for m in final if m in best}, parties={}, note="", time=0.0, seconds=0.0
-            )
-        ]
-    )
+    metrics = {name: best[name] for name in final if name in best}
+    record = RoundRecord(round=0, metrics=metrics, parties={}, note="", time=0.0, seconds=0.0)
+    return saved_run.select_primary_metric([record])
 
 
 def make_row(run: SavedRun, modified: float) -> RunRow:
     """Return the row of a run folder; ``modified`` stands in for a start time that it does not record."""
     summary = summarize_run(run, None)
     started = facts.has_started(run)
-    claims = run.table("statement").get("dp")
-    claim = claims[0] if started and isinstance(claims, list) and claims and isinstance(claims[0], Mapping) else {}
 
     return RunRow(
         key=run.folder.name,
@@ -110,9 +106,17 @@ def make_row(run: SavedRun, modified: float) -> RunRow:
         rounds=run.number("rounds"),
         data=", ".join(facts.list_datasets(run)),
         seconds=summary.seconds if started else None,
-        epsilon_bound=finite(claim.get("epsilon")),
+        epsilon_bound=_read_claimed_epsilon(run) if started else None,
         final=summary.final,
         best=summary.best,
         primary=select_primary(summary.final, summary.best),
         settings=flatten_settings(facts.read_settings(run)),
     )
+
+
+def _read_claimed_epsilon(run: SavedRun) -> float | None:
+    """Return the epsilon of the first DP claim in the run's privacy statement, if it has one."""
+    claims = run.table("statement").get("dp")
+    if isinstance(claims, list) and claims and isinstance(claims[0], Mapping):
+        return finite(claims[0].get("epsilon"))
+    return None

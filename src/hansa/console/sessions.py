@@ -97,7 +97,8 @@ class Sessions:
     def link(self) -> str:
         """Generate the secret of a new login link, invalidating the previous one."""
         secret = secrets.token_urlsafe(16)
-        self._link, self._link_expiry = _hash(secret), self._now() + LINK_TTL
+        self._link = _hash(secret)
+        self._link_expiry = self._now() + LINK_TTL
         return secret
 
     def open(self, secret: str) -> str:
@@ -116,8 +117,11 @@ class Sessions:
         token = secrets.token_urlsafe(32)
         now = self._now()
         self._sessions = {digest: session for digest, session in self._sessions.items() if self._is_valid(session)}
+
+        # The user's oldest sessions make room for the new one.
         user_sessions = [digest for digest, session in self._sessions.items() if session.principal == principal]
-        for digest in user_sessions[: max(0, len(user_sessions) + 1 - MAX_SESSIONS_PER_USER)]:
+        n_evicted = max(0, len(user_sessions) + 1 - MAX_SESSIONS_PER_USER)
+        for digest in user_sessions[:n_evicted]:
             del self._sessions[digest]
 
         self._sessions[_hash(token)] = Session(

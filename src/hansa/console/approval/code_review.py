@@ -29,14 +29,15 @@ def render_code(pending: PendingBundle) -> str:
 
 def _render_file(file: FileReview) -> str:
     summary = f"<code>{text(file.path)}</code> {pages.badge(file.summary, _TONES[file.status])} <small>{file.size:,} bytes</small>"
-    lines = "".join(map(_render_line, file.lines))
+    expanded = "" if file.status == "unchanged" else " open"
+    html = f"<details{expanded}><summary>{summary}</summary>"
+    if file.warning:
+        html += paragraph(f"Warning: {file.warning}.", "notice bad")
 
-    return (
-        f"<details{' open' * (file.status != 'unchanged')}><summary>{summary}</summary>"
-        + paragraph(file.warning and f"Warning: {file.warning}.", "notice bad")
-        + (lines and f'<pre class="diff">{lines}</pre>')
-        + "</details>"
-    )
+    lines = "".join(map(_render_line, file.lines))
+    if lines:
+        html += f'<pre class="diff">{lines}</pre>'
+    return html + "</details>"
 
 
 def _render_line(line: Line) -> str:

@@ -27,9 +27,11 @@ def _show_requests(context: Context) -> str:
     outcome = _OUTCOMES.get(context.query("done"), "")
     member = context.view.member
     pending = member.list_requests()
-    code = {
-        each.run: render_code(member.read_bundle(each.run)) for each in pending.runs if each.facts and each.facts.bundle
-    }
+
+    code = {}
+    for request in pending.runs:
+        if request.facts and request.facts.bundle:
+            code[request.run] = render_code(member.read_bundle(request.run))
 
     return render_requests(
         context.top, pending, context.csrf_token, outcome, code=code, read_only=not member.may_decide
@@ -65,25 +67,32 @@ def render_requests(
         code: the rendered code bundle of each run that has one.
         read_only: whether the user may not decide.
     """
-    overview = "" if pending.runs else pages.panel("", paragraph("No runs await your approval."))
-    if len(pending.runs) > 1:
-        links = "".join(
-            f'<li><a href="#run-{text(each.run)}">{text(unmistakable(each.name))}</a> by {text(unmistakable(each.submitter))},'
-            f" on {text(unmistakable(each.data))}</li>"
-            for each in pending.runs
-        )
-        overview = pages.panel(f"{count(len(pending.runs), 'run')} await your approval", f"<ul>{links}</ul>")
-
     content = [
         top,
         '<main class="requests"><h1>Requests</h1>',
         paragraph(outcome, "notice"),
-        overview,
+        _render_overview(pending.runs),
         *(_render_request(request, csrf_token, code.get(request.run, ""), read_only) for request in pending.runs),
         _render_budgets(pending.spent),
         "</main>",
     ]
     return pages.frame("Requests", content, styles=["approval.css"])
+
+
+def _render_overview(requests: Sequence[PendingRun]) -> str:
+    """Render a list of links to the requests, which a single request does not need."""
+    if not requests:
+        return pages.panel("", paragraph("No runs await your approval."))
+    if len(requests) == 1:
+        return ""
+
+    links = ""
+    for request in requests:
+        name = text(unmistakable(request.name))
+        submitter = text(unmistakable(request.submitter))
+        dataset = text(unmistakable(request.data))
+        links += f'<li><a href="#run-{text(request.run)}">{name}</a> by {submitter}, on {dataset}</li>'
+    return pages.panel(f"{count(len(requests), 'run')} await your approval", f"<ul>{links}</ul>")
 
 
 def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: bool) -> str:
@@ -98,9 +107,11 @@ def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: 
         pages.panel("Plan", _render_plan(request), level=3),
     ]
 
+    run = text(request.run)
+    heading = f"<h2>{text(unmistakable(request.name))} <small>run {run}</small></h2>"
+    decision = _render_decision(request, sections, csrf_token, read_only)
     return (
-        f'<article id="run-{text(request.run)}"><h2>{text(unmistakable(request.name))} <small>run {text(request.run)}</small></h2>'
-        f'<div class="review"><div>{"".join(panels)}</div>{_render_decision(request, sections, csrf_token, read_only)}</div></article>'
+        f'<article id="run-{run}">{heading}<div class="review"><div>{"".join(panels)}</div>{decision}</div></article>'
     )
 
 
@@ -111,7 +122,7 @@ def _render_section(section: Section, request: PendingRun) -> str:
         paragraph(section.lead, f"notice {section.tone}" if section.tone else "answer"),
         _render_budget_bar(request) if section.key == "cost" else "",
         _render_items(item for item in section.items if not item.is_detail),
-        details and f"<details><summary>Details</summary>{details}</details>",
+        f"<details><summary>Details</summary>{details}</details>" if details else "",
         kind=section.key,
         level=3,
     )
@@ -120,9 +131,13 @@ def _render_section(section: Section, request: PendingRun) -> str:
 def _render_items(items: Iterable[Item]) -> str:
     rows = []
     for item in items:
-        names = "".join(f"<li><code>{text(name)}</code></li>" for name in item.names)
-        points = "".join(f"<li>{text(point)}</li>" for point in item.points)
-        body = (names and f'<ul class="names">{names}</ul>') + text(item.text) + (points and f"<ul>{points}</ul>")
+        body = text(item.text)
+        if item.names:
+            names = "".join(f"<li><code>{text(name)}</code></li>" for name in item.names)
+            body = f'<ul class="names">{names}</ul>{body}'
+        if item.points:
+            points = "".join(f"<li>{text(point)}</li>" for point in item.points)
+            body += f"<ul>{points}</ul>"
         tone = f' class="{item.tone}"' if item.tone else ""
         rows.append(f"<div{tone}><dt>{text(item.label)}</dt><dd>{body}</dd></div>")
 
@@ -134,30 +149,39 @@ def _render_budget_bar(request: PendingRun) -> str:
     if budget is None or budget.cost is None or not budget.limit:
         return ""
 
-    before, after = (min(100.0, 100 * epsilon / budget.limit) for epsilon in (budget.before, budget.after))
-    legend = (("spent", "spent"), ("cost", "this run"), ("free", "remaining"))
+    percent_before = min(100.0, 100 * budget.before / budget.limit)
+    percent_after = min(100.0, 100 * budget.after / budget.limit)
 
+    # Each bar starts at the left edge and covers part of the one before it.
     return (
-        '<svg class="budget" viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true"><rect class="free" width="100" height="1"/>'
-        f'<rect class="cost" width="{after:.2f}" height="1"/><rect class="spent" width="{before:.2f}" height="1"/></svg>'
-        f'<p class="legend" aria-hidden="true">{"".join(f"<span class={kind}>{label}</span>" for kind, label in legend)}</p>'
+        '<svg class="budget" viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true">'
+        '<rect class="free" width="100" height="1"/>'
+        f'<rect class="cost" width="{percent_after:.2f}" height="1"/>'
+        f'<rect class="spent" width="{percent_before:.2f}" height="1"/></svg>'
+        '<p class="legend" aria-hidden="true">'
+        "<span class=spent>spent</span><span class=cost>this run</span><span class=free>remaining</span></p>"
     )
 
 
 def render_diff(lines: Sequence[str]) -> str:
     """Render the lines of a unified diff in colour. Each keeps its sign, so colour is not the only cue."""
-    tags = [{"+": "ins", "-": "del"}.get(line[:1], "span") for line in lines]
-    body = "".join(f"<{tag}>{text(line)}\n</{tag}>" for tag, line in zip(tags, lines, strict=True))
-    return body and f'<pre class="diff">{body}</pre>'
+    body = ""
+    for line in lines:
+        tag = {"+": "ins", "-": "del"}.get(line[:1], "span")
+        body += f"<{tag}>{text(line)}\n</{tag}>"
+    return f'<pre class="diff">{body}</pre>' if body else ""
 
 
 def _render_plan(request: PendingRun) -> str:
     from hansa.deployment.node.review.sections import UNUSED_NOTE, list_plan_lines
 
-    lines = [
-        f'<span class="unused">{text(line)}{UNUSED_NOTE * (line == "[data]")}</span>' if unused else text(line)
-        for line, unused in list_plan_lines(request)
-    ]
+    lines = []
+    for line, is_unused in list_plan_lines(request):
+        if is_unused:
+            note = UNUSED_NOTE if line == "[data]" else ""
+            lines.append(f'<span class="unused">{text(line)}{note}</span>')
+        else:
+            lines.append(text(line))
     return "<pre>" + "\n".join(lines) + "</pre>"
 
 
@@ -191,19 +215,15 @@ def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_toke
 
 
 def _render_budgets(budgets: Sequence[Spent]) -> str:
-    rows = [
-        [
-            f"<strong>{text(each.data)}</strong>",
-            f"{each.epsilon:g} of {each.limit:g} ({each.epsilon / each.limit:.0%})"
-            + progress(100 * each.epsilon / each.limit, 100, f"budget spent on {each.data}"),
-            f"{max(0.0, each.limit - each.epsilon):.3g}",
-            text(each.scope),
-        ]
-        for each in budgets
-    ]
-    return pages.panel(
-        "Privacy budgets", pages.table(("dataset", "ε of runs with a budget", "remaining", "scope"), rows)
-    )
+    rows = []
+    for budget in budgets:
+        spent = f"{budget.epsilon:g} of {budget.limit:g} ({budget.epsilon / budget.limit:.0%})"
+        bar = progress(100 * budget.epsilon / budget.limit, 100, f"budget spent on {budget.data}")
+        remaining = max(0.0, budget.limit - budget.epsilon)
+        rows.append([f"<strong>{text(budget.data)}</strong>", spent + bar, f"{remaining:.3g}", text(budget.scope)])
+
+    head = ("dataset", "ε of runs with a budget", "remaining", "scope")
+    return pages.panel("Privacy budgets", pages.table(head, rows))
 
 
 ROUTES: Final = (

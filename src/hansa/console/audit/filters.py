@@ -7,6 +7,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
+from hansa.console.pages import option
 from hansa.console.routing import Context
 from hansa.core.escaping import printable
 from hansa.reporting.html import paragraph
@@ -62,8 +63,9 @@ def _render_choice(label: str, name: str, chosen: str, choices: dict[str, str]) 
     if not choices and not chosen:
         return ""
 
-    options = "".join(
-        f'<option value="{text(value)}"{" selected" * (value == chosen)}>{text(title)}</option>'
-        for value, title in {"": "all", **choices, **({} if chosen in ("", *choices) else {chosen: chosen})}.items()
-    )
+    # The chosen value stays in the list even if no record has it.
+    labels = {"": "all", **choices}
+    labels.setdefault(chosen, chosen)
+
+    options = "".join(option(value, title, chosen) for value, title in labels.items())
     return f'<label>{label} <select name="{name}">{options}</select></label>'

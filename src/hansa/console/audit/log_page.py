@@ -39,14 +39,22 @@ def _show_log(context: Context) -> str | Response:
 
     log = files.view(wanted)
     head = log.head
-    shown = log.positions[::-1][(page - 1) * PAGE_SIZE : page * PAGE_SIZE].tolist()
-    rows = "".join(_render_record(at + 1, line, log, wanted) for at in shown for line in files.records(at, 1))
-    cells = "".join(f'<th scope="col">{name}</th>' for name in ("record", "time (UTC)", "run", "event", "proof"))
+    newest_first = log.positions[::-1]
+    rows = ""
+    for position in newest_first[(page - 1) * PAGE_SIZE : page * PAGE_SIZE].tolist():
+        for line in files.records(position, 1):  # A truncated log lacks the line.
+            rows += _render_record(position + 1, line, log, wanted)
+
+    # The page's script reads the signed head from these attributes.
     attributes = f'data-size="{head.size}" data-root="{head.root.hex()}" data-origin="{text(head.origin)}"'
+    cells = "".join(f'<th scope="col">{name}</th>' for name in ("record", "time (UTC)", "run", "event", "proof"))
     table = (
         f'<table class="words" id="records" {attributes}><thead><tr>{cells}</tr></thead><tbody>{rows}</tbody></table>'
     )
-    links = [f'<a class="button" href="{make_url("/audit", wanted, page=page - 1)}">Newer</a>'] if page > 1 else []
+
+    links = []
+    if page > 1:
+        links.append(f'<a class="button" href="{make_url("/audit", wanted, page=page - 1)}">Newer</a>')
     older = len(log.positions) - page * PAGE_SIZE
     if older > 0:
         links.append(f'<a class="button" href="{make_url("/audit", wanted, page=page + 1)}">{older:,} older</a>')
@@ -85,13 +93,17 @@ def _render_record(number: int, line: bytes, log: LogView, wanted: Filter) -> st
     run = str(record.fields.get("run", ""))
     label = log.runs.get(run, RunLabel())
     sentence = describe_record(record.kind, record.fields, label) if record.kind else "This line is not a valid record."
-    link = run and f'<a href="{make_url("/audit", wanted, run=run)}">{text(printable(label.name or run[:8], 40))}</a>'
-    event = (
-        f"<details><summary>{text(sentence)}</summary><code>{text(line.decode('utf-8', 'replace'))}</code></details>"
-    )
-    cells = (text(record.time[:19].replace("T", " ")), link, event, "not checked")
 
-    return f'<tr data-record="{number}"><th scope="row">{number:,}</th>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>'
+    link = ""
+    if run:
+        run_name = printable(label.name or run[:8], 40)
+        link = f'<a href="{make_url("/audit", wanted, run=run)}">{text(run_name)}</a>'
+
+    time = text(record.time[:19].replace("T", " "))
+    stored_line = text(line.decode("utf-8", "replace"))
+    event = f"<details><summary>{text(sentence)}</summary><code>{stored_line}</code></details>"
+    cells = "".join(f"<td>{cell}</td>" for cell in (time, link, event, "not checked"))
+    return f'<tr data-record="{number}"><th scope="row">{number:,}</th>{cells}</tr>'
 
 
 ROUTES: Final = (

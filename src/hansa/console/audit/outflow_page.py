@@ -45,14 +45,26 @@ def _show_outflow(context: Context) -> str | Response:
     ]
     shown = runs[(page - 1) * RUNS_PER_PAGE : page * RUNS_PER_PAGE]
 
-    links = [f'<a class="button" href="{make_url("/sent", wanted, page=page - 1)}">Newer runs</a>'] if page > 1 else []
+    if runs:
+        panels = [_render_run(run, log.runs[run], by_run[run], wanted) for run in shown]
+    elif log.receivers:
+        panels = [pages.panel("", paragraph("No messages match."))]
+    else:
+        panels = [pages.panel("", paragraph("Nothing has left this site."))]
+
+    links = []
+    if page > 1:
+        links.append(f'<a class="button" href="{make_url("/sent", wanted, page=page - 1)}">Newer runs</a>')
     older = len(runs) - page * RUNS_PER_PAGE
     if older > 0:
         links.append(
             f'<a class="button" href="{make_url("/sent", wanted, page=page + 1)}">{count(older, "older run")}</a>'
         )
 
-    about = "Every message of a run that this node sent, from its signed audit log. Its answers to offers, error reports and published schemas are in the log itself."
+    about = (
+        "Every message of a run that this node sent, from its signed audit log."
+        " Its answers to offers, error reports and published schemas are in the log itself."
+    )
     if log.continues_legacy:
         about += " Messages from before the upgrade from 0.1.0 are only in the output of hansa audit."
 
@@ -63,10 +75,7 @@ def _show_outflow(context: Context) -> str | Response:
         render_integrity(log),
         render_filter("/sent", wanted, log, log.message_kinds),
         figures(totals),
-        *(_render_run(run, log.runs[run], by_run[run], wanted) for run in shown),
-        ""
-        if runs
-        else pages.panel("", paragraph("No messages match." if log.receivers else "Nothing has left this site.")),
+        *panels,
         f'<nav class="actions" aria-label="Pages">{"".join(links)}</nav>' if links else "",
         "</main>",
     ]
@@ -76,27 +85,33 @@ def _show_outflow(context: Context) -> str | Response:
 def _render_run(run: str, label: RunLabel, transfers: Sequence[Transfer], wanted: Filter) -> str:
     from hansa.deployment.audit_log.activity import name_kind
 
-    rows = [
-        [
-            f"<strong>{text(label.name_receiver(each.receiver))}</strong>",
-            f'<a href="{make_url("/audit", wanted, run=run, receiver=each.receiver, kind=name_kind(each.tag))}">{text(name_kind(each.tag))}</a>',
-            text(each.discloses),
-            f"{each.messages:,}",
-            size(each.bytes),
-        ]
-        for each in sorted(transfers, key=lambda each: (each.receiver, -each.bytes))
-    ]
-    facts = (
-        f"{label.time[:16].replace('T', ' ')} UTC",
-        label.submitter and f"submitted by {label.submitter}",
-        label.data and f"dataset {label.data}",
-        f"run {run}",
-        f"{count(sum(each.messages for each in transfers), 'message')}, {size(sum(each.bytes for each in transfers))}",
-    )
+    rows = []
+    for transfer in sorted(transfers, key=lambda transfer: (transfer.receiver, -transfer.bytes)):
+        kind = name_kind(transfer.tag)
+        log_url = make_url("/audit", wanted, run=run, receiver=transfer.receiver, kind=kind)
+        rows.append(
+            [
+                f"<strong>{text(label.name_receiver(transfer.receiver))}</strong>",
+                f'<a href="{log_url}">{text(kind)}</a>',
+                text(transfer.discloses),
+                f"{transfer.messages:,}",
+                size(transfer.bytes),
+            ]
+        )
+
+    facts = [f"{label.time[:16].replace('T', ' ')} UTC"]
+    if label.submitter:
+        facts.append(f"submitted by {label.submitter}")
+    if label.data:
+        facts.append(f"dataset {label.data}")
+
+    n_messages = sum(transfer.messages for transfer in transfers)
+    n_bytes = sum(transfer.bytes for transfer in transfers)
+    facts += [f"run {run}", f"{count(n_messages, 'message')}, {size(n_bytes)}"]
 
     return pages.panel(
         printable(label.name or run),
-        paragraph(" · ".join(filter(None, facts)), "faint"),
+        paragraph(" · ".join(facts), "faint"),
         pages.table(("receiver", "kind", "what the receiver learns", "messages", "size"), rows, "transfers"),
     )
 

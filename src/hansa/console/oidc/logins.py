@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, final
 
@@ -107,6 +108,7 @@ class OidcLogins:
             self._used = {used: until for used, until in self._used.items() if now < until + LOGIN_TTL}
             self._used[state] = expiry
 
+        # The hub's greeting fails now, and not on the first page, if the hub does not accept this user.
         if user.role in HUB_ROLES:
             client.ask(self._credentials_for(user), api.Greet("", packets.PROTOCOL), api.Greeting)
 
@@ -116,9 +118,9 @@ class OidcLogins:
         """Return the runs that a user may see, and their pages. A node's users see the node's runs, but no models."""
         if user.role not in HUB_ROLES:
             return HubRuns(self._credentials, models=False), Member(self._home, self._credentials, officer=user)
-        return HubRuns(lambda: self._credentials_for(user)), Member(
-            self._home, lambda: self._credentials_for(user), lambda: user.role
-        )
+
+        credentials = partial(self._credentials_for, user)
+        return HubRuns(credentials), Member(self._home, credentials, guest=lambda: user.role)
 
     def _credentials_for(self, user: OidcUser) -> Credentials:
         return replace(self._credentials(), user=user)

@@ -112,7 +112,8 @@ def _render_expiry_warning(member: MemberView, renew_at: float | None, now: floa
         return ""
 
     remedy = _REMEDIES.get(member.kind, "nothing renews it: revoke this member and invite it again")
-    return f'<small class="{"wrong" if member.kind == "node" else "caution"}">{remedy}</small>'
+    css_class = "wrong" if member.kind == "node" else "caution"
+    return f'<small class="{css_class}">{remedy}</small>'
 
 
 def _render_revoke_link(name: str) -> str:
@@ -138,12 +139,12 @@ def _render_invite_form(csrf_token: str) -> str:
 def _render_invitations(credentials: CredentialList) -> str:
     rows = [
         [
-            f"<strong>{text(each.name)}</strong>",
-            text(each.kind),
-            _format_time(each.expires),
-            _render_revoke_link(each.name),
+            f"<strong>{text(invitation.name)}</strong>",
+            text(invitation.kind),
+            _format_time(invitation.expires),
+            _render_revoke_link(invitation.name),
         ]
-        for each in credentials.invitations
+        for invitation in credentials.invitations
     ]
     return pages.panel("Open invitations", pages.table(("name", "kind", "expires (UTC)", "actions"), rows))
 

@@ -10,13 +10,15 @@
 from __future__ import annotations
 
 from typing import Final
-from urllib.parse import quote
 
 from starlette.responses import Response
 
 from hansa.console import pages
 from hansa.console.routing import Context, Route, redirect
 from hansa.errors import ConfigError
+
+_ACTIONS: Final = {"queued": "stop", "joining": "stop", "running": "stop", "stopped": "resume", "failed": "resume"}
+"""What can be done with a run, by its status."""
 
 
 def render_run_controls(context: Context, run: str, status: str, owner: str) -> str:
@@ -27,19 +29,22 @@ def render_run_controls(context: Context, run: str, status: str, owner: str) -> 
         run, status: the run's ID and status.
         owner: its submitter's name; empty for a run that is not a hub's.
     """
-    verb = {"queued": "stop", "joining": "stop", "running": "stop", "stopped": "resume", "failed": "resume"}.get(status)
-    if not (verb and owner and context.view.federation and context.view.member.may(verb, "run", owner)):
+    verb = _ACTIONS.get(status)
+    is_hub_run = bool(owner and context.view.federation)
+    if verb is None or not is_hub_run or not context.view.member.may(verb, "run", owner):
         return ""
+
+    url = pages.make_run_url(run)
     if verb == "stop":
-        return f'<a class="button danger" href="{_make_url(run)}/stop">Stop</a>'
-    return pages.form(f"{_make_url(run)}/resume", context.csrf_token, '<button class="primary">Resume</button>')
+        return f'<a class="button danger" href="{url}/stop">Stop</a>'
+    return pages.form(f"{url}/resume", context.csrf_token, '<button class="primary">Resume</button>')
 
 
 def _confirm_stop(context: Context) -> str:
     from hansa.deployment import client
 
     view = client.find_run(context.view.member.credentials, context.path["run"])
-    url = _make_url(view.run)
+    url = pages.make_run_url(view.run)
 
     return pages.render_confirmation(
         context.top,
@@ -64,7 +69,7 @@ def _stop(context: Context) -> Response:
         return context.error(str(error), 409)
 
     context.view.invalidate()
-    return redirect(_make_url(run))
+    return redirect(pages.make_run_url(run))
 
 
 def _resume(context: Context) -> Response:
@@ -77,11 +82,7 @@ def _resume(context: Context) -> Response:
         return context.error(str(error), 409)
 
     context.view.invalidate()
-    return redirect(_make_url(resumed.run))
-
-
-def _make_url(run: str) -> str:
-    return f"/runs/{quote(run, safe='', errors='replace')}"
+    return redirect(pages.make_run_url(resumed.run))
 
 
 ROUTES: Final = (

@@ -61,15 +61,22 @@ class HubRows:
     def _list_views(self) -> list[api.RunView]:
         """Return all runs, newest first. An ended run changes only by a resume, which makes it the newest, or a deletion."""
         known = list(self._views.values())
+
+        # Ask for the runs down to the oldest that had not ended, and for some more in case new ones came.
         depth = max((index + 1 for index, view in enumerate(known) if view.status not in TERMINAL), default=0)
-        newest, more = client.list_runs(self._credentials(), depth + _MARGIN)
+        newest, n_older = client.list_runs(self._credentials(), depth + _MARGIN)
+        if not n_older:
+            return list(newest)
+
+        # The known older runs are still right if none was deleted, and the listing reaches an unchanged run.
         listed = {view.run for view in newest}
         older = [view for view in known if view.run not in listed]
-        is_intact = len(older) == more and all(view.status in TERMINAL for view in older)
-        if not more or (is_intact and newest[-1] == self._views.get(newest[-1].run)):
-            return [*newest, *older[:more]]
+        is_intact = len(older) == n_older and all(view.status in TERMINAL for view in older)
+        if is_intact and newest[-1] == self._views.get(newest[-1].run):
+            return [*newest, *older]
 
-        return client.list_runs(self._credentials())[0]
+        all_views, _ = client.list_runs(self._credentials())
+        return all_views
 
     def _summarize(self, runs: Sequence[str]) -> dict[str, RunSummary]:
         if not runs:
@@ -98,7 +105,16 @@ class HubRows:
 def _make_row(view: api.RunView, summary: RunSummary | None) -> RunRow:
     status = "waiting" if view.status == "joining" else view.status
     note = view.cause or describe_wait(view).removeprefix("waiting ")
-    row = RunRow(key=view.run, name=view.name or view.run, status=status, note=note, began=view.created, owner=view.owner, round=view.round, rounds=view.rounds)
+    row = RunRow(
+        key=view.run,
+        name=view.name or view.run,
+        status=status,
+        note=note,
+        began=view.created,
+        owner=view.owner,
+        round=view.round,
+        rounds=view.rounds,
+    )
     if summary is None:
         return row
 
@@ -116,7 +132,12 @@ def _make_row(view: api.RunView, summary: RunSummary | None) -> RunRow:
     }
 
     return replace(
-        row, data=", ".join(summary.datasets), seconds=summary.seconds, final=final, best=best,
-        epsilon_bound=None if summary.seconds is None else summary.epsilon, primary=select_primary(final, best),
+        row,
+        data=", ".join(summary.datasets),
+        seconds=summary.seconds,
+        final=final,
+        best=best,
+        epsilon_bound=None if summary.seconds is None else summary.epsilon,
+        primary=select_primary(final, best),
         settings=flatten_settings(settings),
     )

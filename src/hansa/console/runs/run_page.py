@@ -3,30 +3,29 @@
 from __future__ import annotations
 
 from typing import Final
-from urllib.parse import quote
 
 from hansa.console.feed import Snapshot
-from hansa.console.pages import frame, panel
+from hansa.console.pages import frame, make_run_url, panel
 from hansa.reporting.details import DETAILS
 from hansa.reporting.html import paragraph
 from hansa.reporting.report import wrap_section
 from hansa.reporting.svg_charts import text
 
 _SECTIONS: Final = {
-    "result": "Result", "asked": "Plan", "members": "Parties", "views": "Privacy", "cost": "Cost", "models": "Model",
+    "result": "Result",
+    "asked": "Plan",
+    "members": "Parties",
+    "views": "Privacy",
+    "cost": "Cost",
+    "models": "Model",
     "engineers": "Details",
 }
 """The sections linked from the page's navigation bar."""
 
 
-def make_url(name: str) -> str:
-    """Return the path of a run's page."""
-    return f"/runs/{quote(name, safe='', errors='replace')}"
-
-
 def render_run(top: str, snapshot: Snapshot, controls: str) -> str:
     """Render a run's page; ``controls`` is the HTML of the actions that the user may take."""
-    url = make_url(snapshot.run.folder.name)
+    url = make_run_url(snapshot.run.folder.name)
     parts = snapshot.parts
     anchors = "".join(f'<a href="#{part}">{label}</a>' for part, label in _SECTIONS.items() if parts.get(part))
     bar = (
@@ -38,11 +37,12 @@ def render_run(top: str, snapshot: Snapshot, controls: str) -> str:
         "result": '<section aria-label="Curves" id="curves" class="charts"></section>',
     }
 
+    sections = [wrap_section(name, html) + after.get(name, "") for name, html in parts.items()]
     return frame(
         snapshot.run.name,
-        [top, '<main class="report">', *(wrap_section(p, html) + after.get(p, "") for p, html in parts.items()), "</main>"],
-        ["uplot.js", "console.js"],
-        {"data-run": url, "data-place": str(snapshot.cursor)},
+        [top, '<main class="report">', *sections, "</main>"],
+        scripts=["uplot.js", "console.js"],
+        attributes={"data-run": url, "data-place": str(snapshot.cursor)},
         styles=["runs.css"],
     )
 
@@ -57,6 +57,6 @@ def render_detail(top: str, name: str, part: str, html: str) -> str:
     """
     title = DETAILS[part].title
     content = html or paragraph("No data yet.")
-    back = f'<p><a href="{make_url(name)}">Back to the run</a></p>'
+    back = f'<p><a href="{make_run_url(name)}">Back to the run</a></p>'
     body = panel("", f'<div id="detail">{content}</div>')
     return frame(title, [top, f"<main><h1>{text(title)}</h1>{back}{body}</main>"], styles=["runs.css"])

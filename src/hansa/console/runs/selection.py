@@ -17,8 +17,15 @@ from hansa.console.run_rows import RunRow
 from hansa.errors import ConfigError, nearest
 
 FIELDS: Final = {
-    "name": "run", "status": "status", "began": "created", "owner": "submitter", "data": "data", "protocol": "protocol",
-    "round": "rounds", "seconds": "duration", "epsilon": "epsilon",
+    "name": "run",
+    "status": "status",
+    "began": "created",
+    "owner": "submitter",
+    "data": "data",
+    "protocol": "protocol",
+    "round": "rounds",
+    "seconds": "duration",
+    "epsilon": "epsilon",
 }
 """The label of each fixed column, by attribute of :class:`~hansa.console.run_rows.RunRow`."""
 FACETS: Final = ("status", "owner", "data", "protocol")
@@ -28,7 +35,12 @@ MAX_SETTINGS: Final = 3
 """The numbers of metric and setting columns that are shown unless the user chooses."""
 
 _OPERATORS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
-    "<=": operator.le, ">=": operator.ge, "!=": operator.ne, "=": operator.eq, "<": operator.lt, ">": operator.gt,
+    "<=": operator.le,
+    ">=": operator.ge,
+    "!=": operator.ne,
+    "=": operator.eq,
+    "<": operator.lt,
+    ">": operator.gt,
 }
 _CONDITION: Final = re.compile(rf"(?<!\S)([\w.:\[\]]+)\s*({'|'.join(_OPERATORS)})=?\s*(\S+)")
 _MAX_QUERY_CHARS: Final = 500
@@ -57,7 +69,8 @@ def get_value(row: RunRow, key: str) -> Any:
     """Return a row's value in a column; None if it has none."""
     kind, _, name = key.partition(":")
     if name:
-        return {"final": row.final, "best": row.best, "setting": row.settings}.get(kind, {}).get(name)
+        values_by_kind: dict[str, Mapping[str, Any]] = {"final": row.final, "best": row.best, "setting": row.settings}
+        return values_by_kind.get(kind, {}).get(name)
     value = getattr(row, key) if key in FIELDS else None
     return None if value == "" else value
 
@@ -70,20 +83,26 @@ def select_rows(rows: Sequence[RunRow], selection: Selection) -> list[RunRow]:
     """
     text = selection.text[:_MAX_QUERY_CHARS]
     conditions = [(_resolve(rows, name), _OPERATORS[sign], value) for name, sign, value in _CONDITION.findall(text)]
-    words = [word for word in _CONDITION.sub(" ", text).casefold().split() if not (conditions and word == "and")]
-    matches = [
-        row
-        for row in rows
-        if all(getattr(row, name) == value for name, value in selection.facets.items())
-        and all(word in f"{row.name} {row.key} {row.note} {row.owner} {row.data} {row.protocol}".casefold() for word in words)
-        and all(_holds(get_value(row, key), compare, value) for key, compare, value in conditions)
-    ]
-    key = selection.sort.removeprefix("-")
-    matches.sort(key=lambda row: -(row.began or 0.0))
-    valued = [row for row in matches if get_value(row, key) is not None]
-    valued.sort(key=lambda row: _make_sort_key(get_value(row, key)), reverse=selection.sort.startswith("-"))
+    words = _CONDITION.sub(" ", text).casefold().split()
+    if conditions:
+        words = [word for word in words if word != "and"]
 
-    return valued + [row for row in matches if get_value(row, key) is None]
+    def is_match(row: RunRow) -> bool:
+        searched = f"{row.name} {row.key} {row.note} {row.owner} {row.data} {row.protocol}".casefold()
+        return (
+            all(getattr(row, name) == value for name, value in selection.facets.items())
+            and all(word in searched for word in words)
+            and all(_holds(get_value(row, key), compare, value) for key, compare, value in conditions)
+        )
+
+    # Both sorts are stable, so rows with equal values stay newest first.
+    matches = sorted(filter(is_match, rows), key=lambda row: -(row.began or 0.0))
+    key = selection.sort.removeprefix("-")
+    with_value = [row for row in matches if get_value(row, key) is not None]
+    without_value = [row for row in matches if get_value(row, key) is None]
+    with_value.sort(key=lambda row: _make_sort_key(get_value(row, key)), reverse=selection.sort.startswith("-"))
+
+    return with_value + without_value
 
 
 def _make_sort_key(value: Any) -> tuple[bool, float, list[str]]:
@@ -91,22 +110,30 @@ def _make_sort_key(value: Any) -> tuple[bool, float, list[str]]:
     number = finite(value)
     if number is not None:
         return False, number, []
-    return True, 0.0, [part.zfill(20) if part.isdecimal() else part for part in re.split(r"(\d+)", str(value).casefold())]
+
+    parts = re.split(r"(\d+)", str(value).casefold())
+    return True, 0.0, [part.zfill(20) if part.isdecimal() else part for part in parts]
 
 
 def _resolve(rows: Sequence[RunRow], name: str) -> str:
     """Return the key of the column that a condition names. A setting may be named by its last parts."""
     metrics = {metric for row in rows for metric in row.final}
     settings = {setting for row in rows for setting in row.settings}
-    keys = {f"best.{metric}": f"best:{metric}" for metric in metrics} | {metric: f"final:{metric}" for metric in metrics}
-    keys |= {setting: f"setting:{setting}" for setting in settings} | {label: key for key, label in FIELDS.items()}
-    endings = sorted(setting for setting in settings if setting.endswith(f".{name}"))
-    if name not in keys and len(endings) > 1:
-        raise ConfigError(f"{name!r} is ambiguous; write {' or '.join(endings[:5])}")
-    if name not in keys and not endings:
-        raise ConfigError(f"no run has a metric or setting {name!r}; {nearest(name, keys)}")
 
-    return keys.get(name) or f"setting:{endings[0]}"
+    # Where two columns have one name, the later entry wins.
+    keys = {f"best.{metric}": f"best:{metric}" for metric in metrics}
+    keys |= {metric: f"final:{metric}" for metric in metrics}
+    keys |= {setting: f"setting:{setting}" for setting in settings}
+    keys |= {label: key for key, label in FIELDS.items()}
+    if name in keys:
+        return keys[name]
+
+    endings = sorted(setting for setting in settings if setting.endswith(f".{name}"))
+    if len(endings) > 1:
+        raise ConfigError(f"{name!r} is ambiguous; write {' or '.join(endings[:5])}")
+    if not endings:
+        raise ConfigError(f"no run has a metric or setting {name!r}; {nearest(name, keys)}")
+    return f"setting:{endings[0]}"
 
 
 def _holds(value: Any, compare: Callable[[Any, Any], bool], wanted: str) -> bool:
@@ -118,9 +145,10 @@ def _holds(value: Any, compare: Callable[[Any, Any], bool], wanted: str) -> bool
         return compare(str(value).casefold(), wanted.strip("'\"").casefold())
 
     try:
-        return compare(number, float(wanted[:-1]) / 100 if wanted.endswith("%") else float(wanted))
+        threshold = float(wanted[:-1]) / 100 if wanted.endswith("%") else float(wanted)
     except ValueError:
-        return compare is operator.ne
+        return compare is operator.ne  # A number differs from any text, and has no order with it.
+    return compare(number, threshold)
 
 
 def list_varying_settings(rows: Sequence[RunRow]) -> list[str]:
@@ -135,7 +163,9 @@ def list_varying_settings(rows: Sequence[RunRow]) -> list[str]:
         counts.update(row.settings.keys())
         protocol = row.protocol
         for name, value in row.settings.items():
-            if firsts.setdefault((name, protocol if name.startswith("protocol.") else ""), value) != value:
+            compared_within = protocol if name.startswith("protocol.") else ""
+            first_value = firsts.setdefault((name, compared_within), value)
+            if value != first_value:
                 varying.add(name)
 
     return [name for name, _ in counts.most_common() if name in varying]
@@ -145,8 +175,11 @@ def choose_columns(rows: Sequence[RunRow], varying: Sequence[str]) -> list[str]:
     """Return the most common primary metrics, and the first settings that differ."""
     metrics = [name for name, _ in Counter(row.primary for row in rows if row.primary).most_common(MAX_METRICS)]
     if len(metrics) == 1:
-        loss = f"{metrics[0].partition('_')[0]}_loss"
-        metrics += [loss] * (loss != metrics[0] and any(loss in row.final for row in rows))
+        # A single metric leaves room for the loss on the same data.
+        split, _, _ = metrics[0].partition("_")
+        loss = f"{split}_loss"
+        if loss != metrics[0] and any(loss in row.final for row in rows):
+            metrics.append(loss)
 
     settings = [name for name in varying if name not in _SHOWN_ELSEWHERE][:MAX_SETTINGS]
     return [*(f"final:{name}" for name in metrics), *(f"setting:{name}" for name in settings)]
