@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar, cast, final
 
 from hansa.config.signatures import with_both_spellings
-from hansa.config.spellings import COMPONENTS, Renames, given_twice, renames_of
+from hansa.config.spellings import COMPONENTS, Renames, given_twice, renames_in, renames_of
 from hansa.errors import ConfigError
 
 T = TypeVar("T")
@@ -51,16 +51,32 @@ def accepts_former_spellings(cls: type[T]) -> type[T]:
     return cls
 
 
-def accepts_spellings_of(cls: type) -> Callable[[Function], Function]:
-    """Add the former keywords and values of a class to a function that has some of its settings as parameters."""
+def accepts_spellings_of(owner: type | str) -> Callable[[Function], Function]:
+    """Add former keywords and values to a function that has some settings of ``owner`` as its parameters.
+
+    Args:
+        owner: a decorated class, or a table as :attr:`~hansa.config.spellings.Renames.tables` names it.
+    """
+    renames = renames_in(owner) if isinstance(owner, str) else renames_of(owner)
 
     def decorate(function: Function) -> Function:
-        renames = renames_of(cls)
-        adapted = _accept_keywords(function, renames, function.__name__)
+        adapted = _accept_keywords(_standardize_values(function, renames), renames, function.__name__)
         vars(adapted)["__hansa_renames__"] = renames
         return cast(Function, adapted)
 
     return decorate
+
+
+def _standardize_values(function: Callable[..., Any], renames: Renames) -> Callable[..., Any]:
+    """Return ``function``, which then receives the values of its keyword arguments in the standard spelling."""
+    if not renames.values:
+        return function
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return function(*args, **{name: renames.standard_value(name, value) for name, value in kwargs.items()})
+
+    return call
 
 
 @final

@@ -340,6 +340,11 @@ def is_listed(place: str, allowed: Collection[str]) -> bool:
     return ANY in allowed or place in allowed or f"{place.partition(':')[0]}:{ANY}" in allowed
 
 
+def name_allowlist(reference: str) -> str:
+    """Return the setting of ``[policy]`` that lists a plan's reference to an object or a model."""
+    return "allowed_models" if reference.startswith((PRETRAINED, "sha256:")) else "allowed_imports"
+
+
 def module_of(place: str) -> ModuleType:
     """Import and return the module of an object that a plan names, ``"package.module:Name"``.
 
@@ -358,7 +363,7 @@ def require_listed(place: str) -> None:
         ConfigError: it does not.
     """
     if not is_listed(place, _allowed.get()):
-        raise ConfigError(f"[policy] allowed_imports does not allow {place[:200]!a} on this machine")
+        raise ConfigError(f"[policy] {name_allowlist(place)} does not allow {place[:200]!a} on this machine")
 
 
 def installed() -> list[str]:

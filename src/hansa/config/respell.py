@@ -170,7 +170,7 @@ def _respell_sources(data: Mapping[str, Any], standard: bool) -> dict[str, Any]:
         return respelled
 
     def respell_options(options: Any) -> Any:
-        return _respell("table source", options, standard)
+        return _respell(spellings.TABLE_SOURCE, options, standard)
 
     if "options" in data:
         respelled["options"] = respell_options(data["options"])
@@ -186,7 +186,7 @@ def _respell_source(source: Any, standard: bool) -> Any:
     if not isinstance(source, str) or not _is_table_source(source):
         return source
 
-    renames = spellings.renames_in("table source")
+    renames = spellings.renames_in(spellings.TABLE_SOURCE)
     respell_value = renames.standard_value if standard else renames.former_value
     location, separator, query = source.partition("?")
     query = re.sub(r"(?<![^&])(\w+)=(\w+)(?![^&])", lambda pair: f"{pair[1]}={respell_value(*pair.groups())}", query)

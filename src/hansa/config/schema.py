@@ -70,7 +70,7 @@ def read(hint: Any, data: Any, place: str, note: Note) -> Any:
 
     group = registry.ABSTRACT.get(f"{getattr(hint, '__module__', '')}:{getattr(hint, '__qualname__', '')}")
     if group is not None:
-        return _read_named(data, place, note, lambda name: registry.find(group, name))
+        return read_entry(group, data, place, note)
     if dataclasses.is_dataclass(hint):
         return _read_dataclass(hint, data, place, note)
     if origin is tuple:
@@ -93,6 +93,11 @@ def read(hint: Any, data: Any, place: str, note: Note) -> Any:
         return MISSING
 
 
+def read_entry(group: str, data: Any, place: str, note: Note) -> Any:
+    """Build the entry of a registry group from its name, or from a table with its name and settings; see :func:`read`."""
+    return _read_named(data, place, note, lambda name: registry.find(group, name))
+
+
 def write(value: Any, defaults: bool = False) -> Any:
     """Convert a value to plain data in the canonical spelling; the inverse of :func:`read`.
 
@@ -107,10 +112,7 @@ def write(value: Any, defaults: bool = False) -> Any:
             table["name"] = name
 
         renames = spellings.renames_of(type(value))
-        for field in dataclasses.fields(value):
-            if not field.init or field.metadata.get(ASIDE):
-                continue
-
+        for field in list_setting_fields(value):
             item = renames.former_value(field.name, getattr(value, field.name))
             if defaults or not _is_default(field, item, renames):
                 table[field.name] = write(item, defaults)
@@ -127,6 +129,11 @@ def write(value: Any, defaults: bool = False) -> Any:
         return f"{value.__module__}:{value.__qualname__}"
 
     return f"{type(value).__module__}:{type(value).__qualname__}"
+
+
+def list_setting_fields(kind: Any) -> list[dataclasses.Field[Any]]:
+    """Return the fields of a dataclass that a file can set. They have their former names."""
+    return [field for field in dataclasses.fields(kind) if field.init and not field.metadata.get(ASIDE)]
 
 
 def type_name(kind: type) -> str | None:
@@ -159,7 +166,7 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
     hints = _hints(kind)
     renames = spellings.renames_of(kind)
 
-    fields = {field.name: field for field in dataclasses.fields(kind) if field.init and not field.metadata.get(ASIDE)}
+    fields = {field.name: field for field in list_setting_fields(kind)}
     values: dict[str, Any] = {}
     valid = True
     for key, item in table.items():

@@ -18,7 +18,7 @@ from typing import Annotated, Any, Final, Literal, Union, final, get_args, get_o
 
 import numpy as np
 
-from hansa.config.schema import ASIDE
+from hansa.config.schema import list_setting_fields
 from hansa.config.spellings import renames_of
 from hansa.errors import ConfigError
 
@@ -55,26 +55,22 @@ def settings(part: Any) -> list[Setting]:
     Args:
         part: a dataclass, or a function whose first parameter is not a setting.
     """
-    descriptions = _parse_descriptions(part)
-    standard = renames_of(part).standard
     if dataclasses.is_dataclass(part):
-        entries = [
-            Setting(standard(field.name), _default(field), descriptions.get(standard(field.name), ""))
-            for field in dataclasses.fields(part)
-            if field.init and not field.metadata.get(ASIDE)
-        ]
+        defaults = {field.name: _default(field) for field in list_setting_fields(part)}
     else:
-        entries = [
-            Setting(
-                field.name,
-                REQUIRED if field.default is field.empty else field.default,
-                descriptions.get(field.name, ""),
-            )
-            for field in list(inspect.signature(part).parameters.values())[1:]
-            if field.kind is not field.VAR_KEYWORD
-        ]
+        defaults = {}
+        for parameter in list(inspect.signature(part).parameters.values())[1:]:
+            if parameter.kind is not parameter.VAR_KEYWORD:
+                defaults[parameter.name] = REQUIRED if parameter.default is parameter.empty else parameter.default
 
-    return sorted(entries, key=lambda field: field.default is not REQUIRED)
+    descriptions = _parse_descriptions(part)
+    renames = renames_of(part)
+    entries = []
+    for former, default in defaults.items():
+        name = renames.standard(former)
+        entries.append(Setting(name, renames.standard_value(name, default), descriptions.get(name, "")))
+
+    return sorted(entries, key=lambda setting: setting.default is not REQUIRED)
 
 
 def coerce_fields(part: Any, *names: str) -> None:
@@ -209,7 +205,7 @@ def _coerce_tuple(hints: tuple[Any, ...], value: Any) -> Any:
 def _hints(kind: Hashable) -> tuple[tuple[str, Any], ...]:
     assert isinstance(kind, type) and dataclasses.is_dataclass(kind)
     hints = typing.get_type_hints(kind, include_extras=True)
-    fields = [field.name for field in dataclasses.fields(kind) if field.init and not field.metadata.get(ASIDE)]
+    fields = [field.name for field in list_setting_fields(kind)]
     return tuple((renames_of(kind).standard(name), hints[name]) for name in fields)
 
 

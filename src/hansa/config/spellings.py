@@ -19,6 +19,9 @@ from typing import Any, Final, Literal, TypeAlias, final
 
 from hansa.errors import nearest
 
+TABLE_SOURCE: Final = "table source"
+"""Stands for the options of a source that reads tables, such as ``csv``, which have no key of their own."""
+
 Spelling: TypeAlias = Literal["canonical", "standard"]
 """The spelling of a plan's text: the canonical one for digests and other machines, or the standard one for people."""
 
@@ -276,7 +279,7 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
     "Dirichlet": Renames(["partitioners.dirichlet"], {"min_partition_size": "least"}),
     "QuantitySkew": Renames(["partitioners.quantity_skew"], {"min_partition_size": "least"}),
     "TableOptions": Renames(
-        ["table source"],
+        [TABLE_SOURCE],
         values={"missing": {"error": "refuse"}, "task": {"classification": "classes", "regression": "real"}},
     ),
     # Attacks

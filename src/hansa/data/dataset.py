@@ -11,7 +11,9 @@ from typing import Any, Protocol, final, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
+from hansa.config.aliases import accepts_spellings_of
 from hansa.config.settings import shown
+from hansa.config.spellings import TABLE_SOURCE
 from hansa.core.examples import Examples, has_index_names
 from hansa.core.party import Roster
 from hansa.core.rng import Key
@@ -279,6 +281,7 @@ class Partitioner(Protocol):
         ...
 
 
+@accepts_spellings_of(TABLE_SOURCE)
 def arrays(
     x: npt.ArrayLike,
     y: npt.ArrayLike | None,
@@ -293,7 +296,7 @@ def arrays(
     shape: Sequence[int] = (),
     standardize: str = "none",
     split_by: str = "random",
-    missing: str = "refuse",
+    missing: str = "error",
     name: str = "arrays",
 ) -> Dataset:
     """Create a dataset from arrays.
@@ -313,7 +316,7 @@ def arrays(
         scale: the divisor for all features; None means 255 for ``uint8`` and 1 otherwise.
         shape: reshape each example to this, such as (1, 28, 28); empty keeps the shape.
         standardize, split_by: as in :class:`Dataset`.
-        missing: ``"refuse"`` rejects missing values; ``"keep"`` keeps them as NaN, which trees and queries support.
+        missing: ``"error"`` rejects missing values; ``"keep"`` keeps them as NaN, which trees and queries support.
         name: the dataset's name in error messages.
 
     Raises:
@@ -404,7 +407,7 @@ def _convert_columns(columns: Mapping[str, npt.ArrayLike], rows: int, split_by: 
 def _check_settings(name: str, standardize: str, missing: str, scale: float | None) -> None:
     if standardize not in STANDARDIZE:
         raise DataError(f"{name}: standardize must be one of {', '.join(STANDARDIZE)}, not {standardize!r}")
-    if missing not in ("refuse", "keep"):
+    if missing not in ("error", "keep"):
         raise DataError(f"{name}: invalid missing={missing!r}; {nearest(str(missing), ('refuse', 'keep'))}")
     if missing == "keep" and standardize != "none":
         raise DataError(f"{name}: missing='keep' cannot be combined with standardize={standardize!r}; remove one")

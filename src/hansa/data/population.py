@@ -11,6 +11,8 @@ from typing import Any, final
 import numpy as np
 import numpy.typing as npt
 
+from hansa.config.aliases import accepts_spellings_of
+from hansa.config.spellings import TABLE_SOURCE
 from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.party import Roster
 from hansa.core.rng import Key
@@ -50,6 +52,7 @@ Array = npt.NDArray[Any]
 MAX_EAGER_PARTIES = 10_000
 
 
+@accepts_spellings_of(TABLE_SOURCE)
 def from_parties(
     parties: Mapping[str, Any],
     *,
@@ -59,7 +62,7 @@ def from_parties(
     features: Sequence[str] = (),
     standardize: str = "none",
     split_by: str = "random",
-    missing: str = "refuse",
+    missing: str = "error",
 ) -> FederatedData:
     """Build federated data from a natural partition, given as one dataset per party.
 
@@ -88,7 +91,7 @@ def from_parties(
         return _federate_tables(parties)
 
     read = partial(_read_parties, dict(parties), seed, test, classes, features, standardize, split_by, missing)
-    needs_arrays = bool(features) or (standardize, split_by, missing) != ("none", "random", "refuse")
+    needs_arrays = bool(features) or (standardize, split_by, missing) != ("none", "random", "error")
     lazy = None if needs_arrays else _open_parties(parties, tuple(classes))
     if lazy is None:
         return read()

@@ -199,7 +199,7 @@ def _check_node(home: Path) -> Iterator[Finding]:
     yield _check_gpus(settings.limits.gpus)
     yield from _check_policy(settings)
     yield from _check_oidc(settings.oidc, home, settings.route)
-    code = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.allowed_imports)
+    code = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.allowlist)
     yield from check_code([reference for reference in code if not reference.endswith("*")], "[policy] allowed_imports")
 
     if (home / OTHER).exists():
@@ -334,8 +334,11 @@ def examine_plan(file: Path) -> Iterator[Finding]:
         return
 
     yield from check_code(references, "code", file.parent)
-    listed = ", ".join(json.dumps(reference) for reference in references)
-    yield Finding("ok", "nodes", f"each node needs the modules installed, and [policy] allowed_imports = [{listed}]")
+    by_setting: dict[str, list[str]] = {}
+    for reference in references:
+        by_setting.setdefault(registry.name_allowlist(reference), []).append(reference)
+    settings = " and ".join(f"{setting} = {json.dumps(listed)}" for setting, listed in by_setting.items())
+    yield Finding("ok", "nodes", f"each node needs the modules installed, and [policy] {settings}")
 
 
 def check_code(references: Sequence[str], about: str, folder: Path | None = None) -> Iterator[Finding]:

@@ -12,6 +12,7 @@ from hansa.aggregation import clip, secure_sum
 from hansa.analytics import Analysis, Answer, Query, RowNoise
 from hansa.artifacts import model_file
 from hansa.artifacts.plan_text import override_code
+from hansa.config.aliases import accepts_spellings_of
 from hansa.config.settings import shown
 from hansa.config.toml import inline
 from hansa.core.escaping import printable
@@ -192,13 +193,14 @@ class Federation:
 
         return Job(self.home, client.find_run(credentials, run), source.plan)
 
+    @accepts_spellings_of(Analysis)
     def ask(
         self,
         query: Query,
         data: str,
         *,
         aggregation: Aggregation[Any, Any] | None = None,
-        row_noise: RowNoise | None = None,
+        record_level_dp: RowNoise | None = None,
         min_rows: int = 5,
         timeout: float | None = None,
         progress: bool | None = None,
@@ -220,7 +222,7 @@ class Federation:
         if not isinstance(query, Query):
             raise ConfigError(f"ask needs a query such as Statistics(columns=...), not {shown(query)}; submit a plan")
 
-        protocol = Analysis(query=query, record_level_dp=row_noise, min_rows=min_rows)
+        protocol = Analysis(query=query, record_level_dp=record_level_dp, min_rows=min_rows)
         plan = Plan(protocol, aggregation=aggregation or clip(1.0) | secure_sum(), name=type(query).__name__.lower())
         try:
             job = self.submit(plan, data, **options)

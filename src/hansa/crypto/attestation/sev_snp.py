@@ -190,15 +190,15 @@ def verify_snp(
 def _require_tcb(policy: SnpPolicy, report: SnpReport) -> None:
     """Check that each component of the report's TCB version reaches the policy's minimum."""
     if report.fmc is None and policy.least_fmc is not None:
-        raise TrustError("least_firmware has fmc, so it is for Turin, but the report is from an earlier processor")
+        raise TrustError("min_firmware has fmc, so it is for Turin, but the report is from an earlier processor")
     if report.fmc is not None and policy.least_fmc is None:
-        raise TrustError("the report is from a Turin processor; give least_firmware Turin's versions, including fmc")
+        raise TrustError("the report is from a Turin processor; give min_firmware Turin's versions, including fmc")
 
     minimums = (*policy.least_firmware, policy.least_fmc or 0)
     versions = (*report.firmware, report.fmc or 0)
     for name, minimum, version in zip((*Firmware._fields, "fmc"), minimums, versions, strict=True):
         if version < minimum:
-            raise TrustError(f"TCB version too low: {name} is {version}, but least_firmware requires {minimum}")
+            raise TrustError(f"TCB version too low: {name} is {version}, but min_firmware requires {minimum}")
 
 
 def _require_same_processor(certificate: Certificate, report: SnpReport) -> None:

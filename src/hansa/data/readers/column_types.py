@@ -438,7 +438,7 @@ def _reject_unknown_among_classes(
     if are_classes:
         raise DataError(
             f"target '{name}' holds {source.locate(unknown)} among numbered classes; set na_values={unknown} if it "
-            "means a missing label, or task=classes if it is a class"
+            "means a missing label, or task=classification if it is a class"
         )
 
 
@@ -575,7 +575,7 @@ def _find_missing_labels(source: _Source, texts: Collection[str]) -> set[str]:
     for text in sorted(placeholders - missing - BLANKS):
         warnings.warn(
             f"target '{source.name}' holds {source.locate(text)}, which is read as a class; set na_values={text} if it "
-            "means a missing label, or task=classes to confirm it",
+            "means a missing label, or task=classification to confirm it",
             stacklevel=2,
         )
 

@@ -213,7 +213,7 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
     value_format = options.spelling
     code = options.codebook.get(name, Code())
     is_target = name == options.target
-    has_classes = is_target and options.threshold is None and options.task != "real"
+    has_classes = is_target and options.threshold is None and options.task != "regression"
     accepts_missing = options.missing == "drop" or (options.missing == "mean" and not is_target)
     if isinstance(cells, DateCells) and not options.is_categorical(name):
         return np.zeros(len(cells), bool) if accepts_missing else np.isnat(cells.values)
@@ -221,7 +221,7 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
     declared = code.categories
     if has_classes and not declared:
         declared = screen.classes
-    is_categorical = bool(declared) or name in options.encode or (has_classes and options.task == "classes")
+    is_categorical = bool(declared) or name in options.encode or (has_classes and options.task == "classification")
 
     markers = value_format.missing_markers(name)
     counts = Counter(cells)

@@ -366,7 +366,7 @@ def _build_training_set(
         weights=None if encoded.weights is None else encoded.weights[train],
         standardize=options.standardize,
         split_by=options.split_by,
-        missing="keep" if options.missing == "keep" else "refuse",
+        missing="keep" if options.missing == "keep" else "error",
         name=name,
     )
 
@@ -431,9 +431,9 @@ def _check_options(table: RawTable, options: TableOptions, name: str, *, keys_on
             raise DataError(f"{name} has no column '{column}' for {option}: {hint}{listing}")
 
     for option, value, allowed in (
-        ("missing", options.missing, ("refuse", "drop", "mean", "keep")),
+        ("missing", options.missing, ("error", "drop", "mean", "keep")),
         ("categories", options.categories, ("onehot", "ordinal")),
-        ("task", options.task, ("auto", "classes", "real")),
+        ("task", options.task, ("auto", "classification", "regression")),
     ):
         if value not in allowed:
             raise DataError(f"{name}: invalid {option}='{value}'; {nearest(str(value), allowed)}")

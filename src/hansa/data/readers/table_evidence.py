@@ -26,7 +26,7 @@ def attach_evidence(table: RawTable, options: TableOptions) -> tuple[RawTable, T
     table = match_columns(table, list_named_columns(options))
 
     declared = {name: code.categories for name, code in options.codebook.items() if code.categories}
-    has_classes = options.task != "real" and options.threshold is None and not (options.event or options.exposure)
+    has_classes = options.task != "regression" and options.threshold is None and not (options.event or options.exposure)
     numeric_in_codebook = options.codebook.keys() - declared.keys() - set(options.encode)
     evidence = Evidence(
         table,

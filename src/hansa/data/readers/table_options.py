@@ -24,12 +24,12 @@ class TableOptions:
         party: the column that names each row's party; if empty, a table from several files uses the file names.
         drop: columns to exclude.
         encode: columns to treat as categorical even if they are numeric.
-        missing: ``"refuse"`` (raise), ``"drop"`` (the row), ``"mean"`` (impute the party's column mean) or ``"keep"``
+        missing: ``"error"``, ``"drop"`` (the row), ``"mean"`` (impute the party's column mean) or ``"keep"``
             (as NaN, in a table with ids). With the last two, a missing category becomes a category of its own.
         categories: ``"onehot"`` or ``"ordinal"`` (numbered in sorted order).
         drop_first: omit the first category of each one-hot column.
         threshold: binarize the target: 1 if it exceeds this value, otherwise 0.
-        task: ``"classes"``, ``"real"`` or ``"auto"``, which treats strings, or at most 20 distinct integers, as classes.
+        task: ``"classification"``, ``"regression"`` or ``"auto"``, which treats strings, or at most 20 distinct integers, as classes.
         standardize: as in :class:`Dataset`.
         spelling: the format of numbers, dates and missing values.
         codebook: the column encodings that the parties agreed on.
@@ -43,7 +43,7 @@ class TableOptions:
     party: str = ""
     drop: tuple[str, ...] = ()
     encode: tuple[str, ...] = ()
-    missing: str = "refuse"
+    missing: str = "error"
     categories: str = "onehot"
     drop_first: bool = False
     threshold: float | None = None
@@ -62,13 +62,13 @@ class TableOptions:
     def __post_init__(self) -> None:
         renames = renames_of(TableOptions)
         for option in renames.values:
-            object.__setattr__(self, option, renames.former_value(option, getattr(self, option)))
+            object.__setattr__(self, option, renames.standard_value(option, getattr(self, option)))
 
         object.__setattr__(self, "encoded", frozenset(self.encode))  # a wide table has too many names to scan
 
     def is_categorical(self, column: str) -> bool:
         """Return whether the options declare a column categorical, even if its values are numbers."""
-        if column == self.target and self.task == "classes" and self.threshold is None:
+        if column == self.target and self.task == "classification" and self.threshold is None:
             return True
         return column in self.encoded or bool(column in self.codebook and self.codebook[column].categories)
 

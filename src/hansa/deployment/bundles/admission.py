@@ -1,7 +1,7 @@
 """A node's decision on an offer with a bundle. The node's own process treats the bundle as text only.
 
 An approval covers the bundle for one submitter and dataset, together with the *references* of the approved plan: its
-script or classes, and its initial model. A later plan that goes beyond these, and beyond ``[policy] allowed_imports``, waits for the
+script or classes, and its initial model. A later plan that goes beyond these, and beyond the policy's allowlist, waits for the
 owner whatever ``approval`` says.
 """
 
@@ -63,7 +63,7 @@ def require_acceptable(
     for reference in _list_unlisted(plan, code):
         if not reference.startswith(SCHEME) and not bundle.provides(reference):
             raise PolicyRefused(
-                f"node.toml: [policy] allowed_imports does not allow {reference[:80]!a}, which is not in the code bundle"
+                f"node.toml: [policy] {registry.name_allowlist(reference)} does not allow {reference[:80]!a}, which is not in the code bundle"
             )
 
 
@@ -83,7 +83,7 @@ def explain_review(
 
     for reference in sorted(set(unlisted) - (approved or set())):
         if reference.startswith(SCHEME):
-            return f"the initial model {reference} has not been approved with this bundle, and is not in [policy] allowed_imports"
+            return f"the initial model {reference} has not been approved with this bundle, and is not in [policy] allowed_models"
         return f"{reference[:80]!a} has not been approved as an entry point of this bundle"
 
     return ""

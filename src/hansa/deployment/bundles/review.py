@@ -120,7 +120,7 @@ class Review:
 def find_pending_bundle(
     settings: BundleSettings, runs: NodeRunTable, run: str, list_code: Callable[[str, str, str], Collection[str]]
 ) -> PendingBundle:
-    """Answer :class:`ShowBundle`; ``list_code`` returns ``[policy] allowed_imports`` for a dataset, submitter and protocol.
+    """Answer :class:`ShowBundle`; ``list_code`` returns the policy's allowlist for a dataset, submitter and protocol.
 
     Raises:
         ConfigError: the run is not pending.

@@ -175,7 +175,7 @@ class Running:
                 if self._table.get(run)
             }
             | dict.fromkeys(plan.files, (record.run, "")),
-            code=self.settings.policy.allowed_imports,
+            code=self.settings.policy.allowlist,
             withdraws=Withdraw.tag in plan.classes,
             secret=plan.summary.secret,
             outdated=tuple(

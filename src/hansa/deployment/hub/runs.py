@@ -135,7 +135,7 @@ class Runs:
         try:
             # Plans are parsed in a subprocess, one at a time per owner, so that no owner can delay the others.
             async with self._submit_locks.setdefault(owner, asyncio.Lock()):
-                plan = await self._workers.describe(request.plan, self._policy.allowed_imports)
+                plan = await self._workers.describe(request.plan, self._policy.allowlist)
 
             request = replace(request, data=request.data or plan.name)
             if plan.files or plan.bundle:

@@ -161,7 +161,7 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
 def require_bundle_allowed(settings: NodeSettings, offer: Offer, plan: Described) -> None:
     """Check an offer's code bundle; see :func:`hansa.deployment.bundles.admission.require_acceptable`."""
     policy = select_policy(settings, offer, plan)
-    require_acceptable(settings.bundles, offer, plan, code=policy.allowed_imports, min_batch_size=policy.min_batch_size)
+    require_acceptable(settings.bundles, offer, plan, code=policy.allowlist, min_batch_size=policy.min_batch_size)
 
 
 def require_listed_peers(

@@ -342,7 +342,7 @@ class Offers:
         manual = policy.approval == "manual" and bool(policy.approvers or not self._runs.is_preapproved(offer))
         if not reason and (described := self._runs.described(run)) is not None and described.bundle:
             why = admission.explain_review(
-                settings.bundles, self._runs.bundles, offer, described, code=policy.allowed_imports
+                settings.bundles, self._runs.bundles, offer, described, code=policy.allowlist
             )
             self._audit.append("code-judged", run=run, plan=offer.digest, code=described.bundle, needs_approval=why)
             manual = manual or bool(why)

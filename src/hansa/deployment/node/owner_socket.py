@@ -286,7 +286,7 @@ async def _answer(node: Node, frame: bytes) -> Message:
         if isinstance(request, ShowBundle):
             policy = node.settings.policy
             return find_pending_bundle(
-                node.settings.bundles, node.runs, request.run, lambda *run: policy.select(*run).allowed_imports
+                node.settings.bundles, node.runs, request.run, lambda *run: policy.select(*run).allowlist
             )
 
         if isinstance(request, AskProgram):

@@ -88,7 +88,7 @@ def _read_targets(source: SourceTable, trained_on: TrainedOn, is_numeric: bool, 
         missing="drop",
         threshold=threshold,
         standardize="none",
-        task="classes" if has_classes else "auto" if threshold is not None else "real",
+        task="classification" if has_classes else "auto" if threshold is not None else "regression",
         codebook={},
         split_by="random",
         spelling=replace(
@@ -96,7 +96,7 @@ def _read_targets(source: SourceTable, trained_on: TrainedOn, is_numeric: bool, 
         ),
     )
     if not (trained_on.classes or is_numeric):  # a model of float targets 0 and 1 has no class names
-        options = replace(options, task="auto" if threshold is not None else "real")
+        options = replace(options, task="auto" if threshold is not None else "regression")
 
     needed = {options.target, options.weight, options.event, options.exposure}
     table = replace(source.table, columns={key: cells for key, cells in source.table.columns.items() if key in needed})

@@ -174,7 +174,7 @@ def _to_table(dataset: Dataset) -> SourceTable:
     x = dataset.raw.float64()[0] if dataset.raw.float64 and is_current else dataset.x
     columns = {name: NumberCells(x[:, index].astype(np.float64)) for index, name in enumerate(dataset.features)}
     table = RawTable(columns, RowOrigins.of("row", range(len(x))), [dataset.name])
-    return SourceTable(table, TableOptions("", missing="keep" if np.isnan(x).any() else "refuse"))
+    return SourceTable(table, TableOptions("", missing="keep" if np.isnan(x).any() else "error"))
 
 
 def _merge_options(trained: TableOptions, source: SourceTable) -> TableOptions:
@@ -194,7 +194,7 @@ def _merge_options(trained: TableOptions, source: SourceTable) -> TableOptions:
     if given.keys() & {"decimal", "thousands"}:
         given |= {"decimal": new.spelling.decimal, "thousands": new.spelling.thousands}
 
-    follows_training = new.missing == "refuse" or (trained.missing in ("mean", "keep") and new.missing != "drop")
+    follows_training = new.missing == "error" or (trained.missing in ("mean", "keep") and new.missing != "drop")
     return replace(
         trained, missing=trained.missing if follows_training else new.missing, spelling=replace(spelling, **given)
     )

@@ -60,7 +60,7 @@ def _explain_missing_values(
 
     if not hint:
         hint = "choose missing=drop"
-        if options.missing == "refuse":
+        if options.missing == "error":
             hint += " or missing=mean; for trees, missing=keep"
 
     return DataError(f"{count} missing values, the first in column '{first.name}', {location}; {hint}")

@@ -31,7 +31,7 @@ def parse_outcome_column(table: RawTable, options: TableOptions) -> Column | Non
     name = options.event or options.exposure
     if not name:
         return None
-    if (options.event and options.exposure) or options.threshold is not None or options.task == "classes":
+    if (options.event and options.exposure) or options.threshold is not None or options.task == "classification":
         raise DataError("event=, exposure=, threshold= and task=classification exclude each other; keep one")
     return column_types.read(
         name,

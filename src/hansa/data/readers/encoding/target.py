@@ -47,8 +47,8 @@ def name_threshold_classes(threshold: float) -> tuple[str, str]:
 
 def _encode_strings(column: Column, origins: RowOrigins, options: TableOptions) -> EncodedTarget:
     name = options.target
-    if options.threshold is not None or options.task == "real":
-        raise DataError(f"target '{name}' holds strings, but threshold= and task=real need numbers")
+    if options.threshold is not None or options.task == "regression":
+        raise DataError(f"target '{name}' holds strings, but threshold= and task=regression need numbers")
 
     declared_classes = options.codebook.get(name, Code()).categories
     if declared_classes:
@@ -57,18 +57,18 @@ def _encode_strings(column: Column, origins: RowOrigins, options: TableOptions) 
         classes = column_types.sort_categories(DictionaryCells.encode(column.strings).distinct)
         if all(map(_is_number, classes)) and not all(float(text).is_integer() for text in classes):
             raise DataError(
-                f"target '{name}' holds non-integer numbers, which cannot be classes; set task=real or threshold="
+                f"target '{name}' holds non-integer numbers, which cannot be classes; set task=regression or threshold="
             )
 
-    # With task=classes the user has confirmed the classes, however implausible they look.
-    is_confirmed = options.task == "classes"
+    # With task=classification the user has confirmed the classes, however implausible they look.
+    is_confirmed = options.task == "classification"
     if not is_confirmed:
         column_types.require_categories(
             name,
             classes,
             rows=len(origins),
-            hint="choose another target, or set task=classes",
-            categorical_option="task=classes",
+            hint="choose another target, or set task=classification",
+            categorical_option="task=classification",
         )
 
     labels = index_categories(column.strings, classes).astype(np.int64)
@@ -87,7 +87,7 @@ def _warn_of_misspelled_class(name: str, labels: Array, classes: tuple[str, ...]
     first_row = int(np.argmax(labels == classes.index(rare)))
     warnings.warn(
         f"target '{name}' holds '{rare}' ({origins[first_row]}), which is read as a class but looks like a"
-        f" misspelling of '{frequent}'; correct it, or set task=classes to confirm it",
+        f" misspelling of '{frequent}'; correct it, or set task=classification to confirm it",
         stacklevel=2,
     )
 

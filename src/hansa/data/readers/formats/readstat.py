@@ -91,7 +91,7 @@ def _apply_labels(
     elif name in options.codebook:
         label_texts = {label.strip() for label in labels.values()}
         use_labels = not label_texts.isdisjoint(options.codebook[name].categories)
-    elif name == options.target and (options.threshold is not None or options.task == "real"):
+    elif name == options.target and (options.threshold is not None or options.task == "regression"):
         use_labels = False
     elif use_labels is None:
         # With differential privacy, one unlabelled value must not change the encoding of the other rows.

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from hansa.config.aliases import accepts_spellings_of
 from hansa.data import codebook as codebooks
 from hansa.data.option_values import Names, parse_flag, parse_list, parse_number
 from hansa.data.readers.table_options import TableOptions
@@ -29,7 +30,7 @@ def parse_table_options(
     keep_default_na: str | bool = True,
     parse_dates: Names = "",
     date_format: str = "",
-    missing: str = "refuse",
+    missing: str = "error",
     categories: str = "onehot",
     drop_first: str | bool = False,
     codebook: str | Mapping[str, Any] = "",
@@ -56,14 +57,14 @@ def parse_table_options(
             and None in numeric columns.
         parse_dates: columns that must be dates. Dates become days since 1970-01-01.
         date_format: their format, such as ``%d/%m/%Y``; empty detects it.
-        missing: "refuse" (raise), "drop" (the row), "mean" (impute the party's column mean) or "keep" (for vertical
+        missing: "error", "drop" (the row), "mean" (impute the party's column mean) or "keep" (for vertical
             trees).
         categories: the categorical encoding, "onehot" or "ordinal".
         drop_first: omit the first category of each one-hot column.
         codebook: the per-column categories, imputation values and scales that the parties agreed on, as a mapping or a
             TOML or JSON file.
         threshold: binarize the target: 1 if it exceeds this value, otherwise 0.
-        task: "classes", "real" or "auto", which treats strings, or at most 20 distinct integers, as classes.
+        task: "classification", "regression" or "auto", which treats strings, or at most 20 distinct integers, as classes.
         standardize: "none", "global" or "party", as in :class:`Dataset`.
         split_by: how each party's test rows are chosen: "random", "time" (the last rows), "time:COLUMN" (latest by a
             column), "group:COLUMN" (equal values stay together) or "column:COLUMN" (which holds train or test). That
@@ -110,7 +111,7 @@ def takes_table_options(source: Function) -> Function:
     vars(source)["__signature__"] = signature.replace(parameters=[location, *shared, *format_specific])
     source.__annotations__ = {**parse_table_options.__annotations__, **source.__annotations__}
 
-    return source
+    return accepts_spellings_of(TableOptions)(source)
 
 
 def _parse_column(option: str, value: object) -> str:

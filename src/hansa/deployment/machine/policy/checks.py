@@ -88,8 +88,9 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
         _refuse(policy, "plan_digests", f"does not list this plan's digest {plan.digest[:16]}")
 
     for code in plan.code:
-        if not registry.is_listed(code, policy.allowed_imports):
-            _require_listed(policy, "allowed_imports", policy.allowed_imports, code)
+        if not registry.is_listed(code, policy.allowlist):
+            setting = registry.name_allowlist(code)
+            _require_listed(policy, setting, getattr(policy, setting), code)
 
     if plan.served:
         _require_listed(policy, "aggregators", policy.aggregators, request.server)

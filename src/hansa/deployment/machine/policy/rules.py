@@ -59,7 +59,7 @@ class Rule:
         submitters, data: the runs to which the rule applies; ``"*"`` matches any name.
         protocols, learners, allowed_imports, aggregators, require_stages, forbid_stages, plan_digests: as in the policy; None inherits.
         min_parties, min_rows, min_intersection, min_quorum, min_batch_size, min_key_level: likewise.
-        max_rounds, max_deadline, published_constructions_only, approval, approvers: likewise.
+        max_rounds, max_deadline, published_constructions_only, approval, approvers, allowed_models: likewise.
     """
 
     submitters: tuple[str, ...]
@@ -82,6 +82,7 @@ class Rule:
     published_constructions_only: bool | None = None
     approval: Literal["automatic", "manual"] | None = None
     approvers: Mapping[str, str] | None = None
+    allowed_models: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
         for setting, names in (("submitters", self.submitters), ("data", self.data)):

@@ -53,10 +53,10 @@ class Policy:
         submitters: the allowed submitters, as :func:`submitter_name` spells them: ``"ada"``, or ``"operator/ada"`` for
             an operator.
         data: the names of the data bindings that runs may use.
-        allowed_imports: the objects that a plan may import and call, such as a PyTorch model (``"package.module:Name"`` or
-            ``"package.module:*"``); the pretrained models that it may load
-            (``"hf:distilbert/distilbert-base-uncased"``); and the uploaded initial models that it may start from
-            (``"sha256:..."`` or ``"sha256:*"``). scikit-learn estimators need no entry, as their learner checks them.
+        allowed_imports: the objects that a plan may import and call, such as a PyTorch model: ``"package.module:Name"``
+            or ``"package.module:*"``. scikit-learn estimators need no entry, as their learner checks them.
+        allowed_models: the pretrained models that a plan may load (``"hf:distilbert/distilbert-base-uncased"``), and
+            the uploaded initial models that it may start from (``"sha256:..."`` or ``"sha256:*"``).
         aggregators: the machines that may run the server role: ``"hub"``, or party names.
         require_stages: stages that the aggregation must contain. A stage that the protocol never uses does not count.
         forbid_stages: stages that the aggregation must not contain.
@@ -130,6 +130,7 @@ class Policy:
     peers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     trust_hub: bool = field(default=True, kw_only=True)
     rules: tuple[Rule, ...] = field(default=(), kw_only=True)
+    allowed_models: tuple[str, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
         errors = [
@@ -145,7 +146,7 @@ class Policy:
                 and not PARTY.fullmatch(name.removeprefix("operator/") if setting == "submitters" else name)
             ]
 
-        errors += _validate_code(self.allowed_imports)
+        errors += _validate_code(self.allowed_imports) + _validate_models(self.allowed_models)
         errors += _validate_approvers(self.approvers, self.approval)
         errors += floors.validate_floors(self)
         if self.min_parties < 1:
@@ -223,6 +224,11 @@ class Policy:
         own = [self] if not self.rules or (self.submitters and self.data) else []
         return [*map(self._apply, range(len(self.rules))), *own]
 
+    @property
+    def allowlist(self) -> tuple[str, ...]:
+        """Every import and model that a plan may refer to."""
+        return (*self.allowed_imports, *self.allowed_models)
+
     def limit_of(self, data: str) -> float | None:
         """Return the lifetime epsilon limit for the dataset ``data``, or None if there is none."""
         return self.max_epsilon.get(data, self.max_epsilon.get(ANY))
@@ -246,16 +252,23 @@ class HubPolicy:
     Args:
         allowed_imports: the objects allowed in addition to Hansa's built-in components, as in :class:`Policy`. Plugins from other
             packages also need an entry, ``"package.module:Name"``, as their package declares it.
+        allowed_models: the pretrained and uploaded models allowed, as in :class:`Policy`.
         lines: the table's line numbers in its file, for error messages.
     """
 
     allowed_imports: tuple[str, ...] = ()
     lines: Lines = field(default=Lines("policy"), compare=False, repr=False, metadata={schema.ASIDE: True})
+    allowed_models: tuple[str, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
-        errors = _validate_code(self.allowed_imports)
+        errors = _validate_code(self.allowed_imports) + _validate_models(self.allowed_models)
         if errors:
             raise ConfigError("\n".join(errors))
+
+    @property
+    def allowlist(self) -> tuple[str, ...]:
+        """Every import and model that a plan may refer to."""
+        return (*self.allowed_imports, *self.allowed_models)
 
     def require_listed(self, code: Collection[str]) -> None:
         """Check that the hub may run a role of a plan that refers to these objects.
@@ -264,9 +277,10 @@ class HubPolicy:
             ConfigError: an object is not in the allowlist.
         """
         for name in code:
-            if not registry.is_listed(name, self.allowed_imports):
+            if not registry.is_listed(name, self.allowlist):
+                setting = registry.name_allowlist(name)
                 raise ConfigError(
-                    f"{self.lines.place('policy.allowed_imports')}: [policy] allowed_imports does not allow {abbreviate(name)} at the hub: let a node "
+                    f"{self.lines.place(f'policy.{setting}')}: [policy] {setting} does not allow {abbreviate(name)} at the hub: let a node "
                     f"that allows it run the server (--server NODE), or ask the hub's operator to list it"
                 )
 
@@ -292,10 +306,12 @@ def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str
 
 
 def _validate_code(code: Collection[str]) -> list[str]:
-    """Return an error message for each malformed entry in the ``allowed_imports`` setting."""
+    """Return an error message for each malformed entry in ``allowed_imports``.
+
+    It may list models too, as it had to before ``allowed_models`` existed.
+    """
     return [
-        f"allowed_imports contains the invalid entry {name!r}; write package.module:Name or package.module:*, or hf:NAME "
-        "for a pretrained model"
+        f"allowed_imports contains the invalid entry {name!r}; write package.module:Name or package.module:*"
         for name in code
         if name != ANY
         and not re.fullmatch(
@@ -304,9 +320,19 @@ def _validate_code(code: Collection[str]) -> list[str]:
     ]
 
 
+def _validate_models(models: Collection[str]) -> list[str]:
+    """Return an error message for each malformed entry in ``allowed_models``."""
+    pattern = rf"{registry.PRETRAINED}(\*|[^*\s]+)|{SCHEME}(\*|[0-9a-f]{{64}})"
+    return [
+        f"allowed_models contains the invalid entry {name!r}; write hf:NAME, sha256:DIGEST, hf:* or sha256:*"
+        for name in models
+        if not re.fullmatch(pattern, name, re.ASCII)
+    ]
+
+
 def importable(policy: Policy) -> tuple[str, ...]:
     """Return what a plan may import on a node: the allowlisted code, and the registered components of installed packages."""
-    return (*policy.allowed_imports, *registry.installed())
+    return (*policy.allowlist, *registry.installed())
 
 
 def find_empty_allowlists(policy: Policy) -> list[str]:

@@ -1,0 +1,50 @@
+"""Bind a plan's learner to the code bundle that comes with the plan."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from hansa.config.bundles.folder import collect_bundle
+from hansa.config.bundles.format import DIGEST, Bundle, Code
+from hansa.core.learner import Learner
+
+
+def resolve_code(code: str | Path, bundle: Bundle | None) -> Code | None:
+    """Return the bundle that a plan's ``code`` names, as a folder or a digest; None if ``code`` is empty.
+
+    Args:
+        code: a folder, which is read now, or a bundle's digest.
+        bundle: the files that the plan already has. They are dropped unless they have that digest.
+
+    Raises:
+        ConfigError: the folder cannot be bundled.
+    """
+    if code == "":
+        return None
+
+    if not isinstance(code, str) or not DIGEST.fullmatch(code):
+        collected = collect_bundle(code)
+        return Code(collected.digest, collected)
+
+    has_files = bundle is not None and bundle.digest == code
+    return Code(code, bundle if has_files else None)
+
+
+def bind_learner(learner: Any, code: Code | None) -> Any:
+    """Return the learner that runs ``code``. With None, a learner that was bound to a bundle is released from it.
+
+    Raises:
+        ConfigError: the learner cannot run from a bundle.
+    """
+    if code is not None and not hasattr(learner, "with_code"):
+        learner = wrap_learner(learner, code)
+    return learner.with_code(code) if hasattr(learner, "with_code") else learner
+
+
+def wrap_learner(learner: Learner | Mapping[str, Any], code: Code) -> Any:
+    """Return a learner that builds ``learner``, which may be its table, only where the bundle may run."""
+    bundled = importlib.import_module("hansa.learners.script.bundled")  # by name, as the registry loads learners
+    return bundled.wrap_learner(learner, code)

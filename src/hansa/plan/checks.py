@@ -1,0 +1,134 @@
+"""The checks that a plan's parts fit together. Each returns its errors, so that a user sees them all at once."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from hansa._compat import digests
+from hansa.config import registry, schema
+from hansa.config.settings import shown
+from hansa.core.initial_model import SCHEME, files_of
+from hansa.core.learner import TreeLearner
+from hansa.core.model.roles import has_local_tensors
+from hansa.core.pipeline import stages
+from hansa.core.protocol import Aggregation, Protocol
+from hansa.plan.defaults import NoLearner, make_plain_mean
+
+if TYPE_CHECKING:
+    from hansa.plan.plan import Plan
+
+
+_INPUT_PATTERN: Final = re.compile(rf"run:(?!{SCHEME})[^\s/]+|{SCHEME}[0-9a-f]{{64}}")
+_LEARNERS: Final = {
+    "flax": "Jax(model=...)",
+    "keras": "Keras(model=...)",
+    "lightning": "Lightning(model=...)",
+    "sklearn": "Sklearn(...)",
+    "torch": "Torch(model=...)",
+}
+"""The learner that wraps each library's models, for error hints."""
+
+_STACKLEVEL_OF_CALLER: Final = 6
+"""The distance from :func:`_check_aggregation` to the code that constructs a plan."""
+
+
+def check_type(setting: str, part: object, kind: type, example: str) -> list[str]:
+    """Return an error if the part of a plan is not an instance of ``kind``."""
+    if isinstance(part, kind) and not isinstance(part, type):
+        return []
+    return [f"{setting} must be a {kind.__name__} such as {example}, not {shown(part)}{_suggest_fix(part)}"]
+
+
+def check_aggregation_type(aggregation: object) -> list[str]:
+    """Return an error if the aggregation is not a complete pipeline."""
+    if isinstance(aggregation, Aggregation):
+        return []
+
+    hint = _suggest_fix(aggregation)
+    if not hint:
+        is_list = isinstance(aggregation, Sequence) and not isinstance(aggregation, str)
+        hint = "; join its stages with |" if is_list else "; add '| mean()'"
+    return [f"aggregation must end in an aggregator: no stage combines the parties' updates{hint}"]
+
+
+def _suggest_fix(part: object) -> str:
+    """Return a hint for a model passed instead of a learner, or a class or function passed without being called."""
+    kind = part if isinstance(part, type) else type(part)
+    for base in kind.__mro__:
+        library = base.__module__.partition(".")[0]
+        if library in _LEARNERS:
+            return f"; write hs.learners.{_LEARNERS[library]}"
+
+    if isinstance(part, type) or inspect.isfunction(part):
+        return f"; write {part.__name__}(...)"
+    return ""
+
+
+def check_parts(plan: Plan) -> list[str]:
+    """Return an error for each part that the protocol needs and the plan lacks, or vice versa."""
+    protocol_name = schema.display_name(type(plan.protocol))
+    errors = _check_learner(plan, protocol_name)
+    if plan.sends_histograms and (plan.privacy is not None or plan.dp_unit):
+        errors.append("pooled_roc_auc sends exact counts, which differential privacy does not cover; use roc_auc")
+    return errors + _check_aggregation(plan, protocol_name)
+
+
+def _check_learner(plan: Plan, protocol_name: str) -> list[str]:
+    errors = []
+    needs_learner = "learner" in plan.protocol.uses
+    has_learner = not isinstance(plan.learner, NoLearner)
+    if needs_learner and not has_learner:
+        errors.append(f"a plan with {protocol_name} needs a [learner] table")
+    if has_learner and not needs_learner:
+        errors.append(f"{protocol_name} uses no learner: remove [learner]")
+
+    # Another package's protocol may know how to combine trees.
+    built_in = {registry.standard_name("protocols", entry) for entry in registry.BUILT_IN["protocols"]}
+    if needs_learner and isinstance(plan.learner, TreeLearner) and protocol_name in built_in:
+        required = plan.learner.grown_by
+        if required != protocol_name:
+            errors.append(f"{type(plan.learner).__name__}: trees cannot be averaged; write protocol = '{required}'")
+
+    stores_personal_layers = type(plan.protocol).list_personal_layers is not Protocol.list_personal_layers
+    if has_local_tensors(plan.learner) and not stores_personal_layers:
+        errors.append(
+            f"{protocol_name} cannot keep tensors local; remove 'local' from the learner's roles, or use a synchronous"
+            " algorithm such as fedavg"
+        )
+    return errors
+
+
+def _check_aggregation(plan: Plan, protocol_name: str) -> list[str]:
+    if "aggregation" in plan.protocol.uses or plan.aggregation == make_plain_mean():
+        return []
+
+    message = f"{protocol_name} uses no aggregation, so its stages would do nothing: remove [[aggregation]]"
+    names = [schema.type_name(type(part)) for part in (plan.protocol, *stages(plan.aggregation))]
+    if not digests.ignored_stages(*names):
+        return [message]
+
+    # 0.1.0 accepted this plan, so it stays valid.
+    warnings.warn(message, stacklevel=_STACKLEVEL_OF_CALLER)
+    return []
+
+
+def check_inputs(inputs: Mapping[str, str]) -> list[str]:
+    """Return an error for each input that is neither a run nor a file, and each file that is not a model input."""
+    errors = []
+    for name, reference in inputs.items():
+        if not _INPUT_PATTERN.fullmatch(reference):
+            errors.append(
+                f"[inputs] {name} = {reference!r} is not a valid input: write run:NAME, or file:PATH for a model in a"
+                " local plan file"
+            )
+
+    for name in files_of(inputs):
+        if name not in ("model", "layers"):
+            errors.append(
+                f"[inputs] {name}: a file can only supply a model, so the input must be named model or layers"
+            )
+    return errors

@@ -1,0 +1,58 @@
+"""The ``[data]`` table of a plan."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, final
+
+from hansa.config import schema
+from hansa.config.respell import to_canonical
+from hansa.config.source_strings import has_password
+from hansa.errors import ConfigError
+
+
+@final
+@dataclass(frozen=True)
+class DataSpec:
+    """The dataset of a simulation, and its partition among the parties.
+
+    Args:
+        source: ``"scheme:rest"``; ``hansa list sources`` lists the schemes. Empty if ``roles`` is set.
+        partition: a registered partitioner, which assigns the rows to parties.
+        parties: the number of parties; None for a natural partition.
+        test: the fraction of each party's rows held out for testing.
+        seed: the seed of the partition.
+        options: additional settings of the source.
+        roles: if several roles own data, each role's source: one string, or one per party of the role.
+        folder: the plan file's folder, which is searched for relative paths before the working directory.
+        sites: in place of a partition, each party's own options for the source, by name. The option ``path`` is the
+            location of a source that is written without one, such as ``"folder:"``.
+    """
+
+    source: str = ""
+    partition: Any = None
+    parties: int | None = None
+    test: float = 0.2
+    seed: int = 0
+    options: Mapping[str, Any] = field(default_factory=dict)
+    roles: Mapping[str, str | Mapping[str, str]] = field(default_factory=dict)
+    folder: Path | None = field(default=None, compare=False, metadata={schema.ASIDE: True})
+    sites: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
+
+    def __post_init__(self) -> None:
+        if has_password([self.source, self.roles, self.sites]):
+            raise ConfigError(
+                "a plan is stored and shared, so it cannot hold a password; use sql:env:NAME or sql:file:PATH"
+            )
+
+        # A source's options are plain data, so they need one spelling for equal plans to have equal digests.
+        given = {name: getattr(self, name) for name in ("source", "roles", "options", "sites")}
+        for name, value in to_canonical({"data": given})["data"].items():
+            object.__setattr__(self, name, value)
+
+    @property
+    def population(self) -> int | None:
+        """The number of parties, if the table states it."""
+        return len(self.sites) or self.parties

@@ -1,0 +1,224 @@
+"""Read a plan from TOML, and report all of its errors at once, each with its line.
+
+The readers of the single tables report an error to a callback, ``note``, and return :data:`~hansa.config.schema.MISSING`
+in place of the value, so that parsing can continue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from hansa.config import registry, schema
+from hansa.config.bundles.format import DIGEST, Code
+from hansa.config.plan_files import open_modules, replace_files_by_digest
+from hansa.config.respell import PLAN
+from hansa.config.spellings import given_twice, renames_in
+from hansa.config.toml import Lines, read_toml_text, tables_of
+from hansa.core.learner import Learner
+from hansa.core.pipeline_typing import compose
+from hansa.core.protocol import Protocol
+from hansa.errors import ConfigError, PlanError
+from hansa.plan.bundled_code import wrap_learner
+from hansa.plan.data_spec import DataSpec
+from hansa.plan.plan import Plan
+
+BESIDE: Final = frozenset({"simulation", "deployment", "search"})
+"""Tables that may appear in a plan file but are not part of the plan."""
+ATTACK: Final = "attack"
+"""The name of the tables that configure Byzantine parties. Only a simulation accepts them."""
+
+_PLAN_KEYS: Final = frozenset(
+    {"name", "seed", "protocol", "learner", "aggregation", "data", "inputs", "codebook", "privacy", "code"}
+    | {"published_constructions_only"}
+)
+
+
+def load(path: str | Path, tables: Mapping[str, Any]) -> tuple[Plan, dict[str, Any]]:
+    """Read a TOML plan and any additional tables in its file.
+
+    Afterwards the modules next to the file are importable, and relative data paths resolve from its folder.
+
+    Args:
+        path: the file.
+        tables: the dataclass of each additional top-level table, by name. Tables absent from the file are omitted.
+
+    Returns:
+        The plan, and the values of the additional tables by name.
+    """
+    path = Path(path)
+    try:
+        text = read_toml_text(path)
+    except ConfigError as error:
+        raise PlanError([str(error)], str(path)) from None
+
+    return parse(text, tables, str(path), path.parent)
+
+
+def parse(
+    text: str, tables: Mapping[str, Any], source: str = "plan", folder: Path | None = None
+) -> tuple[Plan, dict[str, Any]]:
+    """Parse a plan from ``text``, as :func:`load` does from a file.
+
+    Args:
+        text: the plan's TOML.
+        tables: as for :func:`load`.
+        source: the plan's name in errors.
+        folder: the folder with a local plan's modules and files. None for a plan received from someone else.
+    """
+    try:
+        document = tables_of(text)
+        if folder is not None:
+            # A bundle's learner is imported only where the bundle may run.
+            open_modules(folder, {**document, "learner": None} if document.get("code") else document)
+    except ConfigError as error:
+        raise PlanError([str(error)], source) from None
+
+    lines = Lines.of(text, source)
+    errors: list[tuple[int, str]] = []
+
+    def note(location: str, message: str) -> None:
+        line = lines.find(location)
+        prefix = f"line {line}: " if line else ""
+        errors.append((line, f"{prefix}[{location}] {message}"))
+
+    _check_keys(document, tables, note)
+    values = _parse_fields(document, folder, note)
+    extra_tables = {key: schema.read(kind, document[key], key, note) for key, kind in tables.items() if key in document}
+    if not errors:
+        try:
+            return Plan(**values), extra_tables
+        except PlanError as error:
+            errors = [(0, mistake) for mistake in error.mistakes]
+
+    raise PlanError([message for _, message in sorted(errors)], source)
+
+
+def _check_keys(document: Mapping[str, Any], tables: Mapping[str, Any], note: schema.Note) -> None:
+    """Report the top-level keys that belong neither to the plan nor to the tables beside it."""
+    renames = renames_in(PLAN)
+    known = _PLAN_KEYS | BESIDE | set(tables)
+    for key in document:
+        standard = renames.standard(key)
+        if key == ATTACK and key not in tables:
+            note(key, "attacks are only supported in simulation; remove the [[attack]] tables")
+        elif standard not in known:
+            note(key, f"a plan has no table or setting '{key}'; {renames.suggest(key, map(renames.former, known))}")
+        elif standard != key and standard in document:
+            note(key, given_twice(standard, key))
+
+
+def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema.Note) -> dict[str, Any]:
+    """Return the keyword arguments of :class:`Plan`."""
+    values: dict[str, Any] = {}
+    scalar_types = {"name": str, "seed": int, "published_constructions_only": bool}
+    for key, value in document.items():
+        setting = renames_in(PLAN).standard(key)
+        if setting in scalar_types:
+            values[setting] = schema.read(scalar_types[setting], value, key, note)
+
+    if "protocol" in document:
+        values["protocol"] = schema.read(Protocol, document["protocol"], "protocol", note)
+    else:
+        note("protocol", "a plan needs a [protocol] table")
+
+    values |= _parse_learner(document, folder, note)
+    if "inputs" in document:
+        values |= _parse_inputs(document["inputs"], folder, note)
+    if "codebook" in document:
+        values["codebook"] = schema.read(dict[str, dict[str, Any]], document["codebook"], "codebook", note)
+    if "privacy" in document:
+        values["privacy"] = schema.read(registry.find("budgets", "privacy"), document["privacy"], "privacy", note)
+
+    values["aggregation"] = _parse_aggregation(document.get("aggregation", [{"name": "mean"}]), note)
+    if "data" in document:
+        values["data"] = _parse_data_spec(document["data"], folder, note)
+    return values
+
+
+def _parse_learner(document: Mapping[str, Any], folder: Path | None, note: schema.Note) -> dict[str, Any]:
+    """Return the plan's ``code`` and ``learner``. With a bundle, a learner that would import it is not built."""
+    code = schema.read(str, document.get("code", ""), "code", note)
+    if code is schema.MISSING:
+        return {}
+
+    if code and not DIGEST.fullmatch(code):
+        if folder is None:  # a remote plan must not name local files
+            note("code", "expected the digest of a code bundle; only a local plan file can name a folder")
+            return {}
+        code = folder / code
+
+    if "learner" not in document:
+        return {"code": code}
+
+    given = document["learner"]
+    table = {"name": given} if isinstance(given, str) else given
+    would_import_bundle = code and isinstance(table, Mapping) and table.get("name") not in ("script", "flower")
+    if not would_import_bundle:
+        return {"code": code, "learner": schema.read(Learner, given, "learner", note)}
+
+    try:
+        return {"code": code, "learner": wrap_learner(table, Code(""))}  # the plan binds it to the bundle
+    except ConfigError as error:
+        note("learner", str(error))
+        return {}
+
+
+def _parse_inputs(table: Any, folder: Path | None, note: schema.Note) -> dict[str, Any]:
+    """Return the plan's ``inputs``, and the ``files`` of those that name a local file."""
+    inputs = schema.read(dict[str, str], table, "inputs", note)
+    if inputs is schema.MISSING or folder is None:  # a remote plan must not name local files
+        return {"inputs": inputs}
+
+    try:
+        inputs, files = replace_files_by_digest(inputs, folder)
+    except ConfigError as error:
+        note("inputs", str(error).removeprefix("[inputs] "))
+        return {}
+    return {"inputs": inputs, "files": files}
+
+
+def _parse_aggregation(tables: Any, note: schema.Note) -> Any:
+    if not isinstance(tables, list) or not tables:
+        note("aggregation", "expected a list of stages: [[aggregation]] tables with a name each")
+        return schema.MISSING
+
+    parts = [_parse_stage(table, f"aggregation[{index}]", note) for index, table in enumerate(tables)]
+    if any(part is schema.MISSING for part in parts):
+        return schema.MISSING
+
+    names = [registry.standard_name("stages", table["name"]) for table in tables]
+    try:
+        return compose(parts, names)
+    except ConfigError as error:
+        note("aggregation", str(error))
+        return schema.MISSING
+
+
+def _parse_stage(table: Any, location: str, note: schema.Note) -> Any:
+    if not isinstance(table, Mapping) or not isinstance(table.get("name"), str):
+        note(location, "a stage needs a name")
+        return schema.MISSING
+    return schema.read_entry("stages", table, location, note)
+
+
+def _parse_data_spec(table: Any, folder: Path | None, note: schema.Note) -> Any:
+    spec = schema.read(DataSpec, table, "data", note)
+    if spec is schema.MISSING:
+        return schema.MISSING
+
+    if bool(spec.source) == bool(spec.roles):
+        note("data", "needs either source, or roles with a source each")
+        return schema.MISSING
+    if spec.sites and (spec.roles or spec.partition or spec.parties):
+        note("data", "sites lists the parties already; remove roles, partition and parties")
+        return schema.MISSING
+
+    partition = None
+    if spec.partition is not None:
+        partition = schema.read_entry("partitioners", spec.partition, "data.partition", note)
+    if partition is schema.MISSING:
+        return schema.MISSING
+    return replace(spec, partition=partition, folder=folder)

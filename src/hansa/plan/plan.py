@@ -1,0 +1,276 @@
+"""The :class:`Plan` class, which validates its parts and adapts them to its privacy budget when it is constructed."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final, final
+
+from hansa._compat import digests
+from hansa.config import schema
+from hansa.config.aliases import accepts_former_spellings
+from hansa.config.bundles.format import Bundle
+from hansa.config.maturity import describe_unpublished, list_constructions, select_published
+from hansa.config.respell import to_canonical, to_standard
+from hansa.config.settings import coerce_fields
+from hansa.config.spellings import Spelling
+from hansa.config.toml import to_toml
+from hansa.config.validation import choice
+from hansa.core.initial_model import files_of
+from hansa.core.learner import Learner, uses_dp_sgd
+from hansa.core.model.roles import TensorSpec, list_tensors
+from hansa.core.params import Params
+from hansa.core.pipeline import Pipeline, stages
+from hansa.core.pipeline_typing import compose
+from hansa.core.privacy.construction import Construction
+from hansa.core.privacy.events import Mechanism
+from hansa.core.protocol import Aggregation, Protocol
+from hansa.core.update import Update
+from hansa.errors import ConfigError, PlanError
+from hansa.plan import checks
+from hansa.plan.bundled_code import bind_learner, resolve_code
+from hansa.plan.data_spec import DataSpec
+from hansa.plan.defaults import NoLearner, make_plain_mean
+from hansa.plan.tables import plain
+
+_BUNDLE_LIMITS: Final = " (a model from a code bundle supports only plain local training, and no DP-SGD)"
+
+
+class Budget(ABC):
+    """A budget for a whole run. The ``[privacy]`` table is a :class:`hansa.privacy.Privacy`."""
+
+    @abstractmethod
+    def kept_by(self, plan: Plan) -> Mapping[str, Any]:
+        """Return the plan fields that must change to meet the budget, with their new values.
+
+        *Guarantees*: idempotence. A plan that already has these values is unchanged.
+
+        Raises:
+            ConfigError: the plan cannot meet the budget.
+        """
+
+
+@final
+@accepts_former_spellings
+@dataclass(frozen=True)
+class Plan:
+    """The configuration of a run, which all its parties agree on.
+
+    Args:
+        protocol: the federated protocol.
+        learner: the learner that trains at each party; omit it if the protocol uses none.
+        aggregation: the pipeline that combines the updates; by default the plain mean.
+        inputs: earlier runs whose final states the parties start from, such as ``{"model": "run:first"}``, or the
+            digest of a model file, ``"sha256:..."``. A local TOML plan may write the latter as ``"file:PATH"``.
+        codebook: the agreed categories, fill values and scales of the parties' table columns; see
+            :class:`hansa.data.Code`.
+        seed: the seed of all public randomness.
+        name: a human-readable name.
+        data: the dataset for a simulation, if the plan specifies one.
+        privacy: the run's differential privacy budget. The protocol and the aggregation are adapted to meet it.
+        files: the local paths of the model files, by input name. They are not part of the agreed configuration.
+        published_constructions_only: change default settings to select published constructions, and reject the plan
+            if it can still use one of Hansa's own.
+        code: a folder with the learner's source files, which are sent with the plan as a bundle. It is read at once,
+            and replaced by the bundle's digest, ``"sha256:..."``.
+        bundle: the files behind ``code``; None in a plan that was received from someone else.
+
+    Raises:
+        PlanError: the parts are incompatible; the error lists every reason.
+    """
+
+    protocol: Protocol
+    learner: Learner = field(default_factory=NoLearner)
+    aggregation: Aggregation[Update, Any] = field(default_factory=make_plain_mean)
+    seed: int = 0
+    name: str = ""
+    data: DataSpec | None = None
+    inputs: Mapping[str, str] = field(default_factory=dict)
+    codebook: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    privacy: Budget | None = None
+    files: Mapping[str, Path] = field(default_factory=dict, compare=False)
+    published_constructions_only: bool = field(default=False, kw_only=True)
+    code: str | Path = field(default="", kw_only=True)
+    bundle: Bundle | None = field(default=None, kw_only=True, compare=False, repr=False)
+
+    def __post_init__(self) -> None:
+        coerce_fields(self, "name", "seed", "data", "published_constructions_only")
+        if self.codebook:  # it is plain data, so it needs one spelling for equal plans to have equal digests
+            self._set(codebook=to_canonical({"codebook": self.codebook})["codebook"])
+
+        # Each of these checks relies on the ones before it.
+        errors = self._check_types()
+        if not errors:
+            errors = checks.check_parts(self)
+        if not errors:
+            errors = self._attach_code()
+        errors += checks.check_inputs(self.inputs)
+        if errors:
+            raise PlanError(errors)
+
+        try:
+            self._adapt_parts()
+            errors = self._check_adapted_parts()
+        except ConfigError as error:
+            is_bundled_model = self.code and hasattr(self.learner, "table")
+            if isinstance(error, PlanError) and not is_bundled_model:
+                raise
+            note = _BUNDLE_LIMITS if is_bundled_model else ""
+            mistakes = error.mistakes if isinstance(error, PlanError) else [str(error)]
+            raise PlanError([f"{mistake}{note}" for mistake in mistakes]) from error
+
+        if errors:
+            raise PlanError(errors)
+
+    def _set(self, **fields: Any) -> None:
+        """Replace fields of the frozen plan while it is being constructed."""
+        for name, value in fields.items():
+            object.__setattr__(self, name, value)
+
+    def _check_types(self) -> list[str]:
+        errors = checks.check_type("protocol", self.protocol, Protocol, "FedAvg(...)")
+        errors += checks.check_type("learner", self.learner, Learner, "Softmax(...)")
+        if self.privacy is not None:
+            errors += checks.check_type("privacy", self.privacy, Budget, "Privacy(epsilon=3)")
+        return errors + checks.check_aggregation_type(self.aggregation)
+
+    def _attach_code(self) -> list[str]:
+        """Resolve ``code`` to its digest, and bind the learner to the bundle. Return the errors."""
+        try:
+            code = resolve_code(self.code, self.bundle)
+            if code is not None and ("learner" not in self.protocol.uses or "layers" in self.inputs):
+                return ["code needs a protocol that trains a [learner], and no [inputs] layers"]
+            learner = bind_learner(self.learner, code)
+        except ConfigError as error:
+            return [str(error)]
+
+        if code is None:
+            self._set(bundle=None, learner=learner)
+        else:
+            self._set(code=code.digest, bundle=code.bundle, learner=learner)
+        return []
+
+    def _adapt_parts(self) -> None:
+        """Change the protocol and the aggregation as the privacy budget and the choice of constructions require."""
+        if self.published_constructions_only:  # before the budget, which depends on the accounting
+            self._select_published()
+
+        if self.privacy is not None:
+            self._set(**self.privacy.kept_by(self))
+
+        if self.published_constructions_only:  # the budget may have added stages
+            self._select_published()
+
+    def _select_published(self) -> None:
+        """Prefer published constructions, and raise ``ConfigError`` if the plan can still use another."""
+        parts = [select_published(part) for part in stages(self.aggregation)]
+        self._set(protocol=select_published(self.protocol))
+        self._set(aggregation=_compose(parts))
+
+        population = None if self.data is None else self.data.population
+        parties = max(population or 0, self.protocol.terms().cohort or 0)
+        unpublished = describe_unpublished(self.constructions, parties)
+        if unpublished:
+            raise ConfigError(f"published_constructions_only does not allow {unpublished}")
+
+    def _check_adapted_parts(self) -> list[str]:
+        """Let the final parts check each other, and give the pipeline the protocol's terms.
+
+        The parts raise ``ConfigError``; the plan's own errors are returned.
+        """
+        _compose(stages(self.aggregation))  # this checks the order of the stages
+
+        errors = []
+        roles = self.protocol.roles(self.learner, self.aggregation).values()
+        starts_from_model = any(role.starts and role.result is Params for role in roles)
+        if files_of(self.inputs) and not starts_from_model:
+            errors.append("[inputs] names a model file, but no party in this protocol starts from a model")
+
+        self.protocol.check_inputs(self.inputs)
+        terms = self.protocol.terms()
+        self.aggregation.check(terms)
+        if isinstance(self.aggregation, Pipeline):
+            self._set(aggregation=replace(self.aggregation, terms=terms))
+        return errors
+
+    @property
+    def constructions(self) -> tuple[Construction, ...]:
+        """The cryptographic and DP constructions that the plan can use, each with its maturity."""
+        return list_constructions(self.protocol, self.learner, self.aggregation, self.inputs)
+
+    @staticmethod
+    def load(path: str | Path, tables: Mapping[str, Any] | None = None) -> Plan:
+        """Read a TOML plan. The file may also contain the tables in :data:`~hansa.plan.BESIDE`.
+
+        Raises:
+            PlanError: the plan is invalid; the error lists every fault with its line.
+        """
+        from hansa.plan.parsing import load  # the parser constructs plans, so it imports this module
+
+        return load(path, tables or {})[0]
+
+    def to_toml(self, *, spelling: Spelling = "canonical") -> str:
+        """Return the plan as TOML text; loading it gives an equal plan, with the same digest.
+
+        Args:
+            spelling: ``"canonical"`` for text that older releases read too, or ``"standard"`` for people to read.
+
+        Raises:
+            ConfigError: ``spelling`` is neither.
+        """
+        choice("spelling", spelling, ("canonical", "standard"))
+        tables = plain(self)
+        return to_toml(to_standard(tables) if spelling == "standard" else tables)
+
+    @property
+    def digest(self) -> str:
+        """SHA-256 of the plan's canonical form, in hex: equal plans have equal digests."""
+        return digests.alias_digest(*self.digests)
+
+    @property
+    def digests(self) -> tuple[str, ...]:
+        """The digest, followed by any other that an earlier release gave this plan; each of them identifies it."""
+        table = plain(self)
+        former = digests.former_table(table)
+        if former == table:
+            return (digests.digest_table(table),)
+        return digests.digest_table(table), digests.digest_table(former)
+
+    @property
+    def hides_rows(self) -> bool:
+        """Whether the plan gives row-level DP, which requires that no row affects the features of another."""
+        return bool(self.protocol.promise) or ("learner" in self.protocol.uses and uses_dp_sgd(self.learner))
+
+    @property
+    def dp_unit(self) -> str:
+        """The smallest unit that the plan's noise protects: ``"example"``, ``"client"``, or empty without DP."""
+        if self.hides_rows:
+            return "example"
+        parts = stages(self.aggregation) if "aggregation" in self.protocol.uses else []
+        return "client" if any(isinstance(stage, Mechanism) for stage in parts) else ""
+
+    @property
+    def sends_histograms(self) -> bool:
+        """Whether the parties report their test scores as histograms, for the metric ``pooled_roc_auc``."""
+        metrics = getattr(self.learner, "metrics", None) or ()
+        return any(str(getattr(metric, "name", metric)).endswith("pooled_roc_auc") for metric in metrics)
+
+    def list_tensors(self, params: Params) -> list[TensorSpec]:
+        """Return each tensor of a model of this plan, such as ``run.params``, with its shape, dtype and role.
+
+        The protocol's personal layers count as local.
+        """
+        personal = self.protocol.list_personal_layers(self.learner, params.layout)
+        specs = list_tensors(self.learner, params)
+        return [replace(spec, role="local") if spec.name in personal else spec for spec in specs]
+
+    def with_seed(self, seed: int) -> Plan:
+        """Return the same plan with another seed."""
+        return replace(self, seed=seed)
+
+
+def _compose(parts: Sequence[Any]) -> Aggregation[Any, Any]:
+    """Return the pipeline of these stages, whose errors name them as a plan does."""
+    return compose(parts, [schema.display_name(type(part)) for part in parts])
