@@ -7,28 +7,26 @@ worker, they load data in a subprocess (``python -m hansa.deployment.doctor``), 
 from __future__ import annotations
 
 import asyncio
-import importlib
 import json
 import os
 import shutil
 import stat
-import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, Final, Literal, final
+from typing import Final, Literal, final
 
 from hansa import plan as plans
 from hansa.config import registry
 from hansa.core.escaping import printable
-from hansa.core.examples import LocalData, Shard
 from hansa.core.initial_model import SCHEME
 from hansa.deployment.client import credentials_at, is_free, listens_at
 from hansa.deployment.identity.certificates import BACKDATE, date
 from hansa.deployment.identity.credentials import Credentials, has_identity
+from hansa.deployment.load_checks import try_import, try_load
 from hansa.deployment.machine.gpus import find_missing_gpus, list_installed_gpus, select_gpus
 from hansa.deployment.machine.policy import ANY, describe_unbound, find_empty_allowlists
 from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits, NodeSettings, load_hub, load_node
@@ -48,8 +46,8 @@ from hansa.deployment.wire.events import explain_late_join
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.wire.versions import FEATURES, Peer
 from hansa.deployment.wire.waiting import describe_wait, find_waits, name_party
-from hansa.deployment.worker import binding
-from hansa.errors import ConfigError, HansaError, MissingExtra, StoreError, Unreachable, VersionMismatch, nearest
+from hansa.deployment.worker.binding import Binding
+from hansa.errors import ConfigError, HansaError, MissingExtra, StoreError, Unreachable, VersionMismatch
 
 Verdict = Literal["ok", "warning", "problem"]
 
@@ -59,8 +57,6 @@ MIN_FREE_BYTES: Final = 100 * 10**6
 """Minimum free disk space for any run, in bytes."""
 RECOMMENDED_FREE_BYTES: Final = 2 * 2**30
 """Free disk space that suffices for small runs, in bytes. Used if the owner has set no spool limit."""
-LOAD_TIMEOUT: Final = 120.0
-"""Timeout for loading one dataset, in seconds."""
 
 
 @final
@@ -134,10 +130,10 @@ def _check_home(home: Path) -> Iterator[Finding]:
         yield Finding("problem", "home", f"{home} is not a directory; check --home")
     elif info.st_uid != os.geteuid():
         yield Finding("problem", "home", f"{home} belongs to user {info.st_uid}; run this as that user")
-    elif info.st_mode & 0o077:
-        writable = info.st_mode & 0o022
-        text = f"others can {'write to' if writable else 'read'} {home}; run: chmod 700 {home}"
-        yield Finding("problem" if writable else "warning", "home", text)
+    elif info.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        yield Finding("problem", "home", f"others can write to {home}; run: chmod 700 {home}")
+    elif info.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+        yield Finding("warning", "home", f"others can read {home}; run: chmod 700 {home}")
     else:
         yield Finding("ok", "home", f"{home} is accessible only to its owner")
 
@@ -199,8 +195,10 @@ def _check_node(home: Path) -> Iterator[Finding]:
     yield _check_gpus(settings.limits.gpus)
     yield from _check_policy(settings)
     yield from _check_oidc(settings.oidc, home, settings.route)
-    code = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.allowlist)
-    yield from check_code([reference for reference in code if not reference.endswith("*")], "[policy] allowed_imports")
+
+    allowed = dict.fromkeys(reference for variant in settings.policy.variants for reference in variant.allowlist)
+    without_wildcards = [reference for reference in allowed if not reference.endswith("*")]
+    yield from check_code(without_wildcards, "[policy] allowed_imports")
 
     if (home / OTHER).exists():
         yield Finding(
@@ -213,9 +211,7 @@ def _check_node(home: Path) -> Iterator[Finding]:
     if restores:
         yield Finding("warning", "the hub's audit log", restores)
 
-    yield from _check_data(
-        {name: bound.plain() for name, bound in settings.data.items()}, True, settings.limits.data_load_timeout
-    )
+    yield from _check_data(settings.data, is_node=True, timeout=settings.limits.data_load_timeout)
     yield from _check_budgets(home, settings)
 
 
@@ -225,15 +221,13 @@ def _check_memory_limit(home: Path, memory: int) -> Iterator[Finding]:
 
     limit = f"{memory / 1e9:,.3g} GB per worker"
     reason = cgroups.read_fallback_reason(home)
-    if reason:
+    if reason is None:
+        yield Finding("ok", "memory", f"{limit}; the next start shows whether cgroups enforce it")
+    elif reason:
         text = f"{limit} limited address space (RLIMIT_AS) at the last start, because {reason}. {cgroups.REMEDY}"
         yield Finding("warning", "memory", text)
     else:
-        if reason is None:
-            how = "; the next start shows whether cgroups enforce it"
-        else:
-            how = ", by cgroups at the last start"
-        yield Finding("ok", "memory", limit + how)
+        yield Finding("ok", "memory", f"{limit}, by cgroups at the last start")
 
 
 def _check_oidc(
@@ -288,8 +282,10 @@ def _check_budgets(home: Path, settings: NodeSettings) -> Iterator[Finding]:
             continue
 
         level: Verdict = "ok" if balance.epsilon < limit and not balance.unbudgeted else "warning"
-        total = f"cumulative epsilon {balance.epsilon:.3g}, budget {limit:g}"
-        yield Finding(level, f"privacy.{name}", ", ".join(filter(None, (total, balance.qualify()))))
+        text = f"cumulative epsilon {balance.epsilon:.3g}, budget {limit:g}"
+        if balance.qualify():
+            text += f", {balance.qualify()}"
+        yield Finding(level, f"privacy.{name}", text)
 
 
 def _check_policy(settings: NodeSettings) -> Iterator[Finding]:
@@ -301,12 +297,13 @@ def _check_policy(settings: NodeSettings) -> Iterator[Finding]:
         return
 
     for variant in policy.variants:
-        if variant.approval == "manual":
+        if variant.approvers:
+            approval_text = f"each run waits for {' and '.join(variant.approvers)}: hansa approve"
+        elif variant.approval == "manual":
             approval_text = "each run waits for hansa approve"
         else:
             approval_text = "allowed runs start without approval"
-        if variant.approvers:
-            approval_text = f"each run waits for {' and '.join(variant.approvers)}: hansa approve"
+
         datasets = f" {', '.join(variant.protocols)} on {', '.join(variant.data)}" if policy.rules else ""
         yield Finding("ok", "policy", f"{', '.join(variant.submitters)} may submit{datasets}; {approval_text}")
 
@@ -352,41 +349,17 @@ def check_code(references: Sequence[str], about: str, folder: Path | None = None
     for reference in references:
         if reference.startswith(SCHEME):
             continue
-        result = _run_in_subprocess({"code": reference, "folder": None if folder is None else str(folder.resolve())})
-        yield Finding("problem" if result["failed"] else "ok", about, f"{reference}: {result['text']}")
+        result = try_import(reference, folder)
+        yield Finding("problem" if result.failed else "ok", about, f"{reference}: {result.text}")
 
 
-def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None = LOAD_TIMEOUT) -> Mapping[str, Any]:
-    """Run a check in a subprocess, and return its result or a description of how it failed."""
-    try:
-        process = subprocess.run(
-            [sys.executable, "-m", "hansa.deployment.doctor"],
-            input=json.dumps(request),
-            capture_output=True,
-            text=True,
-            timeout=timeout,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        return {"failed": True, "text": f"loading timed out after {timeout:g} s; a run would stall on it too"}
-
-    lines = process.stdout.strip().splitlines()
-    if not lines:
-        last_line = (process.stderr.strip().splitlines() or [f"status {process.returncode}"])[-1]
-        return {"failed": True, "text": f"the loader process exited: {last_line[:300]}"}
-
-    answer: Mapping[str, Any] = json.loads(lines[-1])
-    return answer
-
-
-def _check_data(
-    bindings: Mapping[str, Mapping[str, Any]], many: bool, reading: float | None = None
-) -> Iterator[Finding]:
-    if not bindings and many:
+def _check_data(bindings: Mapping[str, Binding], *, is_node: bool, timeout: float | None = None) -> Iterator[Finding]:
+    if is_node and not bindings:
         yield Finding("warning", "data", "no dataset is bound; a run that needs data cannot use this node")
-    for name, table in bindings.items():
-        result = _run_in_subprocess({"binding": table, "many": many}, reading)
-        yield Finding("problem" if result["failed"] else "ok", f"data.{name}", result["text"])
+
+    for name, binding in bindings.items():
+        result = try_load(binding.plain(), is_node, timeout)
+        yield Finding("problem" if result.failed else "ok", f"data.{name}", result.text)
 
 
 def _check_local_hub(home: Path) -> Iterator[Finding]:
@@ -420,13 +393,16 @@ def _check_local_hub(home: Path) -> Iterator[Finding]:
         yield Finding("warning", "address", text)
 
     yield from _check_port(home, settings)
-    yield from _check_data({name: bound.plain() for name, bound in settings.data.items()}, many=False)
+    yield from _check_data(settings.data, is_node=False)
 
 
 def _check_port(home: Path, settings: HubSettings) -> Iterator[Finding]:
     """Check whether the hub is running, and if not, whether its port is free."""
+    address = settings.listen
     last = listens_at(home)
-    address = settings.listen if settings.listen.port or last is None else Address(settings.listen.host, last.port)
+    if not address.port and last is not None:  # with port 0, the hub reuses its last port
+        address = Address(address.host, last.port)
+
     if not address.port or is_free(address):
         yield Finding("ok", "port", f"the hub is not running, and {settings.listen} is free")
         return
@@ -467,20 +443,19 @@ def _check_remote_hub(credentials: Credentials) -> Iterator[Finding]:
         try:
             greeting = asyncio.run(_greet(credentials, address))
         except HansaError as error:
-            hint = f"; if its address has changed, edit {credentials.home / 'identity' / 'hub.json'}"
-            text = (
-                f"{error}{hint if isinstance(error, Unreachable) and Dialer(address, credentials.route).direct else ''}"
-            )
+            text = str(error)
+            if isinstance(error, Unreachable) and Dialer(address, credentials.route).direct:
+                text += f"; if its address has changed, edit {credentials.home / 'identity' / 'hub.json'}"
             yield Finding("problem", f"hub {address}", text)
             continue
 
         proxy = Dialer(address, credentials.route).proxy
-        yield Finding(
-            "ok",
-            f"hub {address}",
-            f"reachable{f' through {proxy}' if proxy else ''}, federation '{greeting.federation}', authenticated as {greeting.kind} '{greeting.name}'",
-        )
-        yield from _check_greeting(greeting)
+        route = f" through {proxy}" if proxy else ""
+        identity = f"{greeting.kind} '{greeting.name}'"
+        text = f"reachable{route}, federation '{greeting.federation}', authenticated as {identity}"
+        yield Finding("ok", f"hub {address}", text)
+        yield _check_clock(greeting)
+        yield _check_versions(greeting)
 
 
 def _check_clock_via_hub(home: Path, reported: str) -> Iterator[Finding]:
@@ -517,146 +492,89 @@ async def _greet(credentials: Credentials, address: str) -> api.Greeting:
     raise await diagnose_member(credentials, address)
 
 
-def _check_greeting(greeting: api.Greeting) -> Iterator[Finding]:
+def _check_clock(greeting: api.Greeting) -> Finding:
     skew = greeting.time - time.time()
-    text = f"the hub's clock is {abs(skew):,.0f} s {'ahead of' if skew > 0 else 'behind'} this one"
-    if abs(skew) > BACKDATE:
-        yield Finding("problem", "clock", f"{text}, so certificates are rejected; synchronize both with NTP")
-    elif abs(skew) > MAX_CLOCK_SKEW:
-        yield Finding("warning", "clock", f"{text}; synchronize both with NTP")
-    else:
-        yield Finding("ok", "clock", f"within {MAX_CLOCK_SKEW:g} s of the hub's")
+    direction = "ahead of" if skew > 0 else "behind"
+    text = f"the hub's clock is {abs(skew):,.0f} s {direction} this one"
 
+    if abs(skew) > BACKDATE:
+        return Finding("problem", "clock", f"{text}, so certificates are rejected; synchronize both with NTP")
+    if abs(skew) > MAX_CLOCK_SKEW:
+        return Finding("warning", "clock", f"{text}; synchronize both with NTP")
+    return Finding("ok", "clock", f"within {MAX_CLOCK_SKEW:g} s of the hub's")
+
+
+def _check_versions(greeting: api.Greeting) -> Finding:
     release = Peer(greeting.software, greeting.protocol).release
-    versions_text = f"the hub has Hansa {release} and speaks {greeting.oldest} to {greeting.protocol}"
-    missing = " and ".join(feature for protocol, (feature, _) in FEATURES.items() if protocol > greeting.protocol)
+    hub = f"the hub has Hansa {release} and speaks {greeting.oldest} to {greeting.protocol}"
+    local = f"this one ({packets.SOFTWARE})"
+
     if greeting.protocol < packets.OLDEST:
-        yield Finding(
-            "problem",
-            "versions",
-            f"{versions_text}, this one ({packets.SOFTWARE}) needs {packets.OLDEST}; the hub must be upgraded",
-        )
-    elif greeting.oldest > packets.PROTOCOL:
-        yield Finding(
-            "problem",
-            "versions",
-            f"{versions_text}, this one ({packets.SOFTWARE}) {packets.PROTOCOL}; upgrade Hansa here",
-        )
-    elif missing:
-        yield Finding(
-            "warning",
-            "versions",
-            f"{versions_text}; nodes of {packets.SOFTWARE} refuse {missing} until the hub is upgraded",
-        )
-    else:
-        yield Finding("ok", "versions", versions_text)
+        return Finding("problem", "versions", f"{hub}, {local} needs {packets.OLDEST}; the hub must be upgraded")
+    if greeting.oldest > packets.PROTOCOL:
+        return Finding("problem", "versions", f"{hub}, {local} {packets.PROTOCOL}; upgrade Hansa here")
+
+    missing = [feature for protocol, (feature, _) in FEATURES.items() if protocol > greeting.protocol]
+    if missing:
+        text = f"{hub}; nodes of {packets.SOFTWARE} refuse {' and '.join(missing)} until the hub is upgraded"
+        return Finding("warning", "versions", text)
+    return Finding("ok", "versions", hub)
 
 
 def post_mortem(run: api.RunView, events: Sequence[api.Event]) -> Iterator[Finding]:
     """Yield a run's problems, each with its party or round and a remedy."""
-    for seat in run.participants:
-        if seat.answer == "refused":
-            yield Finding("warning", seat.party, f"refused: {seat.reason}; contact its owner")
-        elif run.status == "running" and seat.answer != "accepted":
-            yield Finding("warning", seat.party, f"the run started without it; {explain_late_join(run.run)}")
-        elif run.ended and not seat.answer:
-            yield Finding("warning", seat.party, seat.reason or "did not answer; on that node, run: hansa doctor")
+    yield from _check_participants(run)
+    yield from _check_events(run, events)
+    yield _check_outcome(run)
+
+
+def _check_participants(run: api.RunView) -> Iterator[Finding]:
+    """Yield the parties that take no part in a run, and the nodes at which it waits for a person."""
+    for participant in run.participants:
+        party = participant.party
+        if participant.answer == "refused":
+            yield Finding("warning", party, f"refused: {participant.reason}; contact its owner")
+        elif run.status == "running" and participant.answer != "accepted":
+            yield Finding("warning", party, f"the run started without it; {explain_late_join(run.run)}")
+        elif run.ended and not participant.answer:
+            yield Finding("warning", party, participant.reason or "did not answer; on that node, run: hansa doctor")
 
     advice = {
         "approval": f"its owner has not answered; on that node, run: hansa approve {run.run}",
         "offline": "it is not connected; on that node, run: hansa doctor",
     }
     for wait in find_waits(run):
-        yield from (Finding("warning", node, advice[wait.reason]) for node in wait.nodes if wait.reason in advice)
+        if wait.reason in advice:
+            for node in wait.nodes:
+                yield Finding("warning", node, advice[wait.reason])
 
+
+def _check_events(run: api.RunView, events: Sequence[api.Event]) -> Iterator[Finding]:
+    """Yield the failures, the rejected messages and the rounds' notes."""
     for event in events:
         if event.kind in ("trouble", "refused"):
-            location = f"{event.party}{'' if event.round is None else f', round {event.round}'}"
+            location = event.party
+            if event.round is not None:
+                location += f", round {event.round}"
             yield Finding("warning", location or run.run, event.text)
         elif event.kind == "round" and event.text:
             yield Finding("warning", f"round {event.round}", event.text)
 
+
+def _check_outcome(run: api.RunView) -> Finding:
     if run.status in ("failed", "stopped"):
-        where = f"{name_party(run, run.party)}: " if run.party else ""
-        remedy = run.remedy or f"resume from its last checkpoint with: hansa resume {run.run}"
         verdict: Verdict = "problem" if run.status == "failed" else "warning"
-        yield Finding(verdict, f"run {run.run}", f"{run.status}: {where}{run.cause}; {remedy}")
-    else:
-        rounds = "" if run.round is None else f" at round {run.round}{f' of {run.rounds}' if run.rounds else ''}"
-        yield Finding("ok", f"run {run.run}", "; ".join(filter(None, [f"{run.status}{rounds}", describe_wait(run)])))
+        location = f"{name_party(run, run.party)}: " if run.party else ""
+        remedy = run.remedy or f"resume from its last checkpoint with: hansa resume {run.run}"
+        return Finding(verdict, f"run {run.run}", f"{run.status}: {location}{run.cause}; {remedy}")
 
+    text = run.status
+    if run.round is not None:
+        text += f" at round {run.round}"
+        if run.rounds:
+            text += f" of {run.rounds}"
 
-def _load(request: Mapping[str, Any]) -> dict[str, Any]:
-    """Load a data binding in this process, and return its example counts."""
-    try:
-        shard = binding.load(binding.read(request["binding"]), bool(request["many"]), lazy="unless in memory")
-        if isinstance(shard.train, LocalData):
-            return _describe_lazy(shard)
-    except HansaError as error:
-        return {"failed": True, "text": " ".join(str(error).split())}
-
-    train = shard.train
-    test = shard.test
-    examples = train if len(train) else test
-    if not len(examples):
-        return {"failed": True, "text": "no examples; check the file and the test fraction"}
-
-    shape = "x".join(str(size) for size in examples.x.shape[1:]) or "1"
-    return {"failed": False, "text": f"{len(train):,} training and {len(test):,} test examples of {shape} features"}
-
-
-def _describe_lazy(shard: Shard) -> dict[str, Any]:
-    """Count lazy data, and read the first item of each part."""
-    counts = []
-    for split, data in (("training", shard.train), ("test", shard.test)):
-        if not isinstance(data, LocalData):
-            continue
-
-        if not data.has_loader:
-            path = data.options.get("path", "")
-            if os.path.isabs(path) and not os.path.exists(path):
-                return {"failed": True, "text": f"{path} does not exist"}
-            return {"failed": False, "text": "options for your own program, which reads the data itself"}
-
-        try:
-            next(iter(data.open()), None)
-        except Exception as error:  # the user's loader may raise anything
-            return {"failed": True, "text": f"reading {split} data raised {type(error).__name__}: {error}"}
-
-        counts.append(f"{len(data):,} {split}" if data.has_size else f"a stream of {split}")
-
-    classes = f" of {len(shard.classes)} classes" if shard.classes else ""
-    return {
-        "failed": not len(shard.train) + len(shard.test),
-        "text": f"{' and '.join(counts)} examples{classes}, read lazily",
-    }
-
-
-def _import(request: Mapping[str, Any]) -> dict[str, Any]:
-    """Import an object in this process and report its source file, or locate a pretrained model."""
-    if request["code"].startswith(registry.PRETRAINED):
-        try:
-            from hansa.learners import LoRA
-
-            return {"failed": False, "text": f"found, a model of kind {LoRA(base=request['code']).kind()}"}
-        except HansaError as error:
-            return {"failed": True, "text": " ".join(str(error).split())}
-
-    if request["folder"] is not None:
-        sys.path.append(request["folder"])
-
-    module, _, name = request["code"].partition(":")
-    try:
-        loaded = importlib.import_module(module)
-    except Exception as error:
-        text = f"{type(error).__name__}: {' '.join(str(error).split())}"
-        return {"failed": True, "text": f"its module cannot be imported: {text}; install it, or correct the name"}
-
-    if name not in vars(loaded):
-        return {"failed": True, "text": f"{module} has no such name; {nearest(name, [*vars(loaded)])}"}
-    return {"failed": False, "text": f"imported from {loaded.__file__ or 'Python itself'}"}
-
-
-if __name__ == "__main__":
-    check = json.load(sys.stdin)
-    print(json.dumps(_import(check) if "code" in check else _load(check)))  # noqa: T201
+    wait = describe_wait(run)
+    if wait:
+        text += f"; {wait}"
+    return Finding("ok", f"run {run.run}", text)

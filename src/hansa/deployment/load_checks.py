@@ -1,0 +1,154 @@
+"""The checks of ``hansa doctor`` that load a dataset or import a user's code.
+
+Either may hang, crash or exhaust the memory, so each runs in a subprocess: this module, run as a script. It reads one
+JSON request from its standard input, and prints a :class:`LoadResult` as its last line.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from hansa.config import registry
+from hansa.core.examples import LocalData, Shard
+from hansa.deployment.worker import binding
+from hansa.errors import HansaError, nearest
+
+IMPORT_TIMEOUT: Final = 120.0
+"""Timeout for importing one object, in seconds."""
+
+
+class LoadResult(NamedTuple):
+    """Whether a check failed, and a description of what it found."""
+
+    failed: bool
+    text: str
+
+
+def try_import(reference: str, folder: Path | None) -> LoadResult:
+    """Check that a ``"package.module:Name"`` reference can be imported, also from ``folder``."""
+    search_path = None if folder is None else str(folder.resolve())
+    return _run_in_subprocess({"code": reference, "folder": search_path}, IMPORT_TIMEOUT)
+
+
+def try_load(table: Mapping[str, Any], is_node: bool, timeout: float | None) -> LoadResult:
+    """Check that a data binding of a node, or else of the hub, can be loaded."""
+    return _run_in_subprocess({"binding": table, "is_node": is_node}, timeout)
+
+
+def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None) -> LoadResult:
+    try:
+        process = subprocess.run(
+            [sys.executable, "-m", "hansa.deployment.load_checks"],
+            input=json.dumps(request),
+            capture_output=True,
+            text=True,
+            timeout=timeout,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        return LoadResult(True, f"loading timed out after {timeout:g} s; a run would stall on it too")
+
+    # The user's code may print too, so only the last line is the result.
+    lines = process.stdout.strip().splitlines()
+    if lines:
+        return LoadResult(**json.loads(lines[-1]))
+
+    error_lines = process.stderr.strip().splitlines()
+    reason = error_lines[-1] if error_lines else f"status {process.returncode}"
+    return LoadResult(True, f"the loader process exited: {reason[:300]}")
+
+
+# The subprocess.
+
+
+def _load(table: Mapping[str, Any], is_node: bool) -> LoadResult:
+    """Load a data binding, and count its examples."""
+    try:
+        shard = binding.load(binding.read(table), is_node, lazy="unless in memory")
+        if isinstance(shard.train, LocalData):
+            return _describe_lazy(shard)
+    except HansaError as error:
+        return LoadResult(True, _to_one_line(error))
+
+    train = shard.train
+    test = shard.test
+    examples = train if len(train) else test
+    if not len(examples):
+        return LoadResult(True, "no examples; check the file and the test fraction")
+
+    shape = "x".join(str(size) for size in examples.x.shape[1:]) or "1"
+    return LoadResult(False, f"{len(train):,} training and {len(test):,} test examples of {shape} features")
+
+
+def _describe_lazy(shard: Shard) -> LoadResult:
+    """Count lazy data, and read the first item of each split."""
+    counts = []
+    for split, data in (("training", shard.train), ("test", shard.test)):
+        if not isinstance(data, LocalData):
+            continue
+
+        if not data.has_loader:
+            path = data.options.get("path", "")
+            if os.path.isabs(path) and not os.path.exists(path):
+                return LoadResult(True, f"{path} does not exist")
+            return LoadResult(False, "options for your own program, which reads the data itself")
+
+        try:
+            next(iter(data.open()), None)
+        except Exception as error:  # the user's loader may raise anything
+            return LoadResult(True, f"reading {split} data raised {type(error).__name__}: {error}")
+
+        counts.append(f"{len(data):,} {split}" if data.has_size else f"a stream of {split}")
+
+    is_empty = len(shard.train) + len(shard.test) == 0
+    classes = f" of {len(shard.classes)} classes" if shard.classes else ""
+    return LoadResult(is_empty, f"{' and '.join(counts)} examples{classes}, read lazily")
+
+
+def _import(reference: str, folder: str | None) -> LoadResult:
+    """Import an object and report its source file, or locate a pretrained model."""
+    if reference.startswith(registry.PRETRAINED):
+        try:
+            from hansa.learners import LoRA
+
+            return LoadResult(False, f"found, a model of kind {LoRA(base=reference).kind()}")
+        except HansaError as error:
+            return LoadResult(True, _to_one_line(error))
+
+    if folder is not None:
+        sys.path.append(folder)
+
+    module_name, _, name = reference.partition(":")
+    try:
+        module = importlib.import_module(module_name)
+    except Exception as error:
+        reason = f"{type(error).__name__}: {_to_one_line(error)}"
+        return LoadResult(True, f"its module cannot be imported: {reason}; install it, or correct the name")
+
+    if name not in vars(module):
+        return LoadResult(True, f"{module_name} has no such name; {nearest(name, vars(module))}")
+    return LoadResult(False, f"imported from {module.__file__ or 'Python itself'}")
+
+
+def _to_one_line(error: Exception) -> str:
+    return " ".join(str(error).split())
+
+
+def _main() -> None:
+    request = json.load(sys.stdin)
+    if "code" in request:
+        result = _import(request["code"], request["folder"])
+    else:
+        result = _load(request["binding"], request["is_node"])
+    print(json.dumps(result._asdict()))  # noqa: T201
+
+
+if __name__ == "__main__":
+    _main()
