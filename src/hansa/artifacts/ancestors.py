@@ -25,10 +25,15 @@ def trace_run(folder: Path, name: str = "") -> tuple[Ancestor, ...]:
 
 def list_lineage(run: SavedRun | None, name: str) -> tuple[Ancestor, ...]:
     """Return the ancestors of a run, and then the run itself, under ``name``."""
-    if run is None or (statement := run.statement) is None:
+    statement = None if run is None else run.statement
+    if run is None or statement is None:
         return (make_unknown(name),)
-    key = str(run.table("settings").get("run") or make_key(run.status.get("digest"), run.status.get("began")))
-    return statement.pass_on(name, key, fingerprint_source(statement.settings) if run.virtual else ())
+
+    # A networked run has an ID, and a simulated one does not.
+    run_id = run.table("settings").get("run")
+    key = str(run_id or make_key(run.status.get("digest"), run.status.get("began")))
+    fingerprints = fingerprint_source(statement.settings) if run.virtual else ()
+    return statement.pass_on(name, key, fingerprints)
 
 
 def make_key(digest: object, began: object) -> str:
@@ -39,13 +44,17 @@ def make_key(digest: object, began: object) -> str:
 def fingerprint_source(settings: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the fingerprint of the ``[data]`` sources in a plan's tables. It does not depend on their content."""
     data = settings.get("data")
-    sources = (data.get("source") or data.get("roles")) if isinstance(data, Mapping) else None
-    if isinstance(data, Mapping) and data.get("sites"):
-        sources = [sources, data["sites"]]
+    if not isinstance(data, Mapping):
+        return ()
 
-    if sources:
-        return (f"source:{sha256(json.dumps(sources, sort_keys=True).encode()).hexdigest()[:16]}",)
-    return ()
+    sources = data.get("source") or data.get("roles")
+    if data.get("sites"):
+        sources = [sources, data["sites"]]
+    if not sources:
+        return ()
+
+    digest = sha256(json.dumps(sources, sort_keys=True).encode()).hexdigest()
+    return (f"source:{digest[:16]}",)
 
 
 def trace_file(path: Path, runs: Path) -> tuple[Ancestor, ...]:
@@ -55,7 +64,8 @@ def trace_file(path: Path, runs: Path) -> tuple[Ancestor, ...]:
     for folder in (path.parent, *_list_folders(runs)):
         for model in (folder / model_file.FILE, folder / model_file.BEST):
             with contextlib.suppress(OSError, ConfigError):
-                if model.stat().st_size == size and content_of(model) == content and _read(folder) is not None:
+                is_same_file = model.stat().st_size == size and content_of(model) == content
+                if is_same_file and _read(folder) is not None:
                     return trace_run(folder)
 
     with path.open("rb") as file:
@@ -76,14 +86,21 @@ def trace_input(plan: Plan, name: str, runs: Path) -> tuple[Ancestor, ...]:
 
 def trace_plan(plan: Plan, runs: Path) -> list[Ancestor]:
     """Return the ancestors that a run of ``plan`` would have."""
-    inherited = [ancestor for name in select_data_inputs(plan.inputs) for ancestor in trace_input(plan, name, runs)]
-    return [*inherited, *trace_selection(plan, runs)]
+    ancestors: list[Ancestor] = []
+    for name in select_data_inputs(plan.inputs):
+        ancestors += trace_input(plan, name, runs)
+    return ancestors + trace_selection(plan, runs)
 
 
 def trace_trials(search: Path) -> list[Ancestor]:
     """Return the lineage of all trials in a search folder."""
+    # Sorting by length first puts trial-2 before trial-10.
     trials = sorted(search.glob("trial-*"), key=lambda folder: (len(folder.name), folder.name))
-    return [ancestor for folder in trials for ancestor in trace_run(folder, f"{search.resolve().name}/{folder.name}")]
+
+    ancestors: list[Ancestor] = []
+    for folder in trials:
+        ancestors += trace_run(folder, f"{search.resolve().name}/{folder.name}")
+    return ancestors
 
 
 def trace_selection(plan: Plan, runs: Path) -> list[Ancestor]:
@@ -95,18 +112,29 @@ def trace_selection(plan: Plan, runs: Path) -> list[Ancestor]:
     if plan.data is not None and plan.data.folder is not None and (plan.data.folder / "best.toml").is_file():
         searches.add(plan.data.folder.resolve())
 
-    settings = _select_tuned(plain(plan, defaults=True)) if searches else ""
-    return [
-        ancestor for search in sorted(searches) if _has_tried(search, settings) for ancestor in trace_trials(search)
-    ]
+    if not searches:
+        return []
+
+    settings = _select_tuned(plain(plan, defaults=True))
+    ancestors: list[Ancestor] = []
+    for search in sorted(searches):
+        if _has_tried(search, settings):
+            ancestors += trace_trials(search)
+    return ancestors
 
 
 def _has_tried(search: Path, settings: str) -> bool:
-    trials = (run.statement for folder in search.glob("trial-*") if (run := _read(folder)) is not None)
-    return any(statement is not None and _select_tuned(statement.settings) == settings for statement in trials)
+    """Return whether a trial of the search had the ``settings``, which are in the form of :func:`_select_tuned`."""
+    for folder in search.glob("trial-*"):
+        run = _read(folder)
+        statement = None if run is None else run.statement
+        if statement is not None and _select_tuned(statement.settings) == settings:
+            return True
+    return False
 
 
 def _select_tuned(settings: Mapping[str, Any]) -> str:
+    """Return the tables that a search can tune, and the data's fingerprint, as text that can be compared."""
     tables = [settings.get(name) for name in ("protocol", "learner", "aggregation", "privacy")]
     return json.dumps([*tables, fingerprint_source(settings)], sort_keys=True, default=str)
 

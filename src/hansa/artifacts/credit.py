@@ -41,10 +41,9 @@ def total_credits(records: Sequence[RoundRecord]) -> list[TotalCredit]:
         for party, credit in record.credits.items():
             by_party.setdefault(party, []).append(credit)
 
-    totals = [
-        TotalCredit(
-            party, len(per_round), sum(entry.value for entry in per_round), hypot(*(entry.error for entry in per_round))
-        )
-        for party, per_round in by_party.items()
-    ]
+    totals = []
+    for party, per_round in by_party.items():
+        value = sum(credit.value for credit in per_round)
+        error = hypot(*(credit.error for credit in per_round))
+        totals.append(TotalCredit(party=party, rounds=len(per_round), value=value, error=error))
     return sorted(totals, key=lambda entry: (-entry.value, entry.party))

@@ -93,7 +93,9 @@ class _LazyTable(Mapping[str, V]):
 
 
 def _lazy_table(raw: msgspec.Raw | None, decode: Callable[[msgspec.Raw], dict[str, V]]) -> Mapping[str, V]:
-    return {} if raw is None or len(raw) == len("{}") else _LazyTable(raw, decode)
+    if raw is None or len(raw) == len("{}"):
+        return {}
+    return _LazyTable(raw, decode)
 
 
 def _parse_line(line: bytes) -> RoundRecord | None:
@@ -192,8 +194,11 @@ def _parse_metrics(data: object) -> dict[str, float]:
     """Convert a table of metrics to floats, mapping null to NaN and dropping non-numeric values."""
     if not isinstance(data, dict):
         return {}
-    return {
-        name: math.nan if (number := finite(value)) is None else number
-        for name, value in data.items()
-        if value is None or (isinstance(value, float | int) and not isinstance(value, bool))
-    }
+
+    metrics = {}
+    for name, value in data.items():
+        is_number = isinstance(value, float | int) and not isinstance(value, bool)
+        if is_number or value is None:
+            number = finite(value)
+            metrics[name] = math.nan if number is None else number
+    return metrics

@@ -65,21 +65,19 @@ def write(folder: Path, party: str, state: Message) -> Path | None:
     if not model_digest:
         return None
 
-    tensors = dict[str, Array]()
-    text = msgspec.json.encode(_to_jsonable(state, "", tensors)).decode()
+    tensors: dict[str, Array] = {}
+    fields = _to_jsonable(state, "", tensors)
+    metadata = {
+        "format": "pt",
+        "hansa.party": party,
+        "hansa.whole": model_digest.hex(),
+        "hansa.kind": type(state).tag,
+        "hansa.part": msgspec.json.encode(fields).decode(),
+        TENSORS_KEY: formats.PART.marker,
+    }
+
     written = path(folder, party)
-    model_file.save(
-        written,
-        tensors,
-        {
-            "format": "pt",
-            "hansa.party": party,
-            "hansa.whole": model_digest.hex(),
-            "hansa.kind": type(state).tag,
-            "hansa.part": text,
-            TENSORS_KEY: formats.PART.marker,
-        },
-    )
+    model_file.save(written, tensors, metadata)
 
     return written
 
@@ -101,10 +99,10 @@ def read(file: Path, kinds: Iterable[type[Message]]) -> tuple[str, Message]:
             tensors = {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118 - no mapping
 
         party = metadata["hansa.party"]
-        kind = {kind.tag: kind for kind in kinds}[metadata["hansa.kind"]]
-        part = msgspec.json.decode(
-            metadata["hansa.part"], type=kind, strict=False, dec_hook=_TensorResolver(tensors).resolve
-        )
+        kinds_by_tag = {kind.tag: kind for kind in kinds}
+        kind = kinds_by_tag[metadata["hansa.kind"]]
+        resolver = _TensorResolver(tensors)
+        part = msgspec.json.decode(metadata["hansa.part"], type=kind, strict=False, dec_hook=resolver.resolve)
         _check_part(part, party, metadata["hansa.whole"])
     except DataError as error:
         raise ConfigError(f"{file} was modified: {error}; restore the run's original file") from None
@@ -124,16 +122,16 @@ def read_all(folder: Path, kinds: Iterable[type[Message]]) -> dict[str, Message]
     Raises:
         ConfigError: as for :func:`read`, or the parts belong to different models.
     """
-    parts = dict[str, Message]()
-    first = ("", b"")
+    parts: dict[str, Message] = {}
     for file in sorted(folder.glob(PATTERN)):
         party, part = read(file, kinds)
-        first = first if parts else (party, get_model_digest(part))
-        if get_model_digest(part) != first[1]:
-            raise ConfigError(
-                f"{folder} holds parts of two models: '{first[0]}' and '{party}' were not trained together"
-            )
         parts[party] = part
+
+        first_party = next(iter(parts))
+        if get_model_digest(part) != get_model_digest(parts[first_party]):
+            raise ConfigError(
+                f"{folder} holds parts of two models: '{first_party}' and '{party}' were not trained together"
+            )
 
     return parts
 
@@ -164,10 +162,13 @@ def _to_jsonable(value: Any, name: str, tensors: dict[str, Array]) -> Any:
     if isinstance(value, list | tuple):
         return [_to_jsonable(item, f"{name}.{index}", tensors) for index, item in enumerate(value)]
 
-    value = value.item() if isinstance(value, np.generic) else value
+    if isinstance(value, np.generic):
+        value = value.item()
 
     # JSON has no NaN or infinity, so non-finite values such as a diverged loss are stored as strings.
-    return str(value) if isinstance(value, float) and not math.isfinite(value) else value
+    if isinstance(value, float) and not math.isfinite(value):
+        return str(value)
+    return value
 
 
 class _TensorResolver:
@@ -178,7 +179,6 @@ class _TensorResolver:
 
     def resolve(self, expected: type, value: Any) -> Any:
         if expected is Params:
-            return model_file.build_params(
-                value, [self._tensors[f"{value['prefix']}.{name}"] for name in value["names"]]
-            )
+            tensors = [self._tensors[f"{value['prefix']}.{name}"] for name in value["names"]]
+            return model_file.build_params(value, tensors)
         return Tensor(self._tensors[value])

@@ -35,19 +35,26 @@ class SavedStates:
 
 def write(folder: Path, states: Mapping[str, Message]) -> None:
     """Stream the states to the run folder without copying them in memory."""
-    states = {party: state for party, state in states.items() if part_file.write(folder, party, state) is None}
-    if not states:
+    other_states = {}
+    for party, state in states.items():
+        part_path = part_file.write(folder, party, state)
+        if part_path is None:
+            other_states[party] = state
+    if not other_states:
         return
 
     temporary = folder / f"{FILE}.new"
     with temporary.open("wb") as file:
         file.write(formats.STATES.header())
-        for party, state in states.items():
+        for party, state in other_states.items():
             pieces = parts(state)
             name = party.encode()
-            size = sum(map(len, pieces))
-            head = _ENTRY.pack(len(name), size) + name
-            file.writelines((head, bytes(_padding(len(head))), *pieces, bytes(_padding(size))))
+            frame_size = sum(map(len, pieces))
+            head = _ENTRY.pack(len(name), frame_size) + name
+
+            file.write(head + bytes(_padding(len(head))))
+            file.writelines(pieces)
+            file.write(bytes(_padding(frame_size)))
 
     replace_file(temporary, folder / FILE)
 
@@ -79,10 +86,14 @@ def read(folder: Path, kinds: Iterable[type[Message]]) -> SavedStates:
     try:
         while offset < len(view):
             name_size, frame_size = _ENTRY.unpack_from(view, offset)
-            end = offset + _ENTRY.size + name_size
-            party, start = str(view[end - name_size : end], "utf-8"), end + _padding(end)
-            states[party] = decode(view[start : start + frame_size], accepted)
-            offset = start + frame_size + _padding(frame_size)
+            name_start = offset + _ENTRY.size
+            name_end = name_start + name_size
+            frame_start = name_end + _padding(name_end)
+            frame_end = frame_start + frame_size
+
+            party = str(view[name_start:name_end], "utf-8")
+            states[party] = decode(view[frame_start:frame_end], accepted)
+            offset = frame_end + _padding(frame_size)
     except (struct.error, UnicodeDecodeError, MessageError) as error:
         raise ConfigError(f"{folder / FILE} is damaged: {error}") from None
 
@@ -100,11 +111,11 @@ def find_run_folder(runs: Path, name: str) -> Path:
     Raises:
         ConfigError: no complete run of this name has a folder.
     """
-    numbered = {
-        int(name_match[1]): path
-        for path in runs.glob(f"{name}-*")
-        if (name_match := re.fullmatch(re.escape(name) + r"-(\d+)", path.name)) and path.is_dir()
-    }
+    numbered = {}
+    for path in runs.glob(f"{name}-*"):
+        match = re.fullmatch(re.escape(name) + r"-(\d+)", path.name)
+        if match and path.is_dir():
+            numbered[int(match[1])] = path
     if (runs / name).is_dir():
         candidates = [runs / name]
     else:

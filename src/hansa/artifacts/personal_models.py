@@ -21,6 +21,7 @@ from hansa.plan import Plan
 FETCHED: Final = "personal.safetensors"
 PATTERN: Final = "personal-*.safetensors"
 _PROBED_PARTIES: Final = 3
+"""The number of parties whose states :func:`has_any` tries, since assembling a model for each would take long."""
 
 
 @runtime_checkable
@@ -58,15 +59,21 @@ def find_file(folder: Path, party: str) -> Path | None:
 
 def find_server_state(states: Mapping[str, Message]) -> HoldsModel | None:
     """Return the state that holds the global model."""
-    return next((state for state in states.values() if isinstance(state, HoldsModel)), None)
+    for state in states.values():
+        if isinstance(state, HoldsModel):
+            return state
+    return None
 
 
 def assemble(roles: Iterable[Role], states: Mapping[str, Message], party: str) -> Params | None:
     """Combine the global model with a party's saved state; None if that gives no personalized model."""
     state = states.get(party)
     server_state = find_server_state(states)
+    if server_state is None:
+        return None
+
     for role in roles:
-        if server_state is not None and role.personal is not None and role.saves is type(state):
+        if role.personal is not None and role.saves is type(state):
             return role.personal(server_state, state)
 
     return None
@@ -84,8 +91,12 @@ def load(folder: Path, plan: Plan, party: str) -> Params | None:
 def has_any(folder: Path, plan: Plan) -> bool:
     """Return whether the parties of the run in a folder have models of their own."""
     roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
-    if (folder / FETCHED).is_file() or any(role.tuned or (role.peers and role.result is Params) for role in roles):
+    if (folder / FETCHED).is_file():
         return True
+    for role in roles:
+        is_peer_with_model = role.peers and role.result is Params
+        if role.tuned or is_peer_with_model:
+            return True
 
     states = _read_states(folder, roles)
     kinds = [role.saves for role in roles if role.personal is not None]

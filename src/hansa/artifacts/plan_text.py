@@ -15,7 +15,10 @@ from hansa.plan import to_toml
 
 def override_code(overrides: Sequence[str] | None, code: Path | None) -> list[str]:
     """Return the ``--set`` overrides with one for ``--code``, which is relative to the working directory."""
-    return [*(overrides or ()), *([] if code is None else [f"code={inline(str(code.absolute()))}"])]
+    changes = list(overrides or ())
+    if code is not None:
+        changes.append(f"code={inline(str(code.absolute()))}")
+    return changes
 
 
 def read_plan(file: Path, changes: Sequence[str]) -> tuple[str, dict[str, Any], str]:
@@ -55,7 +58,7 @@ def _apply_override(table: dict[str, Any], change: str) -> None:
     try:
         value = restore_none(tomllib.loads(f"value = {text}")["value"])
     except tomllib.TOMLDecodeError:
-        value = text
+        value = text  # a string needs no quotes on the command line
 
     try:
         put(table, path, value)

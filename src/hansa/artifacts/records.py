@@ -107,16 +107,16 @@ def build_round_record(progress: Progress, time: float, seconds: float, pace: Ro
         time, seconds, pace: see :class:`RoundRecord`.
     """
     return RoundRecord(
-        progress.round,
-        progress.metrics,
-        progress.parties,
-        progress.note,
-        time,
-        seconds,
-        {party: verdict.without_code() for party, verdict in progress.verdicts.items()},
-        progress.invited,
-        progress.credits,
-        pace,
+        round=progress.round,
+        metrics=progress.metrics,
+        parties=progress.parties,
+        note=progress.note,
+        time=time,
+        seconds=seconds,
+        verdicts={party: verdict.without_code() for party, verdict in progress.verdicts.items()},
+        invited=progress.invited,
+        credits=progress.credits,
+        pace=pace,
     )
 
 
@@ -175,7 +175,9 @@ def mean_message_sizes(traffic: Mapping[str, tuple[int, int]]) -> tuple[float, f
 
     def mean(names: Iterable[str]) -> float:
         counts = [traffic[name] for name in names if name in traffic]
-        return sum(nbytes for _, nbytes in counts) / max(1, sum(messages for messages, _ in counts))
+        total_messages = sum(messages for messages, _ in counts)
+        total_bytes = sum(nbytes for _, nbytes in counts)
+        return total_bytes / max(1, total_messages)
 
     update = mean(_UPDATES)
     model = mean(_TASKS)

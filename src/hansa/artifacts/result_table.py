@@ -42,7 +42,9 @@ def write(folder: Path, party: str, result: object) -> Path | None:
 def to_csv(result: Tabular) -> str:
     """Format a tabular result as CSV."""
     columns = result.table()
-    return format_csv(columns, zip(*(column.tolist() for column in columns.values()), strict=True))
+    values = [column.tolist() for column in columns.values()]
+    rows = zip(*values, strict=True)
+    return format_csv(columns, rows)
 
 
 def describe_answer(result: object) -> dict[str, str]:

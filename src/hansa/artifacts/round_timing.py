@@ -54,8 +54,8 @@ class RoundClock:
     def __init__(self, now: float) -> None:
         self._last = now
         self._phases: dict[str, float] = {}
-        self._sent_at: dict[str, float] = {}
-        self._slowest_response: dict[str, tuple[float, float]] = {}
+        self._sent_at: dict[str, float] = {}  # for each party with an unanswered request
+        self._slowest_response: dict[str, tuple[float, float]] = {}  # when it was requested, and when it arrived
 
     def asked(self, party: str, now: float) -> None:
         """Record a request sent to a party."""
@@ -66,9 +66,13 @@ class RoundClock:
         """Record a party's response and charge the wait to ``phase``. ``now`` may be an in-flight message's arrival time."""
         if party in self._sent_at:
             sent_at = self._sent_at.pop(party)
-            longest = self._slowest_response.get(party)
-            if longest is None or now - sent_at > longest[1] - longest[0]:
+            longest_wait = None
+            if party in self._slowest_response:
+                earlier_sent_at, earlier_received_at = self._slowest_response[party]
+                longest_wait = earlier_received_at - earlier_sent_at
+            if longest_wait is None or now - sent_at > longest_wait:
                 self._slowest_response[party] = sent_at, now
+
         self._advance(phase, now)
 
     def end(self, now: float) -> RoundTiming:
@@ -80,18 +84,20 @@ class RoundClock:
         for party, sent_at in self._sent_at.items():
             latency[party] = max(now - sent_at, latency.get(party, 0.0))
 
-        slowest = sorted((party for party in latency if latency[party] > 0), key=lambda party: (-latency[party], party))
-        pace = RoundTiming(
-            {name: round(seconds, 4) for name, seconds in self._phases.items() if seconds > 0},
-            {party: round(latency[party], 4) for party in slowest[:MAX_STRAGGLERS]},
+        delayed = [party for party in latency if latency[party] > 0]
+        slowest = sorted(delayed, key=lambda party: (-latency[party], party))
+        timing = RoundTiming(
+            phases={name: round(seconds, 4) for name, seconds in self._phases.items() if seconds > 0},
+            answers={party: round(latency[party], 4) for party in slowest[:MAX_STRAGGLERS]},
         )
+
         self._phases = {}
         self._sent_at = {}
         self._slowest_response = {}
-
-        return pace
+        return timing
 
     def _advance(self, phase: str, now: float) -> None:
+        """Charge the time since the last event to ``phase``."""
         if now > self._last:
             self._phases[phase] = self._phases.get(phase, 0.0) + now - self._last
             self._last = now
