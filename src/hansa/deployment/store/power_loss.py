@@ -59,10 +59,11 @@ class PowerLoss:
         boot = this_boot()
         self._db.write("DELETE FROM boots")
         self._db.write("INSERT INTO boots VALUES (?)", boot or "unknown")
+
         same_boot = not recorded or recorded in ([_SETTLED], [boot])
         if same_boot and self._spool.copies is None:
             return []
-        if self._spool.shared:
+        if self._spool.shared:  # its frames have checksums
             return self._damaged()
 
         rows = self._db.read(

@@ -45,6 +45,7 @@ _NEEDED: Final = f"""
     SELECT blob, size FROM runs WHERE blob != '' AND status NOT IN ({_HUB_ACTIVE_STATES}) UNION ALL
     SELECT blob, size FROM results WHERE blob != '' AND run NOT IN (SELECT run FROM node_runs WHERE state IN ({_NODE_ACTIVE_STATES}))
 """  # noqa: S608 - constant SQL
+"""Selects the spool files that a restored home needs: the results of the runs that have ended."""
 
 
 @final
@@ -75,9 +76,8 @@ def snapshot(source: Path, target: Path) -> None:
     """
     write_private(target, b"")  # SQLite fills an empty file, and leaves its mode
     try:
-        with contextlib.closing(
-            sqlite3.connect(f"{source.resolve().as_uri()}?mode=rw", uri=True, timeout=60)
-        ) as connection:
+        uri = f"{source.resolve().as_uri()}?mode=rw"
+        with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=60)) as connection:
             _read_version(connection, source)
             connection.execute("VACUUM INTO ?", (str(target),))
     except sqlite3.Error as error:
@@ -87,7 +87,9 @@ def snapshot(source: Path, target: Path) -> None:
 def list_referenced_blobs(copy: Path) -> dict[str, int]:
     """Return the spool files that a snapshot references, with their sizes."""
     with contextlib.closing(sqlite3.connect(copy)) as connection:
-        query = _NEEDED.replace("node_runs", RENAMED_TABLES["node_runs"]) if has_legacy_schema(connection) else _NEEDED
+        query = _NEEDED
+        if has_legacy_schema(connection):
+            query = query.replace("node_runs", RENAMED_TABLES["node_runs"])
         return {str(blob): int(size) for blob, size in connection.execute(query)}
 
 
@@ -147,9 +149,25 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
     members = MemberTable(database)
     members.add_restoration(taken, now)
 
+    cause = f"restored from a backup of {date(taken)}"
+    failed = _fail_hub_runs(database, spool, cause, now)
+    lost = _end_node_runs(database, cause)
+    _recount_blobs(database, spool)
+
+    return RestoreSummary(
+        members=_count_rows(database, "members"),
+        runs=_count_rows(database, "runs"),
+        results=_count_rows(database, "runs WHERE tag != ''") + _count_rows(database, "results"),
+        failed=failed,
+        lost=lost,
+        invitations=members.void_invitations(now),
+    )
+
+
+def _fail_hub_runs(database: Database, spool: Spool, cause: str, now: float) -> list[Record]:
+    """Mark the runs that were in progress at a hub as failed, and return them."""
     table = RunTable(database, Mailbox(database, spool))
     failed = table.all(("queued", *ACTIVE))
-    cause = f"restored from a backup of {date(taken)}"
     for record in failed:
         remedy = f"restart it with: hansa resume {record.run}"
         table.set(record.run, status="failed", cause=cause, party="", remedy=remedy, ended=now)
@@ -159,11 +177,21 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
 
     # Stopped and failed runs may also have been resumed since the backup, with a different outcome.
     database.write("UPDATE runs SET anew = 1 WHERE status != 'completed'")
-    lost = [str(run) for (run,) in database.read(f"SELECT run FROM node_runs WHERE state IN ({_NODE_ACTIVE_STATES})")]  # noqa: S608
+    return failed
+
+
+def _end_node_runs(database: Database, cause: str) -> list[str]:
+    """End the runs that were in progress at a node, and return their IDs."""
+    rows = database.read(f"SELECT run FROM node_runs WHERE state IN ({_NODE_ACTIVE_STATES})")  # noqa: S608
+    lost = [str(run) for (run,) in rows]
     for run in lost:
         database.write("DELETE FROM results WHERE run = ?", run)
         database.write("UPDATE node_runs SET state = 'ended', reason = ? WHERE run = ?", cause, run)
+    return lost
 
+
+def _recount_blobs(database: Database, spool: Spool) -> None:
+    """Rebuild the reference counts from the results that remain, and check that their files are complete."""
     database.write("DELETE FROM blobs")
     database.write(f"INSERT INTO blobs SELECT blob, COUNT(*), MAX(size) FROM ({_NEEDED}) GROUP BY blob")  # noqa: S608
 
@@ -172,23 +200,10 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
         if not path.is_file() or path.stat().st_size != size:
             raise StoreError(f"a result of {size} bytes is missing from the spool, or truncated: {name}")
 
-    count = {
-        what: int(database.read(f"SELECT COUNT(*) FROM {where}")[0][0])  # noqa: S608 - constant SQL
-        for what, where in (
-            ("members", "members"),
-            ("runs", "runs"),
-            ("models", "runs WHERE tag != ''"),
-            ("own", "results"),
-        )
-    }
-    return RestoreSummary(
-        members=count["members"],
-        runs=count["runs"],
-        results=count["models"] + count["own"],
-        failed=failed,
-        lost=lost,
-        invitations=members.void_invitations(now),
-    )
+
+def _count_rows(database: Database, from_clause: str) -> int:
+    ((count,),) = database.read(f"SELECT COUNT(*) FROM {from_clause}")  # noqa: S608 - constant SQL
+    return int(count)
 
 
 def _read_version(connection: sqlite3.Connection, path: Path) -> int:

@@ -64,45 +64,13 @@ def read_aws_settings(bucket: str) -> AwsSettings:
     name = _get_variable("AWS_PROFILE", "AWS_DEFAULT_PROFILE")
     profile, services = _read_profile(name)
 
-    def get_setting(key: str) -> str:
-        return _get_variable(f"AWS_{key.upper()}") or profile.get(key, "")
-
     region = _get_variable("AWS_REGION", "AWS_DEFAULT_REGION") or profile.get("region") or "us-east-1"
-    endpoint = (
-        _get_variable("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-        or _read_nested(services.get("s3", "")).get("endpoint_url")
-        or profile.get("endpoint_url")
-    )
-    if not endpoint or get_setting("ignore_configured_endpoint_urls").lower() == "true":
-        fips = "-fips" if get_setting("use_fips_endpoint").lower() == "true" else ""
-        dual_stack = ".dualstack" if get_setting("use_dualstack_endpoint").lower() == "true" else ""
-        endpoint = f"https://s3{fips}{dual_stack}.{region}.amazonaws.com{'.cn' if region.startswith('cn-') else ''}"
-        # FIPS endpoints have no path-style addressing
-        is_virtual = bool(fips)
-        is_aws = True
-    else:
-        is_virtual = is_aws = False
+    config = {"region": region, **_configure_endpoint(bucket, region, profile, services)}
+    ca_bundle = _read_ca_bundle(_get_setting(profile, "ca_bundle"))
 
-    try:
-        check_url(endpoint)
-    except ConfigError:
-        raise ConfigError("the S3 endpoint or region in AWS's settings is invalid; use http[s]://host[:port]") from None
-
-    if "@" in endpoint or "?" in endpoint:
-        raise ConfigError("the S3 endpoint must not contain credentials or a query; set AWS_ACCESS_KEY_ID instead")
-
-    config: dict[str, Any] = {"region": region, "endpoint": endpoint.rstrip("/")}
-    if is_virtual or _read_nested(profile.get("s3", "")).get("addressing_style") == "virtual":
-        config |= {
-            "endpoint": config["endpoint"].replace("://", f"://{bucket}.", 1),
-            "virtual_hosted_style_request": True,
-        }
-    elif is_aws and _get_variable("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "AWS_S3_EXPRESS"):
-        del config["endpoint"]  # obstore's own variables; it builds the address
-
-    ca_bundle = _read_ca_bundle(get_setting("ca_bundle"))
-    if not _get_variable("AWS_ACCESS_KEY_ID") and (dynamic := [key for key in _DYNAMIC if profile.get(key)]):
-        return AwsSettings(config, ca_bundle, _make_provider(dynamic[0], name, region))
+    dynamic_settings = [key for key in _DYNAMIC if profile.get(key)]
+    if dynamic_settings and not _get_variable("AWS_ACCESS_KEY_ID"):
+        return AwsSettings(config, ca_bundle, _make_provider(dynamic_settings[0], name, region))
 
     # Also static keys go through a provider: obstore would mix its configuration with a stray AWS_SESSION_TOKEN.
     keys = _read_keys(profile)
@@ -110,7 +78,61 @@ def read_aws_settings(bucket: str) -> AwsSettings:
 
 
 def _get_variable(*names: str) -> str:
-    return next(filter(None, map(os.environ.get, names)), "")
+    """Return the first of these environment variables that is not empty, or an empty string."""
+    for name in names:
+        if os.environ.get(name):
+            return os.environ[name]
+    return ""
+
+
+def _get_setting(profile: Mapping[str, str], key: str) -> str:
+    return _get_variable(f"AWS_{key.upper()}") or profile.get(key, "")
+
+
+def _is_enabled(profile: Mapping[str, str], key: str) -> bool:
+    return _get_setting(profile, key).lower() == "true"
+
+
+def _configure_endpoint(
+    bucket: str, region: str, profile: Mapping[str, str], services: Mapping[str, str]
+) -> dict[str, Any]:
+    """Return the entries of obstore's configuration that give the bucket's address."""
+    custom_endpoint = (
+        _get_variable("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+        or _read_nested(services.get("s3", "")).get("endpoint_url")
+        or profile.get("endpoint_url", "")
+    )
+    uses_aws = not custom_endpoint or _is_enabled(profile, "ignore_configured_endpoint_urls")
+    endpoint = _build_aws_endpoint(region, profile) if uses_aws else custom_endpoint
+    _check_endpoint(endpoint)
+    endpoint = endpoint.rstrip("/")
+
+    # FIPS endpoints have no path-style addressing.
+    uses_fips = uses_aws and _is_enabled(profile, "use_fips_endpoint")
+    if uses_fips or _read_nested(profile.get("s3", "")).get("addressing_style") == "virtual":
+        return {"endpoint": endpoint.replace("://", f"://{bucket}.", 1), "virtual_hosted_style_request": True}
+
+    # These variables are obstore's own, and it builds the address from them.
+    if uses_aws and _get_variable("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "AWS_S3_EXPRESS"):
+        return {}
+    return {"endpoint": endpoint}
+
+
+def _build_aws_endpoint(region: str, profile: Mapping[str, str]) -> str:
+    fips = "-fips" if _is_enabled(profile, "use_fips_endpoint") else ""
+    dual_stack = ".dualstack" if _is_enabled(profile, "use_dualstack_endpoint") else ""
+    domain = "amazonaws.com.cn" if region.startswith("cn-") else "amazonaws.com"
+    return f"https://s3{fips}{dual_stack}.{region}.{domain}"
+
+
+def _check_endpoint(endpoint: str) -> None:
+    try:
+        check_url(endpoint)
+    except ConfigError:
+        raise ConfigError("the S3 endpoint or region in AWS's settings is invalid; use http[s]://host[:port]") from None
+
+    if "@" in endpoint or "?" in endpoint:
+        raise ConfigError("the S3 endpoint must not contain credentials or a query; set AWS_ACCESS_KEY_ID instead")
 
 
 def _read_keys(profile: Mapping[str, str]) -> dict[str, Any]:
@@ -120,16 +142,12 @@ def _read_keys(profile: Mapping[str, str]) -> dict[str, Any]:
         if not value.isprintable():
             raise ConfigError(f"{key.upper()} contains a newline or another non-printable character; remove it")
 
-    for source, spell in ((variables, str.upper), (profile, str.lower)):
-        if source is profile and _get_variable("AWS_WEB_IDENTITY_TOKEN_FILE"):
-            break
-        if source.get("aws_access_key_id"):
-            if not source.get("aws_secret_access_key"):
-                raise ConfigError(f"{spell('aws_access_key_id')} is set, but {spell('aws_secret_access_key')} is not")
-            if not all(source.get(key, "").isprintable() for key in _KEYS):
-                raise ConfigError("a key in the AWS profile spans several lines; remove the indentation after it")
-            key_id, secret, token = (source.get(key) or None for key in _KEYS)
-            return {"access_key_id": key_id, "secret_access_key": secret, "token": token, "expires_at": None}
+    if variables["aws_access_key_id"]:
+        return _to_credentials(variables, spell=str.upper)
+
+    # A web identity token in the environment takes precedence over the profile.
+    if profile.get("aws_access_key_id") and not _get_variable("AWS_WEB_IDENTITY_TOKEN_FILE"):
+        return _to_credentials(profile, spell=str.lower)
 
     if _get_variable("AWS_EC2_METADATA_DISABLED").lower() == "true" and not _get_variable(*_ROLE_VARIABLES):
         raise ConfigError(
@@ -138,6 +156,21 @@ def _read_keys(profile: Mapping[str, str]) -> dict[str, Any]:
         )
 
     return {}
+
+
+def _to_credentials(source: Mapping[str, str], spell: Callable[[str], str]) -> dict[str, Any]:
+    """Return a source's keys in obstore's form. ``spell`` gives a setting's name as that source writes it."""
+    if not source.get("aws_secret_access_key"):
+        raise ConfigError(f"{spell('aws_access_key_id')} is set, but {spell('aws_secret_access_key')} is not")
+    if not all(source.get(key, "").isprintable() for key in _KEYS):
+        raise ConfigError("a key in the AWS profile spans several lines; remove the indentation after it")
+
+    return {
+        "access_key_id": source["aws_access_key_id"],
+        "secret_access_key": source["aws_secret_access_key"],
+        "token": source.get("aws_session_token") or None,
+        "expires_at": None,
+    }
 
 
 def _make_provider(setting: str, profile: str, region: str) -> Callable[[], dict[str, Any]]:
@@ -178,12 +211,13 @@ def _read_profile(name: str) -> tuple[dict[str, str], Mapping[str, str]]:
     """Return a profile, merged from both files, and its ``services`` section."""
     config = _read_file("AWS_CONFIG_FILE", "config")
     credentials = _read_file("AWS_SHARED_CREDENTIALS_FILE", "credentials")
-    titles = ("default", "profile default") if name in {"", "default"} else (f"profile {name}",)
+    name = name or "default"
+    titles = ("default", "profile default") if name == "default" else (f"profile {name}",)
     sections = [config[title] for title in titles if title in config]
-    if (name or "default") in credentials:
-        sections.append(credentials[name or "default"])
+    if name in credentials:
+        sections.append(credentials[name])
 
-    if not sections and name not in {"", "default"}:
+    if not sections and name != "default":
         raise ConfigError(
             f"the AWS profile {name!r} is in neither ~/.aws/config nor ~/.aws/credentials; check AWS_PROFILE"
         )
@@ -200,12 +234,20 @@ def _read_file(variable: str, file: str) -> dict[str, dict[str, str]]:
     except (configparser.Error, UnicodeDecodeError, OSError):  # the error's text may quote a key
         raise ConfigError(f"{path} is not a valid AWS configuration file") from None
 
-    return {" ".join(title.replace('"', "").split()): dict(parser[title]) for title in parser.sections()}
+    sections = {}
+    for title in parser.sections():
+        plain_title = " ".join(title.replace('"', "").split())
+        sections[plain_title] = dict(parser[title])
+    return sections
 
 
 def _read_nested(value: str) -> dict[str, str]:
     """Parse the indented ``key = value`` lines under a setting such as ``s3 =``."""
-    return {key.strip(): text.strip() for key, _, text in (line.partition("=") for line in value.splitlines())}
+    settings = {}
+    for line in value.splitlines():
+        key, _, text = line.partition("=")
+        settings[key.strip()] = text.strip()
+    return settings
 
 
 def _read_ca_bundle(path: str) -> bytes:

@@ -71,8 +71,10 @@ class Server:
 
         self._settings: dict[str, Any] = {**_CONNECTION_DEFAULTS, **url_settings}
         self._assume_durable = assume_durable
-        where = f" at {url_settings['host']}" if url_settings.get("host") else ""
-        self._text = f"PostgreSQL database '{url_settings.get('dbname') or url_settings.get('user') or ''}'{where}"
+        database = url_settings.get("dbname") or url_settings.get("user") or ""
+        self._text = f"PostgreSQL database '{database}'"
+        if url_settings.get("host"):
+            self._text += f" at {url_settings['host']}"
 
     def __str__(self) -> str:
         return self._text
@@ -90,7 +92,8 @@ class Server:
             StoreError: the server is too old, does not use UTF-8, or has durability turned off.
         """
         settings = self._settings
-        if read_only and "," not in str(settings.get("host", "")):
+        has_several_hosts = "," in str(settings.get("host", ""))
+        if read_only and not has_several_hosts:
             settings = {**settings, "target_session_attrs": "any"}
 
         with self.failures():
@@ -113,10 +116,9 @@ class Server:
         return connection
 
     def _require_supported(self, connection: psycopg.Connection[tuple[Any, ...]]) -> None:
-        if connection.info.server_version < _MIN_SERVER_VERSION * 10_000:
-            raise StoreError(
-                f"{self} is version {connection.info.server_version // 10_000}; Hansa needs {_MIN_SERVER_VERSION} or newer"
-            )
+        major_version = connection.info.server_version // 10_000
+        if major_version < _MIN_SERVER_VERSION:
+            raise StoreError(f"{self} is version {major_version}; Hansa needs {_MIN_SERVER_VERSION} or newer")
 
         encoding = connection.info.parameter_status("server_encoding")
         if encoding != "UTF8":
@@ -148,9 +150,8 @@ class Server:
         """Return what an error means for the hub, in one line."""
         if isinstance(error, _REPLACED):
             return "another hub has taken over; this hub's last transaction was rolled back"
-        if isinstance(error, _READ_ONLY) or "session is read-only" in str(
-            error
-        ):  # the latter is libpq's, on connecting
+        # While connecting, libpq reports a read-only server only in its text.
+        if isinstance(error, _READ_ONLY) or "session is read-only" in str(error):
             return "it is read-only: it is a standby and no host in the url is a reachable primary, or its disk is full"
         if isinstance(error, errors.DiskFull):
             return "its disk is full; free up space on the server (no committed data is lost)"

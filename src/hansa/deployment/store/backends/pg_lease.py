@@ -12,7 +12,7 @@ import contextlib
 import secrets
 import threading
 from collections.abc import Callable
-from typing import Any, Final, final
+from typing import Final, final
 
 import psycopg
 
@@ -67,7 +67,7 @@ class Lease:
         self._federation = federation
         self._owner = secrets.token_hex(16)
         self._on_loss: Callable[[StoreError], None] | None = None
-        self._over = threading.Event()
+        self._over = threading.Event()  # set when the lease is released, which ends the heartbeat
         self._thread: threading.Thread | None = None
         self._connection = server.connect()
 
@@ -130,11 +130,13 @@ class Lease:
     def _heartbeat(self) -> None:
         """Renew the lease until :meth:`close`. This runs in a thread, as the event loop can block for longer than a lease."""
         while not self._over.wait(_HEARTBEAT_INTERVAL):
-            reason: Any = "another hub has taken over"
             try:
-                if self._connection.execute(_RENEW, (self.fence,)).rowcount:
-                    continue
+                is_renewed = self._connection.execute(_RENEW, (self.fence,)).rowcount
             except psycopg.Error as error:
                 reason = self.server.describe_error(error)
+            else:
+                if is_renewed:
+                    continue
+                reason = "another hub has taken over"
             if self._on_loss is not None:
                 self._on_loss(Unavailable(f"{self.server}: lease lost: {reason}"))

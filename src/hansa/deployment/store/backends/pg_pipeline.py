@@ -44,14 +44,13 @@ class Batch:
             for statement, values in statements:
                 name = self._names.get(statement)
                 if name is None:
-                    name = self._names[statement] = b"hansa%d" % len(self._names)
+                    name = b"hansa%d" % len(self._names)
+                    self._names[statement] = name
                     raw.send_prepare(name, statement.encode())
 
-                raw.send_query_prepared(
-                    name,
-                    [encode_parameter(value) for value in values],
-                    [not isinstance(value, _TEXT_FORMAT_TYPES) for value in values],
-                )
+                parameters = [encode_parameter(value) for value in values]
+                is_binary = [not isinstance(value, _TEXT_FORMAT_TYPES) for value in values]
+                raw.send_query_prepared(name, parameters, is_binary)
 
             raw.pipeline_sync()
             self._wait()
@@ -62,14 +61,14 @@ class Batch:
     def _wait(self) -> None:
         """Read each statement's result and its terminating None, up to the pipeline's sync point."""
         failure = None
-        ends = 0
-        while ends < 2:  # a lost connection yields only None, or repeats the same error
+        consecutive_nones = 0
+        while consecutive_nones < 2:  # a lost connection yields only None, or repeats the same error
             result = self._raw.get_result()
             if result is None:
-                ends += 1
+                consecutive_nones += 1
                 continue
 
-            ends = 0
+            consecutive_nones = 0
             if result.status == pq.ExecStatus.PIPELINE_SYNC:
                 if failure is not None:
                     raise failure

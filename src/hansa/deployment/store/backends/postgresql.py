@@ -46,6 +46,7 @@ _DIALECT_MAP: Final = (
 """(SQLite, PostgreSQL) substitutions for translating migrations."""
 _SERVER_START: Final = "SELECT extract(epoch FROM pg_postmaster_start_time())::text"
 _CREATE_TABLE: Final = re.compile(r"CREATE TABLE (\w+) \(\s*(number INTEGER PRIMARY KEY AUTOINCREMENT)?")
+"""Captures a table's name, and its generated ID column if it has one."""
 
 
 @final
@@ -87,12 +88,13 @@ class PostgreSQL:
 
         # The fencing token forms the high bits, so IDs are unique and increase across lease holders.
         self._numbers = itertools.count((lease.fence << 32) + 1)
-        self._changes: list[tuple[str, Sequence[Any]]] = []
-        self._sent = 0  # how many of the changes the server's open transaction has
+        self._changes: list[tuple[str, Sequence[Any]]] = []  # the statements of the open transaction
+        self._sent = 0  # how many of them the server has
         self._sent_at = 0.0
+
         created = [match for script in migrations.MIGRATIONS for match in _CREATE_TABLE.findall(script)]
         self._tables = frozenset(name for name, _ in created)
-        self._counted = frozenset(name for name, number in created if number)
+        self._numbered_tables = frozenset(name for name, id_column in created if id_column)
 
         with contextlib.ExitStack() as stack:
             stack.callback(lease.close)
@@ -108,7 +110,11 @@ class PostgreSQL:
 
             stack.pop_all()
 
-        lease.watch(lambda error: None if self.on_loss is None else self.on_loss(error))
+        lease.watch(self._report_loss)
+
+    def _report_loss(self, error: StoreError) -> None:
+        if self.on_loss is not None:
+            self.on_loss(error)
 
     def read(self, statement: str, values: Sequence[Any]) -> list[tuple[Any, ...]]:
         """Return the rows of a query."""
@@ -174,7 +180,8 @@ class PostgreSQL:
 
     def _send(self) -> None:
         """Flush the buffered writes in one round trip."""
-        if self._sent and time.monotonic() - self._sent_at > IDLE_SECONDS / 3:
+        may_have_timed_out = self._sent > 0 and time.monotonic() - self._sent_at > IDLE_SECONDS / 3
+        if may_have_timed_out:
             # Probe first: if a batch with COMMIT fails, it is unknown whether it took effect.
             try:
                 self._connection.execute("SELECT 1")
@@ -211,19 +218,24 @@ class PostgreSQL:
     def _translate_cached(self, statement: str) -> _Statement:
         translated = self._statements.get(statement)
         if translated is None:
-            translated = self._statements[statement] = self._translate(statement)
+            translated = self._translate(statement)
+            self._statements[statement] = translated
         return translated
 
     def _translate(self, statement: str) -> _Statement:
         tables = self._tables.intersection(re.findall(r"\w+", statement))
         insert = re.match(r"INSERT INTO (\w+) \(", statement)
-        numbered = insert is not None and insert[1] in self._counted
+        numbered = insert is not None and insert[1] in self._numbered_tables
         if numbered:
             statement = statement.replace(" (", " (number, ", 1).replace("VALUES (", "VALUES (?, ", 1)
 
-        parts = statement.replace("x''", "''").split("?")
-        pg_statement = "".join(part if index == 0 else f"${index}{part}" for index, part in enumerate(parts))
-        return _Statement(pg_statement, "" if tables & _UNCACHED_TABLES else statement, numbered)
+        # PostgreSQL numbers its placeholders: $1, $2, and so on.
+        pg_statement, *after_placeholders = statement.replace("x''", "''").split("?")
+        for index, part in enumerate(after_placeholders, 1):
+            pg_statement += f"${index}{part}"
+
+        is_cached = tables.isdisjoint(_UNCACHED_TABLES)
+        return _Statement(postgresql=pg_statement, sqlite=statement if is_cached else "", numbered=numbered)
 
     def _migrate(self) -> None:
         """Apply all missing migrations in one transaction."""
@@ -246,9 +258,11 @@ class PostgreSQL:
     def _import_sqlite(self, file: Path) -> None:
         """Import an SQLite file atomically, then rename it with the suffix ``.moved``."""
         source = SQLite(file)
-        epoch = "SELECT epoch FROM epochs WHERE peer = ''"
+        epoch_query = "SELECT epoch FROM epochs WHERE peer = ''"
         try:
-            if source.read(epoch, ()) != self._connection.execute(epoch).fetchall():  # equal: only the rename is left
+            # With equal epochs, an earlier import has committed, and only the rename is left.
+            is_imported = source.read(epoch_query, ()) == self._connection.execute(epoch_query).fetchall()
+            if not is_imported:
                 if self._connection.execute("SELECT 1 FROM members").fetchone():
                     raise StoreError(f"{file} and {self.name} both have members; remove the outdated one")
                 self._batch.run([("BEGIN", ()), *self._rows(source), (CHECK, (self._lease.fence,)), ("COMMIT", ())])
@@ -302,8 +316,10 @@ def snapshot(server: Server, target: Path) -> None:
         ((version,),) = connection.execute("SELECT version FROM hub").fetchall()
         if version != len(migrations.MIGRATIONS):
             raise StoreError(f"{server} was written by another version of Hansa; take the backup with that one")
+
         migrate(copy)
-        fill(copy, connection, {name for script in migrations.MIGRATIONS for name, _ in _CREATE_TABLE.findall(script)})
+        tables = {name for script in migrations.MIGRATIONS for name, _ in _CREATE_TABLE.findall(script)}
+        fill(copy, connection, tables)
 
 
 def fill(copy: sqlite3.Connection, source: psycopg.Connection[tuple[Any, ...]], tables: Collection[str]) -> None:
@@ -312,8 +328,11 @@ def fill(copy: sqlite3.Connection, source: psycopg.Connection[tuple[Any, ...]], 
     for table in sorted(tables):
         columns = [str(row[1]) for row in copy.execute(f"PRAGMA table_info({table})")]
         order = "number" if columns[0] == "number" else "rowid"
+        names = ", ".join(columns)
+        placeholders = ", ".join("?" for _ in columns)
+
         copy.execute(f"DELETE FROM {table}")  # noqa: S608 - our own names
-        rows = source.cursor().stream(f"SELECT {', '.join(columns)} FROM {table} ORDER BY {order}")  # noqa: S608
-        copy.executemany(f"INSERT INTO {table} VALUES ({', '.join('?' for _ in columns)})", rows)  # noqa: S608
+        rows = source.cursor().stream(f"SELECT {names} FROM {table} ORDER BY {order}")  # noqa: S608
+        copy.executemany(f"INSERT INTO {table} VALUES ({placeholders})", rows)  # noqa: S608
 
     copy.execute("COMMIT")

@@ -55,10 +55,12 @@ class S3Replicas:
         if match is None:
             raise ConfigError("invalid objects URL; use s3://bucket/folder, and give credentials by AWS's settings")
 
+        bucket, folder = match.groups()
         self._text = url
         self._epoch = epoch
         self._keys = keys
-        settings = read_aws_settings(match[1])
+
+        settings = read_aws_settings(bucket)
         self._provider: Any = settings.credential_provider
         config: Any = dict(settings.config)
         options: Any = {
@@ -66,15 +68,16 @@ class S3Replicas:
             "timeout": _TRANSFER_TIMEOUT,
             "read_timeout": _STALL_TIMEOUT,
             "connect_timeout": "5s",
-            **({"root_certificate": settings.ca_bundle} if settings.ca_bundle else {}),
         }
+        if settings.ca_bundle:
+            options["root_certificate"] = settings.ca_bundle
         if "endpoint" in config:  # obstore reads AWS_ENDPOINT_URL_S3 itself, and prefers it
             config["aws_endpoint_url_s3"] = config["endpoint"]
 
         with self._failures(authenticate=False):
             self._store = S3Store(
-                match[1],
-                prefix=f"{match[2].strip('/')}/{epoch}".lstrip("/"),
+                bucket,
+                prefix=f"{folder.strip('/')}/{epoch}".lstrip("/"),
                 config=config,
                 credential_provider=self._provider,  # type: ignore[arg-type]
                 client_options=options,
@@ -96,8 +99,10 @@ class S3Replicas:
         with self._temporary_file(path) as sealed:
             with self._failures(), sealed.open("xb") as file:
                 for chunk in obstore.get(self._store, name).stream(min_chunk_size=_CHUNK_BYTES):
-                    if file.write(chunk) and file.tell() > _MAX_SEALED_BYTES:
+                    file.write(chunk)
+                    if file.tell() > _MAX_SEALED_BYTES:
                         raise StoreError(f"{self} returned more than the maximum frame size for {name}")
+
             try:
                 open_sealed(sealed, self._envelope(name), self._keys, self._keys.public, to=path, limit=LARGEST)
             except SealError as error:
@@ -150,7 +155,12 @@ class S3Replicas:
 def _describe_failure(error: Exception) -> str:
     """Return why a request failed, in one line."""
     message, separator, response = str(error).partition("status code: ")
-    if separator:  # the store's own words may repeat the request, with its credentials
+    if separator:
+        # Only the status and the error code are kept, as the response may repeat the request with its credentials.
+        message += separator + response[:3]
         code = re.search(r"<Code>([A-Za-z]{1,60})</Code>", response)
-        message += separator + response[:3] + (f" {code[1]}" if code else "")
-    return re.sub(r"\?\S+", "", " ".join(message.split()))[:300]  # a query to STS contains the web identity token
+        if code:
+            message += f" {code[1]}"
+
+    one_line = " ".join(message.split())
+    return re.sub(r"\?\S+", "", one_line)[:300]  # a query to STS contains the web identity token

@@ -35,34 +35,10 @@ class SQLite:
     def __init__(self, path: Path) -> None:
         self.name = str(path)
         self.on_loss: Callable[[StoreError], None] | None = None
+        self._lock = _acquire_lock(path)
 
         try:
-            self._lock = os.open(path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            os.close(self._lock)
-            raise StoreError(
-                f"{path} is in use by another process; stop that one first, or give this one another --home"
-            ) from None
-        except OSError as error:
-            raise StoreError(f"{path} cannot be opened: {reason(error)}") from None
-
-        try:
-            os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
-            self._connection = sqlite3.connect(
-                path, isolation_level=None, check_same_thread=False, timeout=_BUSY_TIMEOUT_MS / 1000
-            )
-
-            try:
-                require_supported(self._connection)  # first: setting the journal mode writes to the file
-                self._connection.execute("PRAGMA journal_mode=WAL")
-                self._connection.execute("PRAGMA synchronous=FULL")
-                self._connection.execute("PRAGMA fullfsync=ON")  # macOS: flush the drive's cache too
-                self._connection.execute("PRAGMA secure_delete=ON")
-                migrate(self._connection)
-            except BaseException:
-                self._connection.close()
-                raise
+            self._connection = _connect(path)
         except (sqlite3.Error, OSError, StoreError) as error:
             os.close(self._lock)
             detail = f"the disk is full ({error}); {DISK_FULL_HINT}" if _is_full(path, error) else str(error)
@@ -112,6 +88,46 @@ class SQLite:
         os.close(self._lock)
 
 
+def _open_private(path: Path) -> int:
+    """Open a file, creating it readable only by its owner, and return its descriptor."""
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+
+
+def _acquire_lock(path: Path) -> int:
+    """Lock a database against other processes, and return the descriptor that holds the lock."""
+    try:
+        descriptor = _open_private(path.with_suffix(".lock"))
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        raise StoreError(
+            f"{path} is in use by another process; stop that one first, or give this one another --home"
+        ) from None
+    except OSError as error:
+        raise StoreError(f"{path} cannot be opened: {reason(error)}") from None
+
+    return descriptor
+
+
+def _connect(path: Path) -> sqlite3.Connection:
+    """Open a database with durable commits, and migrate it to the newest schema."""
+    os.close(_open_private(path))  # SQLite would create the file with wider permissions
+    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=_BUSY_TIMEOUT_MS / 1000)
+
+    try:
+        require_supported(connection)  # first: setting the journal mode writes to the file
+        connection.execute("PRAGMA journal_mode=WAL")
+        connection.execute("PRAGMA synchronous=FULL")
+        connection.execute("PRAGMA fullfsync=ON")  # macOS: flush the drive's cache too
+        connection.execute("PRAGMA secure_delete=ON")
+        migrate(connection)
+    except BaseException:
+        connection.close()
+        raise
+
+    return connection
+
+
 def require_supported(connection: sqlite3.Connection) -> None:
     """Check that :func:`migrate` can bring a database to the newest version.
 
@@ -150,7 +166,7 @@ def _is_full(path: Path, error: Exception) -> bool:
     if not isinstance(error, sqlite3.Error):
         return False
 
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    return code == sqlite3.SQLITE_FULL or (
-        code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN) and nearly_full(path.parent)
-    )
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the primary code within an extended one
+    if code == sqlite3.SQLITE_FULL:
+        return True
+    return code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN) and nearly_full(path.parent)

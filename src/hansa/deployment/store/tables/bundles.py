@@ -8,10 +8,19 @@ from __future__ import annotations
 import json
 from collections.abc import Collection
 from hashlib import sha256
-from typing import final
+from typing import Any, NamedTuple, final
 
 from hansa.core.initial_model import SCHEME
 from hansa.deployment.store.database import Database
+
+
+class Baseline(NamedTuple):
+    """An accepted bundle, with the submitter and dataset of its run, and the POSIX time of its acceptance."""
+
+    content: bytes
+    submitter: str
+    data: str
+    time: float
 
 
 @final
@@ -37,7 +46,8 @@ class BundleTable:
 
     def approve(self, submitter: str, data: str, digest: str, references: Collection[str]) -> None:
         """Record the owner's approval of a bundle, and add a plan's references to those approved with it."""
-        approved = json.dumps(sorted({*references, *(self.read_approval(submitter, data, digest) or ())}))
+        earlier_references = self.read_approval(submitter, data, digest) or set()
+        approved = json.dumps(sorted(earlier_references.union(references)))
         self._db.write(
             "INSERT INTO approved_bundles VALUES (?, ?, ?, ?)"
             " ON CONFLICT (submitter, data, digest) DO UPDATE SET names = excluded.names",
@@ -65,16 +75,21 @@ class BundleTable:
         )
         self._collect()
 
-    def find_baseline(self, submitter: str, data: str) -> tuple[bytes, str, str, float]:
-        """Return the closest accepted bundle with its submitter, dataset and time; empty values if there is none.
+    def find_baseline(self, submitter: str, data: str) -> Baseline:
+        """Return the closest accepted bundle; its fields are empty if there is none.
 
         That is the last one of this submitter and dataset, else of the submitter, else of the dataset, else of any.
         """
         rows = self._db.read("SELECT digest, submitter, data, time FROM bundle_baselines")
         if not rows:
-            return b"", "", "", 0.0
-        digest, *origin = max(rows, key=lambda row: (row[1] == submitter, row[2] == data, row[3]))
-        return self._load(digest), str(origin[0]), str(origin[1]), float(origin[2])
+            return Baseline(content=b"", submitter="", data="", time=0.0)
+
+        def closeness(row: tuple[Any, ...]) -> tuple[bool, bool, float]:
+            _, row_submitter, row_data, time = row
+            return row_submitter == submitter, row_data == data, time
+
+        digest, closest_submitter, closest_data, time = max(rows, key=closeness)
+        return Baseline(self._load(digest), str(closest_submitter), str(closest_data), float(time))
 
     def _load(self, digest: str) -> bytes:
         ((content,),) = self._db.read("SELECT content FROM bundles WHERE digest = ?", digest)
@@ -86,6 +101,7 @@ class BundleTable:
         return digest
 
     def _collect(self) -> None:
+        """Delete the bundles to which no run or baseline refers."""
         self._db.write(
             "DELETE FROM bundles WHERE digest NOT IN (SELECT digest FROM run_bundles UNION SELECT digest FROM bundle_baselines)"
         )

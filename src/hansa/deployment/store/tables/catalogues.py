@@ -25,7 +25,11 @@ class CatalogueTable:
     def get(self, node: str) -> StoredCatalogue | None:
         """Return a node's catalogue, or None if it has never published one."""
         rows = self._db.read("SELECT frame, epoch, published FROM catalogues WHERE node = ?", node)
-        return StoredCatalogue(bytes(rows[0][0]), rows[0][1], rows[0][2]) if rows else None
+        if not rows:
+            return None
+
+        frame, epoch, published = rows[0]
+        return StoredCatalogue(bytes(frame), epoch, published)
 
     def put(self, node: str, catalogue: StoredCatalogue) -> None:
         """Replace a node's catalogue."""

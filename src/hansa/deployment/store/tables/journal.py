@@ -90,14 +90,14 @@ class Journal:
                 self._mailbox.hold(message.step.value)
         elif isinstance(message, Sent):
             tail = self._tail(run, party)
-            tail.sent = tail.sent + 1
+            tail.sent += 1
             tail.trail = message.trail
         elif isinstance(message, Kept):
             self._flush()
             self._store_value(run, party, message.value)
             self._db.write("UPDATE programs SET trail = ? WHERE run = ? AND party = ?", message.trail, run, party)
         elif isinstance(message, Dropped):
-            self._remove("number = ? AND run = ?", message.number, run)
+            self._forget_deliveries("number = ? AND run = ?", message.number, run)
         elif isinstance(message, Began):
             self._truncate(run, party, message.time, "live = 1, secret = ?", message.secret)
         elif isinstance(message, Saved):
@@ -129,10 +129,7 @@ class Journal:
             "saved": self._state(run, party),
             "live": bool(live),
             "since": since,
-            "steps": [
-                Step(kind, time, delivery, None if body[0] is None else Body(*body), signature)
-                for kind, time, delivery, signature, *body in steps
-            ],
+            "steps": [_decode_step(*row) for row in steps],
             "sent": sent,
             "deliveries": [Delivery(number, sender, Body(*body)) for number, sender, *body in deliveries],
             "time": time,
@@ -165,7 +162,7 @@ class Journal:
         """Delete a run's journal except for the saved states, from which the next attempt starts."""
         self._flush()
         self._stepless = {key for key in self._stepless if key[0] != run}
-        self._remove("run = ?", run)
+        self._forget_deliveries("run = ?", run)
         self._forget_steps("run = ?", run)
         self._db.write(
             "UPDATE programs SET live = 0, sent = 0, ended = 0, secret = x'', trail = x'' WHERE run = ?", run
@@ -190,6 +187,7 @@ class Journal:
         self._db.write("DELETE FROM programs WHERE run = ?", run)
 
     def _tail(self, run: str, party: str) -> _Tail:
+        """Return a program's unwritten records, and arrange for them to be written with this transaction."""
         self._db.before_commit(self._flush)
         return self._tails.get((run, party)) or self._tails.setdefault((run, party), _Tail())
 
@@ -236,6 +234,8 @@ class Journal:
             run,
             party,
         )
+
+        # Steps that are still in memory are never written, but they have consumed messages and hold blobs.
         steps = self._tails.pop((run, party), _Tail()).steps
         self._mark_taken(run, steps)
         for step in steps:
@@ -248,7 +248,7 @@ class Journal:
             self._stepless.add((run, party))
 
         if has_rows or steps:
-            self._remove("run = ? AND party = ? AND taken = 1", run, party)
+            self._forget_deliveries("run = ? AND party = ? AND taken = 1", run, party)
 
     def _store_value(self, run: str, party: str, value: Body) -> None:
         """Record the party's last computed value."""
@@ -294,7 +294,13 @@ class Journal:
         if previous is not None:
             self._mailbox.release(previous.blob)
 
-    def _remove(self, where: str, *values: Any) -> None:
+    def _forget_deliveries(self, where: str, *values: Any) -> None:
         for (blob,) in self._db.read(f"SELECT blob FROM deliveries WHERE {where}", *values):  # noqa: S608 - constant SQL
             self._mailbox.release(blob)
         self._db.write(f"DELETE FROM deliveries WHERE {where}", *values)  # noqa: S608 - constant SQL
+
+
+def _decode_step(kind: Any, time: float, delivery: int, signature: bytes, tag: str | None, *body: Any) -> Step:
+    """Convert a row of ``steps``, in which the tag is NULL unless the step has a value."""
+    value = None if tag is None else Body(tag, *body)
+    return Step(kind, time, delivery, value, signature)

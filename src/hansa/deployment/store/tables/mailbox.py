@@ -118,8 +118,8 @@ class Mailbox:
             limit,
         )
         return [
-            Parcel(run=run, seq=seq, sender=sender, receiver=to, sealed=bool(sealed), body=Body(*body))
-            for seq, sender, to, sealed, *body in rows
+            Parcel(run=run, seq=seq, sender=sender, receiver=receiver, sealed=bool(sealed), body=Body(*body))
+            for seq, sender, receiver, sealed, *body in rows
         ]
 
     def lanes(self, peer: str, most: int) -> dict[str, int]:
@@ -179,9 +179,8 @@ class Mailbox:
     def discard(self, peer: str, run: str, numbers: Sequence[int]) -> None:
         """Remove parcels that were queued after ``peer`` disconnected, by their sequence numbers."""
         for seq in numbers:
-            for (blob,) in self._db.read(
-                "SELECT blob FROM outbox WHERE peer = ? AND run = ? AND seq = ?", peer, run, seq
-            ):
+            rows = self._db.read("SELECT blob FROM outbox WHERE peer = ? AND run = ? AND seq = ?", peer, run, seq)
+            for (blob,) in rows:
                 self.release(blob)
             self._db.write("DELETE FROM outbox WHERE peer = ? AND run = ? AND seq = ?", peer, run, seq)
 
@@ -227,7 +226,8 @@ class Mailbox:
             LinkError: the epoch is superseded: a stale copy of the peer's home was started alongside its replacement.
         """
         rows = self._db.read("SELECT epoch, number FROM epochs WHERE peer = ? ORDER BY number DESC", peer)
-        if rows and rows[0][0] == epoch:
+        current_epoch, current_number = rows[0] if rows else (None, 0)
+        if epoch == current_epoch:
             return False
         if epoch in (former for former, _ in rows):
             raise LinkError(
@@ -235,13 +235,14 @@ class Mailbox:
                 "run: stop this one, or to keep it, back it up and restore that backup"
             )
 
-        last = rows[0][1] if rows else 0
-        self._db.write("INSERT INTO epochs VALUES (?, ?, ?)", peer, epoch, last + 1)
-        self._db.write("DELETE FROM epochs WHERE peer = ? AND number <= ?", peer, last + 1 - _MAX_EPOCHS)
-        if rows:
-            self.reset(peer, keep)
+        number = current_number + 1
+        self._db.write("INSERT INTO epochs VALUES (?, ?, ?)", peer, epoch, number)
+        self._db.write("DELETE FROM epochs WHERE peer = ? AND number <= ?", peer, number - _MAX_EPOCHS)
+        if current_epoch is None:  # a peer that connects for the first time has no lanes to reset
+            return False
 
-        return bool(rows)
+        self.reset(peer, keep)
+        return True
 
     def forget_peer(self, peer: str) -> None:
         """Delete a peer's lanes and epochs, because its name now belongs to another machine."""

@@ -53,6 +53,8 @@ class NodeRunTable:
         self._db = database
         self.bundles = BundleTable(database)
         self._offers: OrderedDict[str, Offer] = OrderedDict()
+
+        # An offer that was being examined when the node stopped is examined again.
         database.write("UPDATE node_runs SET state = 'offered' WHERE state = 'examined'")
         database.commit()
 
@@ -270,11 +272,17 @@ class NodeRunTable:
 
 def _is_covered_by(offer: Offer, approved: Offer) -> bool:
     """Return whether an offer has the plan, submitter and data of an approved one, and no further party."""
-    return (
-        (offer.digest, offer.submitter, offer.data) == (approved.digest, approved.submitter, approved.data)
-        and offer.hosts.items() <= approved.hosts.items()
-        and len(offer.hosts) + sum(offer.others.values()) <= len(approved.hosts) + sum(approved.others.values())
+    is_same_request = (offer.digest, offer.submitter, offer.data) == (
+        approved.digest,
+        approved.submitter,
+        approved.data,
     )
+    has_known_hosts = offer.hosts.items() <= approved.hosts.items()
+    return is_same_request and has_known_hosts and _count_parties(offer) <= _count_parties(approved)
+
+
+def _count_parties(offer: Offer) -> int:
+    return len(offer.hosts) + sum(offer.others.values())
 
 
 def _decode_run(run: str, state: str, reason: str, since: float, detail: bytes | None) -> NodeRun:

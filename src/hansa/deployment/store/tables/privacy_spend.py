@@ -21,6 +21,7 @@ _SPEND_QUERY: Final = """
     FROM expenses e LEFT JOIN node_runs n ON n.run = e.run AND n.state IN ('accepted', 'started')
     WHERE data = ? AND e.run != ? AND (attempt >= 0 OR answers > 0 OR n.run IS NOT NULL) ORDER BY e.run
 """
+"""Selects each run's spend and the answers to charge: those given, or all that are reserved while the run is active."""
 _UNBUDGETED_QUERY: Final = "SELECT count(*) FROM unbudgeted_runs WHERE data = ?"
 
 
@@ -86,10 +87,10 @@ class ExpenseTable:
 
     def answer(self, run: str, attempt: int, round: int) -> bool:
         """Charge one answer per (attempt, round), however many messages it takes; return False if none are left."""
-        ((max_answers, answers, *last),) = self._db.read(
+        ((max_answers, answers, last_attempt, last_round),) = self._db.read(
             "SELECT most, answers, attempt, round FROM expenses WHERE run = ?", run
         )
-        if last == [attempt, round]:
+        if (attempt, round) == (last_attempt, last_round):
             return True
         if answers >= max_answers:
             return False

@@ -98,8 +98,9 @@ class RunTable:
     def __init__(self, database: Database, mailbox: Mailbox) -> None:
         self._db = database
         self._mailbox = mailbox
-        self._traffic: dict[tuple[str, str], tuple[int, int]] = {}  # counted, but not yet written
-        # By run and party. Each answer to an offer needs all seats, so reading them every time would be quadratic.
+        self._traffic: dict[tuple[str, str], tuple[int, int]] = {}  # unwritten (messages, bytes) by run and tag
+
+        # A cache by run and party. Each answer to an offer needs all seats, so reading them every time would be quadratic.
         self._seats: dict[str, dict[str, Seat]] = {}
 
     def add(
@@ -124,10 +125,11 @@ class RunTable:
 
     def all(self, statuses: Sequence[str] = ()) -> list[Record]:
         """Return all runs, or those in one of ``statuses``, the oldest first."""
+        if not statuses:
+            return self._select("ORDER BY created, run")
+
         placeholders = ", ".join("?" for _ in statuses)
-        if statuses:
-            return self._select(f"WHERE status IN ({placeholders}) ORDER BY created, run", *statuses)
-        return self._select("ORDER BY created, run")
+        return self._select(f"WHERE status IN ({placeholders}) ORDER BY created, run", *statuses)
 
     def heads(
         self, host: str, before: tuple[float, str] | None = None, begins: str = ""
@@ -302,11 +304,14 @@ class RunTable:
             kind,
             limit,
         )
+
+        # The sizes are read first, so that events beyond the page are never loaded.
         last = after
         page_bytes = 0
         for number, size in sizes:
             page_bytes += size
-            if page_bytes > MAX_PAGE_BYTES and last != after:
+            is_first = last == after
+            if page_bytes > MAX_PAGE_BYTES and not is_first:
                 break
             last = number
 
