@@ -7,6 +7,9 @@ data::
     source = "csv:hearts.csv"
     test = 0.2
     options = { target = "disease" }
+
+A machine sends a binding to its worker as plain data, and adds entries whose keys start with ``@``. The constants below
+name them. The worker calls :func:`measure` when a run is offered, and :func:`load` when it starts.
 """
 
 from __future__ import annotations
@@ -143,7 +146,9 @@ class Binding:
     @property
     def target(self) -> str:
         """The column that the source names as its target; empty for none."""
-        return str({**dict(parse_qsl(split_source(self.source)[2])), **self.options}.get("target", ""))
+        _, _, query = split_source(self.source)
+        options = {**dict(parse_qsl(query)), **self.options}
+        return str(options.get("target", ""))
 
     def plain(self, codebook: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Serialize the binding to plain data for a message. The inverse is :func:`read`.
@@ -203,16 +208,31 @@ def resolve_paths(binding: Binding, folder: Path) -> Binding:
             if isinstance(options.get(key), str) and options[key]:
                 options[key] = str(folder / options[key])
 
-        pairs = parse_qsl(query.replace("+", "%2B") if scheme == "sql" else query, keep_blank_values=True)
-        if any(key in FILE_OPTIONS for key, _ in pairs):
-            query = urlencode(
-                [(key, str(folder / value) if key in FILE_OPTIONS and value else value) for key, value in pairs],
-                quote_via=quote,
-            )
+        query = _resolve_query(scheme, query, folder)
 
     if "?" in rest and (path or scheme != "sql"):
         raise DataError(f"{rest}: a path cannot contain '?', which starts the options; move the file")
-    return replace(binding, source=f"{scheme}:{rest}{'?' if query else ''}{query}", options=options)
+
+    source = f"{scheme}:{rest}"
+    if query:
+        source += f"?{query}"
+    return replace(binding, source=source, options=options)
+
+
+def _resolve_query(scheme: str, query: str, folder: Path) -> str:
+    """Resolve the file options in a source's query string. A query without any is returned unchanged."""
+    escaped = query.replace("+", "%2B") if scheme == "sql" else query  # in SQL, a plus sign is not a space
+    pairs = parse_qsl(escaped, keep_blank_values=True)
+    if not any(key in FILE_OPTIONS for key, _ in pairs):
+        return query
+
+    resolved = []
+    for key, value in pairs:
+        if key in FILE_OPTIONS and value:
+            resolved.append((key, str(folder / value)))
+        else:
+            resolved.append((key, value))
+    return urlencode(resolved, quote_via=quote)
 
 
 def _resolve_path(rest: str, folder: Path) -> str:
@@ -240,17 +260,23 @@ def stat_files(binding: Binding) -> list[tuple[str, int, int]]:
     stats = []
     for path in sorted(path for pattern in _list_patterns(binding) for path in _expand_pattern(pattern)):
         with contextlib.suppress(OSError):
-            stats.append((path, (status := os.stat(path)).st_size, status.st_mtime_ns))
+            status = os.stat(path)
+            stats.append((path, status.st_size, status.st_mtime_ns))
     return stats
 
 
 def _list_patterns(binding: Binding) -> list[str]:
     """Return the files, or patterns of files, that a binding names."""
     scheme, location, query = split_source(binding.source)
-    path = location if scheme in ("folder", "text") else split_path(scheme, location)[1]
+    if scheme in ("folder", "text"):
+        path = location
+    else:
+        _, path = split_path(scheme, location)
+
     patterns = [path] if path else []
-    for source in filter(None, (binding.train, binding.public)):
-        patterns += _list_patterns(Binding(source))
+    for source in (binding.train, binding.public):
+        if source:
+            patterns += _list_patterns(Binding(source))
 
     if scheme in TABLE_SCHEMES:
         option_paths = [binding.options.get(key) for key in FILE_OPTIONS]
@@ -321,20 +347,23 @@ def load(
     >>> len(shard.train), len(shard.test), len(load(Binding("sklearn:iris"), many=False).train)
     (120, 30, 0)
     """
-    federated = _load_partitioned(binding, screen if many else "", lazy, form=form)
+    federated = _load_partitioned(binding, screen=screen if many else "", lazy=lazy, form=form)
     if form == "table":
         federated = convert_form(federated, form)
 
-    if binding.partition is not None and not isinstance(federated, Tables):
-        require_independent_clients(find_dependence(federated, unit) if unit == "client" else "")
-        federated = split_for_unit(federated, unit)
-    elif many and not isinstance(federated, Tables):
-        federated = split_for_unit(federated, unit, secret=secret)
+    if not isinstance(federated, Tables):
+        if binding.partition is not None:
+            if unit == "client":
+                require_independent_clients(find_dependence(federated, unit))
+            federated = split_for_unit(federated, unit)
+        elif many:
+            federated = split_for_unit(federated, unit, secret=secret)
 
     federated = signatures.align_to_earlier(convert_form(federated, form), entries)
     if many:
         shard = _get_own_shard(binding, federated)
-        signatures.record(federated, federated.names[_get_party_index(binding, federated)], entries)
+        party = federated.names[_get_party_index(binding, federated)]
+        signatures.record(federated, party, entries)
     else:
         central = federated.central_test
         train = load_one(binding.train).all_rows if binding.train else make_empty_like(central)
@@ -355,8 +384,11 @@ def _get_own_shard(binding: Binding, data: FederatedData) -> Shard:
 
 def _load_public(binding: Binding) -> Examples:
     """Load the public data set that all machines hold."""
-    same_format = binding.public.partition(":")[0] == binding.source.partition(":")[0] in TABLE_SCHEMES
-    return load_one(binding.public, **(binding.options if same_format else {})).all_rows
+    scheme, _, _ = binding.source.partition(":")
+    public_scheme, _, _ = binding.public.partition(":")
+    is_same_table_format = public_scheme == scheme and scheme in TABLE_SCHEMES
+    options = binding.options if is_same_table_format else {}
+    return load_one(binding.public, **options).all_rows
 
 
 def measure_serialized(
@@ -398,37 +430,52 @@ def measure(
         DataError: the data cannot be used; the message is one line.
         MissingExtra: the source needs a library that is not installed.
     """
-    data = _load_partitioned(binding, screen, lazy, keep=True, form=form)
+    data = _load_partitioned(binding, screen=screen, lazy=lazy, keep=True, form=form)
     require_form(data, form)
     if admit is not None:
         admit(data)
 
     if check is not None:
         return _measure_for_query(binding, convert_form(data, form), check, declared_only)
-    if declared_only and (settings := format_declarations(data)):
-        raise DataError(
-            "the privacy budget does not cover classes and categories that are inferred from the rows; declare every"
-            f" possible value in the binding (codebook goes into its options). The rows hold:\n{settings}"
-        )
+    if declared_only:
+        _require_declarations(data)
 
     aligned = data if form == "table" else signatures.align_to_earlier(data, entries)
     mixed_by = find_dependence(aligned, "example", trains=False)
     shape = add_units(shape_of(aligned), get_units(data.recipe))
     unstable_split = data.origin.unstable_split if data.origin.test else ""
+
     train = data.shard(_get_party_index(binding, data)).train
     if isinstance(train, LocalData):
-        # The shape is that of a single example, which no noise covers.
-        shape = structs.replace(shape, features=()) if screen else shape
+        if screen:  # the shape is that of a single example, which no noise covers
+            shape = structs.replace(shape, features=())
         rows = len(train) if train.has_size else None
         return Measured(shape, train_rows=rows, lazy=True, smallest_batch=_find_smallest_batch(train))
 
     train_rows = len(train)
     rows = train_rows + len(_get_own_shard(binding, data).test)
-    use = DataUse(tuple(data.recipe.get("columns", data.features)), rows)
-    return Measured(shape, mixed_by, unstable_split, train_rows, data.example.labelled, use=use)
+    return Measured(
+        shape,
+        mixed_by=mixed_by,
+        unstable_split=unstable_split,
+        train_rows=train_rows,
+        labelled=data.example.labelled,
+        use=DataUse(tuple(data.recipe.get("columns", data.features)), rows),
+    )
+
+
+def _require_declarations(data: FederatedData) -> None:
+    """Reject data whose classes or categories were inferred from its rows."""
+    declarations = format_declarations(data)
+    if declarations:
+        raise DataError(
+            "the privacy budget does not cover classes and categories that are inferred from the rows; declare every"
+            f" possible value in the binding (codebook goes into its options). The rows hold:\n{declarations}"
+        )
 
 
 def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, declared_only: bool) -> Measured:
+    """Measure the columns that a query reads. If it cannot be answered, the result holds the refusal."""
     shard = _get_own_shard(binding, data)
     try:
         reading = check(shard, declared_only)
@@ -440,9 +487,14 @@ def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, dec
         public = f"{error.public}; see the node's log" if isinstance(error, ColumnError) else str(error)
         return Measured(shape_of_reading(Reading()), refusal=(public, str(error)))
 
-    rows = len(shard.train if shard.table is None else shard.table)
-    mixed_by = find_dependence(data, "example", trains=False) if shard.table is None else ""
-    return Measured(shape, mixed_by, train_rows=rows, use=DataUse(tuple(sorted(reading.columns)), rows))
+    if shard.table is None:
+        rows = len(shard.train)
+        mixed_by = find_dependence(data, "example", trains=False)
+    else:
+        rows = len(shard.table)
+        mixed_by = ""
+
+    return Measured(shape, mixed_by=mixed_by, train_rows=rows, use=DataUse(tuple(sorted(reading.columns)), rows))
 
 
 def _find_smallest_batch(train: LocalData) -> int | UnsetType:
@@ -451,22 +503,26 @@ def _find_smallest_batch(train: LocalData) -> int | UnsetType:
         return UNSET
 
     source = train.open()
-    data = sys.modules.get("torch.utils.data")
-    if data is None or isinstance(getattr(source, "dataset", source), data.IterableDataset):
+    torch_data = sys.modules.get("torch.utils.data")  # if it is not imported, the source cannot be one of its objects
+    if torch_data is None or isinstance(getattr(source, "dataset", source), torch_data.IterableDataset):
         return UNSET
-    if isinstance(source, data.Dataset):
+    if isinstance(source, torch_data.Dataset):
         return 0
-    if not isinstance(source, data.DataLoader) or type(batches := source.batch_sampler) is not data.BatchSampler:
-        return UNSET
-    if not isinstance(batches.sampler, Sized):
+    if not isinstance(source, torch_data.DataLoader):
         return UNSET
 
-    return int((not batches.drop_last and len(batches.sampler) % batches.batch_size) or batches.batch_size)
+    batches = source.batch_sampler
+    if type(batches) is not torch_data.BatchSampler or not isinstance(batches.sampler, Sized):
+        return UNSET
+
+    remainder = 0 if batches.drop_last else len(batches.sampler) % batches.batch_size
+    return int(remainder or batches.batch_size)
 
 
 def _load_partitioned(
     binding: Binding, screen: str = "", lazy: str = "", keep: bool = False, form: Form = "features"
 ) -> FederatedData:
+    """Read the source and split it among its parties. ``keep`` is as for :func:`source_cache.load`."""
     read: Callable[[], Dataset | LocalDataset] = partial(_read_source, binding, lazy)
     if form == "table":
         read = partial(read_for_query, binding.source, binding.partition, read)
@@ -491,20 +547,26 @@ def _load_partitioned(
     except HansaError:
         raise
     except Exception as error:  # third-party sources and partitioners may raise anything
-        detail = (str(error).splitlines() or [""])[0]
-        raise DataError(
-            f"{redact(binding.source)} cannot be used: {type(error).__name__}{': ' if detail else ''}{detail}"
-        ) from error
+        cause = type(error).__name__
+        lines = str(error).splitlines()
+        if lines and lines[0]:
+            cause += f": {lines[0]}"
+        raise DataError(f"{redact(binding.source)} cannot be used: {cause}") from error
 
 
 def _read_source(binding: Binding, lazy: str) -> Dataset | LocalDataset:
+    """Read the source into memory, or open it lazily if ``lazy`` (see :data:`LAZY_FORM`) and the source allow that."""
     source = load_party(binding.source, **binding.options)
     if not isinstance(source, DeferredDataset):
         return source
 
-    stays_lazy = not binding.classes and (lazy == "all" or (lazy and not source.in_memory))
-    opened = source.open() if stays_lazy else None
-    return source.read() if opened is None else opened
+    prefers_lazy = lazy == "all" or (bool(lazy) and not source.in_memory)
+    if prefers_lazy and not binding.classes:
+        opened = source.open()
+        if opened is not None:
+            return opened
+
+    return source.read()
 
 
 def _partition_lazily(source: LocalDataset, binding: Binding) -> FederatedData:
@@ -533,7 +595,9 @@ def population(binding: Binding) -> tuple[FederatedData, str]:
         DataError: the data cannot be used; the message is one line.
     """
     federated = _load_partitioned(binding)
-    return federated, federated.names[_get_party_index(binding, federated)] if len(federated) > 1 else ""
+    if len(federated) <= 1:
+        return federated, ""
+    return federated, federated.names[_get_party_index(binding, federated)]
 
 
 def _get_party_index(binding: Binding, federated: FederatedData) -> int:
@@ -569,12 +633,7 @@ def _reindex_classes(dataset: Dataset, classes: tuple[str, ...]) -> Dataset:
 
     label_map = np.array([classes.index(name) for name in dataset.classes], dtype=np.int64)
     test = dataset.test
+    if test is not None:
+        test = Examples(test.x, label_map[test.y], weights=test.weights)
 
-    return replace(
-        dataset,
-        y=label_map[dataset.y],
-        classes=classes,
-        inferred_classes="",
-        raw=raw,
-        test=None if test is None else Examples(test.x, label_map[test.y], weights=test.weights),
-    )
+    return replace(dataset, y=label_map[dataset.y], classes=classes, inferred_classes="", raw=raw, test=test)

@@ -74,7 +74,7 @@ class InlineWorker:
         self._receive: Receiver | None = receive
         self._party: DeployedParty | None = None
         self._learner: object = None
-        self._backlog: list[Delivery] = []
+        self._backlog: list[Delivery] = []  # the messages that arrive before the party is prepared
         self._task = asyncio.get_running_loop().create_task(self._run(setup, load), name=f"worker {setup.party}")
 
     def give(self, delivery: Delivery) -> None:
@@ -102,10 +102,11 @@ class InlineWorker:
             self._learner.close()
 
     async def _run(self, setup: Setup, load: Load) -> None:
-        runtime = Runtime(self._report, _skip_drain, _run_inline)
+        runtime = Runtime(report=self._report, drained=_skip_drain, work=_run_inline)
         try:
             prepared = prepare(setup, load)
-            self._learner, self._party = prepared.plan.learner, prepared.deploy(runtime)
+            self._party = prepared.deploy(runtime)
+            self._learner = prepared.plan.learner
         except Exception as error:
             self._report(unusable(setup, error))
             return

@@ -40,9 +40,10 @@ async def read(reader: asyncio.StreamReader) -> bytes | None:
             raise OversizedMessage(f"frame too large: {length} bytes, limit {MAX_FRAME_BYTES}")
         return await reader.readexactly(length)
     except asyncio.IncompleteReadError as error:
-        if error.partial or error.expected != _LENGTH.size:
-            raise MalformedMessage("truncated frame: the peer closed the pipe") from None
-        return None
+        is_between_frames = not error.partial and error.expected == _LENGTH.size
+        if is_between_frames:
+            return None
+        raise MalformedMessage("truncated frame: the peer closed the pipe") from None
     except ConnectionError:
         return None
 
@@ -84,20 +85,21 @@ class ReportBuffer:
         self._loop = asyncio.get_running_loop()
         self._reports: list[msgspec.Raw] = []
         self._size = 0
-        self._due = False
+        self._flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, report: Message) -> None:
         """Queue a report."""
-        self._reports.append(msgspec.Raw(_ENCODER.encode((_INDICES[type(report)], report))))
-        self._size += len(self._reports[-1])
+        encoded = msgspec.Raw(_ENCODER.encode((_INDICES[type(report)], report)))
+        self._reports.append(encoded)
+        self._size += len(encoded)
 
         if self._size >= _MAX_BUFFERED_BYTES:
             self.flush()
-        elif self._due:
+        elif self._flush_scheduled:
             return
         elif not isinstance(report, Began | Stepped):
-            self._due = True
+            self._flush_scheduled = True
             self._loop.call_soon(self.flush)
         elif self._timer is None:
             self._timer = self._loop.call_later(MAX_STEP_DELAY, self.flush)
@@ -111,5 +113,5 @@ class ReportBuffer:
 
         self._reports = []
         self._size = 0
-        self._due = False
+        self._flush_scheduled = False
         self._timer = None

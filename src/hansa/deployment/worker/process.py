@@ -14,7 +14,7 @@ import signal
 import socket
 import sys
 from asyncio.subprocess import DEVNULL, Process
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, Final, TypeVar, final
 
@@ -115,8 +115,11 @@ def select_environment(environment: Mapping[str, str], extra: Sequence[str] = ()
     """
 
     def is_inherited(name: str, value: str) -> bool:
-        is_secret = _SECRET_NAME.search(name) or _URL_WITH_PASSWORD.match(value)
-        return any(fnmatchcase(name, pattern) for pattern in (*extra, *(() if is_secret else INHERITED_ENV)))
+        if any(fnmatchcase(name, pattern) for pattern in extra):
+            return True
+        if _SECRET_NAME.search(name) or _URL_WITH_PASSWORD.match(value):
+            return False
+        return any(fnmatchcase(name, pattern) for pattern in INHERITED_ENV)
 
     return {name: value for name, value in environment.items() if is_inherited(name, value)}
 
@@ -187,7 +190,7 @@ class Workers:
 
     async def _request(self, request: Message, reply_type: type[M], seconds: float | None = LOAD_TIMEOUT) -> M | str:
         """Send a request to a spare process; return its reply, or the reason for the failure."""
-        child = await self._child()
+        child = await self._take_child()
         try:
             async with asyncio.timeout(seconds):
                 pipe.write(child.writer, request)
@@ -222,9 +225,9 @@ class Workers:
         Raises:
             StoreError: no process can be started.
         """
-        child = await self._child()
+        child = await self._take_child()
         if self._groups is not None and setup.memory and self._groups.limit(child.process.pid, setup.memory):
-            setup = replace(setup, memory=0)
+            setup = replace(setup, memory=0)  # the cgroup enforces the limit, so the worker need not
 
         worker = Worker(child, setup, receive, self._ended)
         self._started.add(worker)
@@ -249,10 +252,12 @@ class Workers:
                 await child.ended()
                 child.writer.close()
 
-    async def _child(self) -> _Child:
+    async def _take_child(self) -> _Child:
         """Return a spare process, or a new one."""
         self._spare_tasks = [task for task in self._spare_tasks if _is_alive(task)]
-        return await (self._spare_tasks.pop(0) if self._spare_tasks else self._spawn())
+        if self._spare_tasks:
+            return await self._spare_tasks.pop(0)
+        return await self._spawn()
 
     async def _spawn(self) -> _Child:
         parent_socket, child_socket = socket.socketpair()
@@ -307,10 +312,10 @@ class _Child:
 class Worker:
     """A handle to the process that runs one party's programs. Created only by :meth:`Workers.start`."""
 
-    def __init__(self, child: _Child, setup: Setup, receive: Receiver, forget: Any) -> None:
+    def __init__(self, child: _Child, setup: Setup, receive: Receiver, forget: Callable[[Worker], None]) -> None:
         self._child = child
-        self._receive: Receiver | None = receive
-        self._forget = forget
+        self._receive: Receiver | None = receive  # None once the worker is stopped
+        self._forget = forget  # tells the pool that the process has ended
         self._failure_reason = ""
         self._grace = _EXIT_GRACE
         pipe.write(child.writer, setup)
@@ -353,16 +358,17 @@ class Worker:
             await asyncio.wait([self._listening])
 
     async def _listen(self) -> None:
+        """Pass on the worker's reports until its pipe ends. Then reap the process, and report its loss."""
         ended = asyncio.get_running_loop().create_task(self._child.ended())
-        count = 0
+        since_yield = 0
         try:
             while (frame := await pipe.read(self._child.reader)) is not None:
                 for message in pipe.decode_reports(frame):
                     if self._receive is not None:
                         self._receive(message)
-                    count += 1
-                if count >= _MESSAGES_PER_YIELD:
-                    count = 0
+                    since_yield += 1
+                if since_yield >= _MESSAGES_PER_YIELD:
+                    since_yield = 0
                     await asyncio.sleep(0)
         except MessageError as error:
             self._failure_reason = f"it sent an invalid message ({error}) and was killed"
@@ -377,7 +383,9 @@ class Worker:
             self._forget(self)
 
         if self._receive is not None:
-            self._receive(Lost(self._failure_reason or _describe_exit(status), spent=status == -signal.SIGXCPU))
+            reason = self._failure_reason or _describe_exit(status)
+            exceeded_cpu_limit = status == -signal.SIGXCPU
+            self._receive(Lost(reason, spent=exceeded_cpu_limit))
 
 
 def _describe_exit(status: int) -> str:

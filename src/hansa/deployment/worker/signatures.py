@@ -6,7 +6,7 @@ run that resumes or starts from this one encodes its data in the same way.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,10 +35,11 @@ _MAX_LISTED: Final = 20
 
 def make_entries(home: Path, run: str, inputs: Mapping[str, str]) -> dict[str, str]:
     """Return the entries of a serialized binding for a run, given the IDs of the runs among its inputs."""
+    entries = {RECORD: str(home / SIGNATURE_FOLDER / run)}
     earlier = inputs.get("model") or inputs.get("history") or ""
-    return {RECORD: str(home / SIGNATURE_FOLDER / run)} | (
-        {EARLIER: str(home / SIGNATURE_FOLDER / earlier)} if earlier.isalnum() else {}
-    )
+    if earlier.isalnum():
+        entries[EARLIER] = str(home / SIGNATURE_FOLDER / earlier)
+    return entries
 
 
 def read(folder: Path) -> Signature | None:
@@ -53,8 +54,7 @@ def align_to_earlier(data: FederatedData, table: Mapping[str, Any]) -> Federated
     Raises:
         DataError: its columns or classes have changed since.
     """
-    folders = (Path(table[entry]) for entry in (RECORD, EARLIER) if entry in table)
-    earlier = next(filter(None, map(read, folders)), None)
+    earlier = _read_earlier(table)
     if earlier is None or not _has_features(data):
         return data
 
@@ -62,6 +62,16 @@ def align_to_earlier(data: FederatedData, table: Mapping[str, Any]) -> Federated
         return align(data, earlier, is_own=data.standardize != "global")
     except DataError as error:
         raise DataError(f"the earlier model does not fit this dataset: {error}") from None
+
+
+def _read_earlier(table: Mapping[str, Any]) -> Signature | None:
+    """Return the signature of an earlier attempt of the run, or else of the run that it starts from."""
+    for entry in (RECORD, EARLIER):
+        if entry in table:
+            signature = read(Path(table[entry]))
+            if signature is not None:
+                return signature
+    return None
 
 
 def record(data: FederatedData, party: str, table: Mapping[str, Any]) -> None:
@@ -96,13 +106,22 @@ def check_model_file(signature: Signature | None, shape: DataShape | None) -> No
 
     features = signature.features
     classes = signature.classes
-    unnamed = [[str(index) for index in range(len(names))] for names in (features, classes)]
-    digests = {digest_names(f, c) for f in (features, unnamed[0]) for c in (classes, unnamed[1])}
+
+    # The parties' data may number its features or classes instead of naming them.
+    digests = {
+        digest_names(feature_names, class_names)
+        for feature_names in (features, _number(features))
+        for class_names in (classes, _number(classes))
+    }
     if shape.names not in digests and not shape.matches_ignoring_case(features, classes, signature.codes):
-        listed = ", ".join(features[:_MAX_LISTED]) + ", ..." * (len(features) > _MAX_LISTED)
+        listed = "the features " + ", ".join(features[:_MAX_LISTED])
+        if len(features) > _MAX_LISTED:
+            listed += ", ..."
+        if classes:
+            listed += " and the classes " + ", ".join(classes[:_MAX_LISTED])
         raise ConfigError(
             "[inputs] model: the parties' columns or classes differ in name or order from those of the model, which has"
-            f" the features {listed}" + f" and the classes {', '.join(classes[:_MAX_LISTED])}" * bool(classes)
+            f" {listed}"
         )
 
     is_unscaled = shape.standardize == "none" and not shape.codes and shape.names == digest_names(features, classes)
@@ -111,3 +130,8 @@ def check_model_file(signature: Signature | None, shape: DataShape | None) -> No
             "[inputs] model: the model was trained on scaled columns, but the parties do not scale theirs; put the"
             " model's means and deviations into the plan's codebook"
         )
+
+
+def _number(names: Sequence[str]) -> list[str]:
+    """Return the indices of names, as strings."""
+    return [str(index) for index in range(len(names))]

@@ -17,7 +17,10 @@ _kept: dict[str, Any] = {}
 
 
 def load(key: str, read: Callable[[], T], keep: bool) -> T:
-    """Return the source that was kept under ``key``, or else ``read()``. Either way, no earlier source stays in memory."""
+    """Return the source that was kept under ``key``, or else ``read()``. Either way, no earlier source stays in memory.
+
+    With ``keep``, the source is always read, and is kept for the next call if that was slow.
+    """
     source: T | None = None if keep else _kept.get(key)
     _kept.clear()
     if source is not None:
@@ -25,7 +28,8 @@ def load(key: str, read: Callable[[], T], keep: bool) -> T:
 
     started = time.monotonic()
     source = read()
-    if keep and (seconds := time.monotonic() - started) >= MIN_SECONDS:
+    seconds = time.monotonic() - started
+    if keep and seconds >= MIN_SECONDS:
         _kept[key] = source
         timer = threading.Timer(max(_MIN_LIFETIME, seconds), _kept.clear)
         timer.daemon = True

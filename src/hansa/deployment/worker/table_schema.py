@@ -51,12 +51,10 @@ def describe_schema(binding: Binding) -> DatasetEntry:
         table = source.raw.get_table()
         options = {**dict(parse_qsl(query)), **binding.options}
         names = [name for name in table.names if name not in table.auxiliary and name != table.weight]
-        if len(names) + len(table.ids) > MAX_COLUMNS or any(len(n) > MAX_LABEL_CHARS for n in (*names, *table.ids)):
-            raise DataError(
-                f"the catalogue holds at most {MAX_COLUMNS} columns, of {MAX_LABEL_CHARS} characters a name"
-            )
+        _require_publishable([*names, *table.ids])
 
-        if source.raw.table is not None and not (table.target or table.ids or "header" in options):
+        has_known_header = table.target or table.ids or "header" in options
+        if source.raw.table is not None and not has_known_header:
             _require_header(table)
 
         columns = [ColumnEntry(name, _find_type(table, name), _find_role(table, name)) for name in names]
@@ -66,16 +64,23 @@ def describe_schema(binding: Binding) -> DatasetEntry:
     else:
         declared = name_threshold_classes(table.threshold)
 
+    id_columns = [ColumnEntry(name, "unknown", "id") for name in table.ids]
     return DatasetEntry(
         "",
-        columns=(*(ColumnEntry(name, "unknown", "id") for name in table.ids), *columns),
+        columns=(*id_columns, *columns),
         classes=_limit_classes(binding.classes or declared),
         hides_columns=bool(options.get("drop")) or len(names) < len(table.names),
         has_codebook="codebook" in options,
     )
 
 
+def _require_publishable(names: list[str]) -> None:
+    if len(names) > MAX_COLUMNS or any(len(name) > MAX_LABEL_CHARS for name in names):
+        raise DataError(f"the catalogue holds at most {MAX_COLUMNS} columns, of {MAX_LABEL_CHARS} characters a name")
+
+
 def _limit_classes(classes: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the classes, or none if the catalogue cannot hold them all."""
     if len(classes) <= MAX_CLASSES and all(len(name) <= MAX_LABEL_CHARS for name in classes):
         return classes
     return ()

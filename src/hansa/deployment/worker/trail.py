@@ -39,7 +39,7 @@ class TrailFormat:
             checksum = 0
             for piece in pieces:
                 checksum = zlib.crc32(piece, checksum)
-            return (size << 32 | checksum).to_bytes(_DIGEST_BYTES)
+            return ((size << 32) | checksum).to_bytes(_DIGEST_BYTES)
 
         hasher = blake2b(digest_size=_DIGEST_BYTES)
         for piece in pieces:
@@ -49,4 +49,6 @@ class TrailFormat:
 
     def serialize(self, head: bytes) -> bytes:
         """Return the trail to journal for a head of the hash chain."""
-        return head and head + self._version
+        if not head:
+            return b""
+        return head + self._version
