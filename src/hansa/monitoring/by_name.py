@@ -32,6 +32,7 @@ def create_tracker(name: str, experiment: str, folder: Path) -> Tracker:
     require_known(name)
     module = import_module(f"hansa.monitoring.{name}")
     experiment = experiment or "hansa"
+
     if name == "tensorboard":
         tracker: Tracker = module.TensorBoard(folder / "tensorboard")
     elif name == "mlflow":

@@ -33,8 +33,12 @@ def render_summary(run: SavedRun) -> str:
     seconds = run.number("seconds")
     rounds = max((record.round for record in run.records), default=0)
     head = f"<strong>{text(run.name)}</strong>: {text(status)} after {rounds} rounds"
-    head += "" if seconds is None else f" in {seconds:,.1f} s"
-    notes = [str(run.status.get("cause") or ""), *(run.statement.summarize() if run.statement else ())]
+    if seconds is not None:
+        head += f" in {seconds:,.1f} s"
+
+    notes = [str(run.status.get("cause") or "")]
+    if run.statement:
+        notes += run.statement.summarize()
     head += "".join(f"<br>{text(note)}" for note in notes if note)
 
     metric = saved_run.select_primary_metric(run.records)
@@ -63,34 +67,40 @@ class Notebook:
         self._show = show
         self._rounds = 0
         self._name = ""
-        self._replace: Callable[[str], Any] = show
-        self._last = -REDRAW_INTERVAL
+        self._redraw: Callable[[str], Any] = show
+        self._drawn_at = -REDRAW_INTERVAL
 
     def begin(self, info: RunInfo) -> None:
         """Show the empty bar."""
         self._name = info.name or "run"
         self._rounds = info.rounds or 0
-        self._replace = self._show(self._bar(info.first_round, f"{info.parties:,} parties" * bool(info.parties)))
+        caption = f"{info.parties:,} parties" if info.parties else ""
+        self._redraw = self._show(self._bar(info.first_round, caption))
 
     def round(self, record: RoundRecord) -> None:
         """Update the bar, at most once every :data:`REDRAW_INTERVAL` seconds."""
-        if monotonic() - self._last < REDRAW_INTERVAL:
+        if monotonic() - self._drawn_at < REDRAW_INTERVAL:
             return
 
         from hansa.monitoring.progress import format_metrics
 
-        self._replace(self._bar(record.round, format_metrics(record.metrics)))
-        self._last = monotonic()
+        self._redraw(self._bar(record.round, format_metrics(record.metrics)))
+        self._drawn_at = monotonic()
 
     def end(self, end: RunEnd) -> None:
         """Replace the bar with the run's final status."""
-        cause = f"; {end.cause}" if end.cause else ""
-        self._replace(f"<div>{text(f'{self._name}: {end.status} in {end.seconds:,.1f} s{cause}')}</div>")
+        summary = f"{self._name}: {end.status} in {end.seconds:,.1f} s"
+        if end.cause:
+            summary += f"; {end.cause}"
+        self._redraw(f"<div>{text(summary)}</div>")
 
-    def _bar(self, done: int, metrics: str) -> str:
-        attributes = f' value="{done}" max="{self._rounds}"' if self._rounds else ""
-        rounds = f"round {done}{f' of {self._rounds}' if self._rounds else ''}"
-        return f"<div>{text(self._name)} <progress{attributes}></progress> {rounds} &nbsp; {text(metrics)}</div>"
+    def _bar(self, done: int, caption: str) -> str:
+        attributes = ""
+        rounds = f"round {done}"
+        if self._rounds:
+            attributes = f' value="{done}" max="{self._rounds}"'
+            rounds += f" of {self._rounds}"
+        return f"<div>{text(self._name)} <progress{attributes}></progress> {rounds} &nbsp; {text(caption)}</div>"
 
 
 @contextmanager

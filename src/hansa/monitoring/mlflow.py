@@ -61,18 +61,20 @@ class MLflow:
         self._tag: Any = RunTag
         self._clock = clock
         self._run = ""
-        self._last = 0
-        self._names: dict[str, str] = {}  # by key
-        self._logged = -1  # the last round that an earlier tracker logged
-        self._is_remote = self._has_traffic = False
+        self._last_round = 0
+        self._names_by_key: dict[str, str] = {}
+        self._already_logged = -1  # the last round that an earlier tracker logged
+        self._is_remote = False
+        self._has_traffic = False  # whether an earlier tracker logged the traffic up to the last round
 
         try:
             self._client: Any = MlflowClient(tracking_uri=uri)
             existing = self._client.get_experiment_by_name(experiment)
             self._experiment = existing.experiment_id if existing else self._client.create_experiment(experiment)
         except Exception as error:  # MLflow raises whatever its stores raise
-            message = f"MLflow cannot track the experiment {experiment!r} at {self._mask(f'{uri}: {error}')}"
-            raise ConfigError(message) from (None if self._secrets else error)
+            detail = self._mask(f"{uri}: {error}")
+            cause = None if self._secrets else error  # a traceback would show the cause unmasked
+            raise ConfigError(f"MLflow cannot track the experiment {experiment!r} at {detail}") from cause
 
     def _mask(self, text: str) -> str:
         """Return the first line of a text, without the secrets of the tracking URI."""
@@ -98,7 +100,7 @@ class MLflow:
 
     def _begin(self, info: RunInfo) -> None:
         self._is_remote = bool(info.run_id)
-        self._logged = -1
+        self._already_logged = -1
         self._has_traffic = False
         if info.run_id and self._reopen(info.run_id):
             return
@@ -106,6 +108,7 @@ class MLflow:
         identity = {"hansa.run": info.run_id} if info.run_id else None
         run = self._client.create_run(self._experiment, tags=identity, run_name=info.name or None)
         self._run = run.info.run_id
+
         settings = {**flat(tables_of(info.plan)), "parties": info.parties, "parameters": info.parameters}
         params = [self._param(self._assign_key(key), str(value)[:_MAX_VALUE_LENGTH]) for key, value in settings.items()]
         tags = [self._tag("hansa.digest", info.digest), self._tag("hansa.first_round", str(info.first_round))]
@@ -117,25 +120,26 @@ class MLflow:
 
     def _reopen(self, run_id: str) -> bool:
         """Continue the MLflow run of a networked run; return False if there is none."""
-        found = self._client.search_runs([self._experiment], f"tags.`hansa.run` = {run_id!r}", max_results=1)
-        if not found:
+        matches = self._client.search_runs([self._experiment], f"tags.`hansa.run` = {run_id!r}", max_results=1)
+        if not matches:
             return False
 
-        self._run = found[0].info.run_id
-        self._logged = max(
-            (point.step for point in self._client.get_metric_history(self._run, "real_seconds")), default=-1
-        )
-        self._last = max(self._logged, 0)
-        self._has_traffic = any(name.startswith("traffic/") for name in found[0].data.metrics)
+        run = matches[0]
+        self._run = run.info.run_id
+        history = self._client.get_metric_history(self._run, "real_seconds")  # every round logs this metric
+        self._already_logged = max((point.step for point in history), default=-1)
+        self._last_round = max(self._already_logged, 0)
+        self._has_traffic = any(name.startswith("traffic/") for name in run.data.metrics)
         self._client.update_run(self._run, status="RUNNING")
 
         return True
 
     def round(self, record: RoundRecord) -> None:
         """Log a round's metrics."""
-        if record.round <= self._logged:
+        if record.round <= self._already_logged:
             return
-        self._last = record.round
+
+        self._last_round = record.round
         self._has_traffic = False
         self._log({**record.metrics, "virtual_seconds": record.time, "real_seconds": record.seconds}, record.round)
 
@@ -144,22 +148,23 @@ class MLflow:
         if self._is_remote and end.status == "interrupted":
             return  # only the client stopped following it
 
-        for kind, counts in () if self._has_traffic else end.traffic.items():
-            self._log({f"traffic/{kind}/{unit}": float(count) for unit, count in counts.items()}, self._last)
+        if not self._has_traffic:
+            for kind, counts in end.traffic.items():
+                self._log({f"traffic/{kind}/{unit}": float(count) for unit, count in counts.items()}, self._last_round)
 
         for name, metrics in end.baselines.items():
-            self._log({f"baseline/{name}/{metric}": value for metric, value in metrics.items()}, self._last)
+            self._log({f"baseline/{name}/{metric}": value for metric, value in metrics.items()}, self._last_round)
 
         with self._masking_errors():
             self._client.set_tag(self._run, "hansa.status", end.status)
-            if end.cause or self._logged >= 0:  # a resumed run no longer has its earlier cause
+            if end.cause or self._already_logged >= 0:  # a resumed run no longer has its earlier cause
                 self._client.set_tag(self._run, "hansa.cause", end.cause[:_MAX_VALUE_LENGTH])
             self._client.set_terminated(self._run, _STATUS[end.status])
 
     def _assign_key(self, name: str) -> str:
         """Return the key of a metric or parameter, with a digest appended if another name has the same one."""
         key = _sanitize_key(name)
-        if self._names.setdefault(key, name) == name:
+        if self._names_by_key.setdefault(key, name) == name:
             return key
         return f"{key}-{sha256(name.encode(errors='replace')).hexdigest()[:6]}"
 
@@ -181,13 +186,25 @@ def _list_secrets(uri: str) -> list[str]:
         return []
 
     rest = uri.partition("://")[2]
-    user, colon, password = rest.rpartition("@")[0].partition(":")
+    user_info = rest.rpartition("@")[0]
+    user, colon, password = user_info.partition(":")
     query = rest.partition("?")[2]
-    values = [value for pair in query.split("&") if len(value := pair.partition("=")[2]) >= 8]  # not ssl=1
-    parts = [password if colon else user if uri.startswith("http") else "", query, *values]
-    spellings = {form for part in parts for form in (part, unquote(part), quote(unquote(part), safe="=&")) if form}
 
-    return sorted(spellings, key=lambda form: (-len(form), form))
+    secrets = [query]
+    if colon:
+        secrets.append(password)
+    elif uri.startswith("http"):
+        secrets.append(user)
+
+    for pair in query.split("&"):
+        value = pair.partition("=")[2]
+        if len(value) >= 8:  # masking a short value, as in ssl=1, would garble the message
+            secrets.append(value)
+
+    spellings = set()
+    for secret in secrets:
+        spellings |= {secret, unquote(secret), quote(unquote(secret), safe="=&")}
+    return sorted(spellings - {""}, key=lambda spelling: (-len(spelling), spelling))
 
 
 def _sanitize_key(name: str) -> str:
@@ -196,5 +213,6 @@ def _sanitize_key(name: str) -> str:
     >>> _sanitize_key("aggregation[0].bound"), _sanitize_key("准确率@5")
     ('aggregation.0.bound', '准确率_5')
     """
-    key = re.sub(r"[^\w\-. /]", "_", re.sub(r"\[(\d+)\]", r".\1", name))
+    key = re.sub(r"\[(\d+)\]", r".\1", name)
+    key = re.sub(r"[^\w\-. /]", "_", key)
     return key.encode()[:_MAX_KEY_BYTES].decode(errors="ignore")

@@ -43,25 +43,29 @@ class Lines:
     def begin(self, info: RunInfo) -> None:
         """Print the run's name and size."""
         self._rounds = info.rounds
-        resumed = f", from round {info.first_round}" if info.first_round else ""
-        # A client that only watches a run has no count of parties and parameters.
-        counts = [f"{info.parties:,} parties, {info.parameters:,} parameters"] if info.parties else []
-        print(f"{': '.join([printable(info.name) or 'run', *counts])}{resumed}", file=self.stream, flush=True)
+
+        line = printable(info.name) or "run"
+        if info.parties:  # a client that only watches a run has no count of parties and parameters
+            line += f": {info.parties:,} parties, {info.parameters:,} parameters"
+        if info.first_round:
+            line += f", from round {info.first_round}"
+        print(line, file=self.stream, flush=True)
 
     def round(self, record: RoundRecord) -> None:
         """Print the metrics of a round."""
-        label = f"round {record.round}" + (f"/{self._rounds}" if self._rounds else "")
+        label = f"round {record.round}"
+        if self._rounds:
+            label += f"/{self._rounds}"
         note = f"  ({printable(record.note)})" if record.note else ""
         metrics = format_metrics(record.metrics, epsilon=self._epsilon)
         print(f"{label}  {metrics}  {record.seconds:.2f} s{note}", file=self.stream, flush=True)
 
     def end(self, end: RunEnd) -> None:
         """Print the run's status and cause."""
-        print(
-            f"{end.status} in {end.seconds:.1f} s{'; ' + printable(end.cause, 4000) if end.cause else ''}",
-            file=self.stream,
-            flush=True,
-        )
+        line = f"{end.status} in {end.seconds:.1f} s"
+        if end.cause:
+            line += f"; {printable(end.cause, 4000)}"
+        print(line, file=self.stream, flush=True)
 
 
 @final

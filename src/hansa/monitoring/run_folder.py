@@ -92,25 +92,19 @@ class RunFolder:
             raise ConfigError(f"{path} cannot be created: {error.strerror}") from None
 
         self._records: list[RoundRecord] = []
-        self._checkpoint_prefix = b""
+        self._checkpoint_prefix = b""  # the lines of metrics.jsonl that a loaded checkpoint covers
+
+        # The running hash and the size of metrics.jsonl, which each checkpoint records.
         self._hash = checkpoint_file.start_checksum(b"")
         self._size = 0
+
         self._status: dict[str, Any] = {}
         self._lineage = ""
 
     def begin(self, info: RunInfo) -> None:
         """Write the plan, environment and initial status."""
         if not self._resumes:
-            tables = self.path.glob(result_table.PATTERN)
-            parts = self.path.glob(part_file.PATTERN)
-            written = (
-                *tables,
-                *parts,
-                *self.path.glob(personal_models.PATTERN),
-                *retained_checkpoints(self.path).values(),
-            )
-            for old in (*(self.path / name for name in _RESULTS), *written):
-                old.unlink(missing_ok=True)
+            self._delete_earlier_results()
 
         self._lineage = "" if info.statement is None else info.statement.dump_lineage(info.name)
         self._replace("plan.toml", respell_text(info.plan, self._spelling).encode())
@@ -118,30 +112,21 @@ class RunFolder:
             self._replace(BUNDLE_FILE, info.bundle)
 
         self._replace("environment.json", _encode_json(formats.ENVIRONMENT.mark(environment())))
-        self._status = {
-            "status": "running",
-            "cause": "",
-            "name": info.name,
-            "digest": info.digest,
-            "rounds": info.rounds,
-            "parties": info.parties,
-            "parameters": info.parameters,
-            "settings": dict(info.settings),
-            "members": dict(info.members),
-            "virtual": info.virtual,
-            "began": info.began,
-            "inputs": dict(info.inputs),
-            "statement": None if info.statement is None else msgspec.to_builtins(info.statement),
-        }
-        self._status |= {
-            key: value for key, value in (("examples", info.examples), ("signature", info.signature)) if value
-        }
-        self._status = formats.RUN.mark(self._status)
+        self._status = _build_initial_status(info)
 
         # A resumed run repeats the rounds after its checkpoint.
         self._rewrite(self._checkpoint_prefix)
         self._checkpoint_prefix = b""
         self._replace("status.json", _encode_json(self._status))
+
+    def _delete_earlier_results(self) -> None:
+        files = [self.path / name for name in _RESULTS]
+        for pattern in (result_table.PATTERN, part_file.PATTERN, personal_models.PATTERN):
+            files += self.path.glob(pattern)
+        files += retained_checkpoints(self.path).values()
+
+        for file in files:
+            file.unlink(missing_ok=True)
 
     def annotate(self, entries: Mapping[str, Any]) -> None:
         """Add entries to the status that only the runtime knows, such as the machines of a networked run."""
@@ -163,6 +148,7 @@ class RunFolder:
         self._replace("metrics.csv", _encode_csv(_round_rows(self._records)))
         self._replace("parties.csv", _encode_csv(_party_rows(self._records)))
         self._replace("messages.json", _encode_json(dict(sorted(end.traffic.items()))))
+
         self._status |= {
             "status": end.status,
             "cause": end.cause,
@@ -170,8 +156,9 @@ class RunFolder:
             "seconds": end.seconds,
             "failures": dict(end.failures),
             "baselines": {name: dict(metrics) for name, metrics in end.baselines.items()},
-            **({"answer": dict(end.answer)} if end.answer else {}),
         }
+        if end.answer:
+            self._status["answer"] = dict(end.answer)
         self._replace("status.json", _encode_json(self._status))
         self.write_report()
 
@@ -263,6 +250,29 @@ class RunFolder:
         replace_file(temporary, self.path / name)
 
 
+def _build_initial_status(info: RunInfo) -> dict[str, Any]:
+    status: dict[str, Any] = {
+        "status": "running",
+        "cause": "",
+        "name": info.name,
+        "digest": info.digest,
+        "rounds": info.rounds,
+        "parties": info.parties,
+        "parameters": info.parameters,
+        "settings": dict(info.settings),
+        "members": dict(info.members),
+        "virtual": info.virtual,
+        "began": info.began,
+        "inputs": dict(info.inputs),
+        "statement": None if info.statement is None else msgspec.to_builtins(info.statement),
+    }
+    if info.examples:
+        status["examples"] = info.examples
+    if info.signature:
+        status["signature"] = info.signature
+    return formats.RUN.mark(status)
+
+
 def add_baselines(folder: Path, baselines: Mapping[str, Mapping[str, float]]) -> None:
     """Add baseline metrics to a finished run and regenerate its report.
 
@@ -333,9 +343,11 @@ def numbered(path: Path) -> Path:
     """
     if not path.name.endswith("-*"):
         return path
+
     stem = path.name.removesuffix("*")
     suffixes = [entry.name.removeprefix(stem) for entry in path.parent.glob(f"{stem}*")]
-    return path.with_name(f"{stem}{1 + max((int(entry) for entry in suffixes if entry.isdecimal()), default=0)}")
+    last_number = max((int(suffix) for suffix in suffixes if suffix.isdecimal()), default=0)
+    return path.with_name(f"{stem}{last_number + 1}")
 
 
 def environment() -> dict[str, Any]:
@@ -381,11 +393,18 @@ def _encode_json(data: Mapping[str, Any]) -> bytes:
 
 
 def _round_rows(records: Iterable[RoundRecord]) -> list[dict[str, Any]]:
-    return [{"round": r.round, "time": r.time, "seconds": r.seconds, **r.metrics, "note": r.note} for r in records]
+    return [
+        {"round": record.round, "time": record.time, "seconds": record.seconds, **record.metrics, "note": record.note}
+        for record in records
+    ]
 
 
 def _party_rows(records: Iterable[RoundRecord]) -> list[dict[str, Any]]:
-    return [{"round": r.round, "party": party, **metrics} for r in records for party, metrics in r.parties.items()]
+    rows = []
+    for record in records:
+        for party, metrics in record.parties.items():
+            rows.append({"round": record.round, "party": party, **metrics})
+    return rows
 
 
 def _encode_csv(rows: Sequence[Mapping[str, Any]]) -> bytes:

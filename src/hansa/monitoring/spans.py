@@ -28,6 +28,7 @@ TIMEOUT: Final = 5.0
 DEFAULT_ENDPOINT: Final = "http://127.0.0.1:4318"
 """The default OTLP/HTTP endpoint of a local collector."""
 _HEADER: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+[ \t]*=[ \t]*([ !#-+\--:<-\[\]-~]*)", re.ASCII)
+"""An HTTP token, an equals sign, and a value of printable ASCII without double quote, comma, semicolon or backslash."""
 _EXPORTER_LOGGER: Final = "opentelemetry.exporter.otlp.proto.http.trace_exporter"
 
 
@@ -125,15 +126,16 @@ def _split_address(text: str) -> SplitResult:
 
 def _check_headers(environment: Mapping[str, str]) -> None:
     """Reject a malformed header variable. The SDK would drop the entry and log it, secret included."""
-    for variable in ("OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"):
-        for number, entry in enumerate(environment.get(variable, "").split(","), 1):
-            header = _HEADER.fullmatch(entry.strip())
-            if entry.strip() and not (header and unquote(header[1]).isprintable()):
-                raise ConfigError(
-                    f"entry {number} of {variable} is invalid; use name=value, with a percent-encoded value"
-                )
-        if environment.get(variable):
-            return  # the variable for traces replaces the general one
+    # The variable for traces replaces the general one.
+    variable = "OTEL_EXPORTER_OTLP_TRACES_HEADERS"
+    if not environment.get(variable):
+        variable = "OTEL_EXPORTER_OTLP_HEADERS"
+
+    for number, entry in enumerate(environment.get(variable, "").split(","), 1):
+        header = _HEADER.fullmatch(entry.strip())
+        is_valid = header is not None and unquote(header[1]).isprintable()
+        if entry.strip() and not is_valid:
+            raise ConfigError(f"entry {number} of {variable} is invalid; use name=value, with a percent-encoded value")
 
 
 def _hide_path(record: logging.LogRecord) -> bool:

@@ -37,12 +37,14 @@ class TensorBoard:
         except ImportError:
             raise MissingExtra("the TensorBoard tracker", "tensorboard") from None
 
+        # The library is optional, so the parts that the other methods need are kept as attributes.
         self._events: Any = event_pb2
         self._summaries: Any = summary_pb2
         self._text: Any = metadata
         self._tensors: Any = tensor_util
         self._open: Any = EventFileWriter
         self._loader: Any = LegacyEventFileLoader
+
         self._writer: Any = None
         self._folder = Path(folder)
         self._clock = clock
@@ -56,7 +58,7 @@ class TensorBoard:
         suffix = f".{info.run_id}" if info.run_id else ""
         self._earlier = self._read_steps(suffix) if suffix else {}
         self._writer = self._open(str(self._folder), filename_suffix=suffix)
-        if info.first_round:
+        if info.first_round:  # a start event makes TensorBoard discard the earlier events from this step on
             log = self._events.SessionLog(status=self._events.SessionLog.START)
             self._add(info.first_round + 1, session_log=log)
 
@@ -82,7 +84,8 @@ class TensorBoard:
             self._writer.close()
             return
 
-        self._add_text("end", f"{end.status}{': ' if end.cause else ''}{end.cause}", self._last)
+        outcome = f"{end.status}: {end.cause}" if end.cause else end.status
+        self._add_text("end", outcome, self._last)
         for kind, counts in end.traffic.items():
             self._add_scalars({f"traffic/{kind}/{unit}": float(count) for unit, count in counts.items()}, self._last)
 
@@ -92,10 +95,12 @@ class TensorBoard:
         self._writer.close()
 
     def _read_steps(self, suffix: str) -> dict[str, int]:
+        """Return the last step of each tag in the folder's event files that have this suffix."""
         steps: dict[str, int] = {}
         for file in self._folder.glob(f"events.out.tfevents.*{suffix}"):
             for event in self._loader(str(file)).Load():
-                steps |= {value.tag: max(event.step, steps.get(value.tag, 0)) for value in event.summary.value}
+                for value in event.summary.value:
+                    steps[value.tag] = max(event.step, steps.get(value.tag, 0))
         return steps
 
     def _add(self, step: int, **content: Any) -> None:

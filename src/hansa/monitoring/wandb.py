@@ -74,13 +74,18 @@ class WandB:
             "first_round": info.first_round,
         }
 
-        self._cursor, self._logged, identity = None, -1, dict[str, str]()
+        self._cursor = None
+        self._logged = -1
+        identity = {}
         if info.run_id and self._mode != "disabled":
             name = sha256(f"{self._project}/{self._mode}/{info.run_id}".encode()).hexdigest()[:16]
             self._cursor = (self._folder or Path()) / "wandb" / f"hansa-{name}.round"
             with contextlib.suppress(OSError, ValueError):
                 self._logged = int(self._cursor.read_text(encoding="ascii"))
-            identity = {"id": info.run_id} | ({"resume": "allow"} if self._mode == "online" else {})
+
+            identity["id"] = info.run_id
+            if self._mode == "online":
+                identity["resume"] = "allow"
 
         self._run = self._library.init(
             project=self._project,
@@ -110,12 +115,11 @@ class WandB:
     def end(self, end: RunEnd) -> None:
         """Write traffic, baselines and the cause into the summary, and end the run."""
         is_detached = self._cursor is not None and end.status == "interrupted"  # the networked run continues
-        status = "running" if is_detached else end.status
-        traffic = {f"traffic/{kind}/{unit}": n for kind, counts in end.traffic.items() for unit, n in counts.items()}
-        baselines = {
-            f"baseline/{name}/{metric}": value
-            for name, metrics in end.baselines.items()
-            for metric, value in metrics.items()
-        }
-        self._run.summary.update({"status": status, "cause": end.cause, **traffic, **baselines})
+        summary: dict[str, Any] = {"status": "running" if is_detached else end.status, "cause": end.cause}
+        for kind, counts in end.traffic.items():
+            summary |= {f"traffic/{kind}/{unit}": count for unit, count in counts.items()}
+        for name, metrics in end.baselines.items():
+            summary |= {f"baseline/{name}/{metric}": value for metric, value in metrics.items()}
+
+        self._run.summary.update(summary)
         self._run.finish(exit_code=1 if end.status == "failed" else 0)
