@@ -30,7 +30,9 @@ def name_result(role: Role) -> str:
         return "model"
     if role.personal is not None or role.tuned is not None:
         return "personalized model"
-    return getattr(role.result, "holds", "result table" if hasattr(role.result, "table") else "")
+
+    default = "result table" if hasattr(role.result, "table") else ""
+    return getattr(role.result, "holds", default)
 
 
 def wrap_message(result: object, role: Role) -> Result:
@@ -47,23 +49,28 @@ def wrap_message(result: object, role: Role) -> Result:
     return Result(None, encode(result) if isinstance(result, Message) else b"", answer=answer or UNSET)
 
 
+def _fits(result: Result, max_bytes: int) -> bool:
+    """Return whether a result is within the message limit, where 0 means no limit."""
+    return wire_size(result) <= max_bytes or max_bytes <= 0
+
+
 def fit_result(final: Params, best: Params | None, state: Message | None, max_bytes: int) -> Result:
     """Return the result, without the models' frozen parameters if it would otherwise exceed ``max_bytes`` (0: no limit).
 
     ``state``, the last checkpoint, has the layout without them; its fingerprint lets a reader rebuild them.
     """
     result = Result(final, best=best)
-    if not max_bytes or wire_size(result) <= max_bytes or not isinstance(state, HasParams):
+    if not max_bytes or _fits(result, max_bytes) or not isinstance(state, HasParams):
         return result
 
     layout = state.params.layout
     if not layout.frozen or final.layout.names[: len(layout.names)] != layout.names:
         return result
 
-    return Result(
-        Params(final.flat[: layout.size], layout),
-        best=None if best is None else Params(best.flat[: layout.size], layout),
-    )
+    def omit_frozen(params: Params) -> Params:
+        return Params(params.flat[: layout.size], layout)
+
+    return Result(omit_frozen(final), best=None if best is None else omit_frozen(best))
 
 
 def add_unshared(result: Result, learner: Learner | None, max_bytes: int) -> Result:
@@ -75,7 +82,7 @@ def add_unshared(result: Result, learner: Learner | None, max_bytes: int) -> Res
 
     try:
         extended = replace(result, unshared=collect(result.params), best_unshared=collect(result.best))
-        return result if wire_size(extended) > max_bytes > 0 else extended
+        return extended if _fits(extended, max_bytes) else result
     except (ConfigError, MalformedMessage):  # the trained tensors must not be lost with the optional ones
         return result
 
@@ -84,6 +91,12 @@ def add_classification(
     result: Result, learner: Learner | None, final: Params, test: Examples, max_bytes: int
 ) -> Result:
     """Return the result with a classifier's ROC curves and confusion matrix on the server's test set, if they fit."""
-    measured = None if learner is None else measure_central(learner, final, test)
-    extended = result if measured is None else replace(result, classification=json.encode(measured))
-    return result if wire_size(extended) > max_bytes > 0 else extended
+    if learner is None:
+        return result
+
+    measured = measure_central(learner, final, test)
+    if measured is None:
+        return result
+
+    extended = replace(result, classification=json.encode(measured))
+    return extended if _fits(extended, max_bytes) else result

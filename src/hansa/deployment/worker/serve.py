@@ -73,37 +73,34 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
 
 
 async def _serve(link: socket.socket, load: Load) -> None:
+    """Answer requests until a setup arrives, and then run its party."""
     reader, writer = await asyncio.open_connection(sock=link, limit=_BUFFER)
 
     def report(message: Message) -> None:
         pipe.write(writer, message)
 
-    while isinstance(first := await _read_message(reader), Describe | Measure):
-        report(describe(first.plan, first.code) if isinstance(first, Describe) else measure_binding(first.data))
-        release()
-    if not isinstance(first, Setup):
-        raise MessageError("a message arrived before the setup")
-
-    with limit_threads(first.threads):
+    setup = await _answer_requests(reader, report)
+    with limit_threads(setup.threads):
         try:
-            _apply_limits(first)
-            compute_thread = _ComputeThread(first.threads)
-            prepared = await compute_thread.run(prepare, first, load)
+            _apply_limits(setup)
+            compute_thread = _ComputeThread(setup.threads)
+            prepared = await compute_thread.run(prepare, setup, load)
             if not prepared.role.owns:
                 os.environ[CPU_FALLBACK] = "1"
-            add_report = pipe.ReportBuffer(writer).add if first.buffered else report
-            party = prepared.deploy(Runtime(add_report, writer.drain, compute_thread.run))
+
+            add_report = pipe.ReportBuffer(writer).add if setup.buffered else report
+            party = prepared.deploy(Runtime(report=add_report, drained=writer.drain, work=compute_thread.run))
             release()
         except Exception as error:
-            report(unusable(first, error))
+            report(unusable(setup, error))
             await writer.drain()
             await _read_message(reader)  # wait until the owner process ends this one
             return
 
-        with registry.importing_only(first.code):  # inherited by the task and its computations
+        with registry.importing_only(setup.code):  # inherited by the task and its computations
             task = asyncio.get_running_loop().create_task(party.run())
-
         task.add_done_callback(_exit_on_failure)
+
         while True:
             message = await _read_message(reader)
             if isinstance(message, Signed):
@@ -112,6 +109,22 @@ async def _serve(link: socket.socket, load: Load) -> None:
                 party.deliver(message)
             else:
                 raise MessageError("a second setup arrived")
+
+
+async def _answer_requests(reader: asyncio.StreamReader, report: Callable[[Message], None]) -> Setup:
+    """Describe plans and measure data as a spare process, until the setup of a party arrives."""
+    while True:
+        message = await _read_message(reader)
+        if isinstance(message, Setup):
+            return message
+
+        if isinstance(message, Describe):
+            report(describe(message.plan, message.code))
+        elif isinstance(message, Measure):
+            report(measure_binding(message.data))
+        else:
+            raise MessageError("a message arrived before the setup")
+        release()
 
 
 async def _read_message(reader: asyncio.StreamReader) -> Message:
