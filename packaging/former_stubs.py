@@ -15,7 +15,6 @@ _HEADER = "# A former import path, generated from the tables of hansa._compat."
 
 _OTHER_IMPORTS = {
     "hansa.horizontal.rounds": ["from hansa.horizontal.engine.round import *"],
-    "hansa.learner": ["from hansa._compat.splits import Splits as Splits"],
     "hansa.plan_folder": ["from hansa.config.source_strings import FILE_OPTIONS as FILE_OPTIONS"],
 }
 """By former module, the imports of the names that its successor does not define."""

@@ -60,17 +60,17 @@ from hansa.aggregation.robust import trimmed_mean as trimmed_mean
 from hansa.aggregation.robust import worker_momentum as worker_momentum
 from hansa.artifacts.model_artifact import read_model as read_model
 from hansa.artifacts.saved_run import read_run as read_run
-from hansa.decentralized import DPSGD as DPSGD
+from hansa.decentralized import DecentralizedSGD as _DecentralizedSGD
 from hansa.horizontal import AFL as AFL
 from hansa.horizontal import APFL as APFL
 from hansa.horizontal import IFCA as IFCA
 from hansa.horizontal import MOON as MOON
 from hansa.horizontal import TERM as TERM
 from hansa.horizontal import AdaBest as AdaBest
-from hansa.horizontal import Boosting as Boosting
 from hansa.horizontal import CrossSiteEvaluation as CrossSiteEvaluation
 from hansa.horizontal import Cyclic as Cyclic
 from hansa.horizontal import Ditto as Ditto
+from hansa.horizontal import EarlyStopping as EarlyStopping
 from hansa.horizontal import Evaluation as Evaluation
 from hansa.horizontal import FedAdagrad as FedAdagrad
 from hansa.horizontal import FedAdam as FedAdam
@@ -81,6 +81,7 @@ from hansa.horizontal import FedBN as FedBN
 from hansa.horizontal import FedBuff as FedBuff
 from hansa.horizontal import FedCM as FedCM
 from hansa.horizontal import FedDyn as FedDyn
+from hansa.horizontal import FederatedGBDT as FederatedGBDT
 from hansa.horizontal import FedEx as FedEx
 from hansa.horizontal import FedExLoRA as FedExLoRA
 from hansa.horizontal import FedExP as FedExP
@@ -101,7 +102,6 @@ from hansa.horizontal import PFedMe as PFedMe
 from hansa.horizontal import QFedAvg as QFedAvg
 from hansa.horizontal import RoLoRA as RoLoRA
 from hansa.horizontal import Scaffold as Scaffold
-from hansa.horizontal import Stop as Stop
 from hansa.learners.optimizers import SGD as SGD
 from hansa.learners.optimizers import Adam as Adam
 from hansa.learners.optimizers import AdamW as AdamW
@@ -123,3 +123,8 @@ laplace_each = local_laplace
 low_rank = powersgd
 one_bit = signsgd
 proven_sum = verifiable_sum
+
+# Names of 0.3.0
+Boosting = FederatedGBDT
+DPSGD = _DecentralizedSGD
+Stop = EarlyStopping

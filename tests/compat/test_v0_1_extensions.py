@@ -164,7 +164,7 @@ def test_own_party_runs_a_built_in_program_and_refuses_to_fake_secrets():
 
 
 def test_definition_warns_at_the_users_line():
-    with pytest.warns(DeprecationWarning, match=r"use on_client\(value, turn, memory\)") as caught:
+    with pytest.warns(DeprecationWarning, match=r"use on_client\(value, context, state\)") as caught:
 
         class Former(ClientStage):
             def on_client(self, value, rng): ...

@@ -17,7 +17,6 @@ def install() -> None:
     for module in names.RENAMED:
         patches[module].append(names.attach_aliases)
 
-    patches["hansa.core.learner"].append(names.attach_splits)
     for package in names.PARENTS:
         patches[package].append(names.attach_submodules)
 

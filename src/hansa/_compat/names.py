@@ -1,4 +1,4 @@
-"""Names of 0.2.0 in modules that now define them under a standard term. They stay valid without a warning.
+"""Names of earlier releases in modules that now define them under a standard term. They stay valid without a warning.
 
 A package declares its own former exports at the end of its ``__init__.pyi``, where type checkers find them.
 """
@@ -17,8 +17,14 @@ RENAMED: Final = {
     "hansa.aggregation.compression.sign_sgd": {"OneBit": "SignSGD", "one_bit": "signsgd"},
     "hansa.aggregation.dp.laplace": {"LaplaceEach": "LocalLaplace", "laplace_each": "local_laplace"},
     "hansa.aggregation.dp.local": {"GaussianEach": "LocalGaussian", "gaussian_each": "local_gaussian"},
+    "hansa.aggregation.dp.record_level": {"RowNoise": "RecordLevelDP"},
+    "hansa.aggregation.robust.round_context": {"Comparison": "RuleContext"},
     "hansa.aggregation.robust.rules.fltrust": {"fl_trust": "fltrust"},
     "hansa.aggregation.secure.verifiable": {"ProvenSum": "VerifiableSum", "proven_sum": "verifiable_sum"},
+    "hansa.aggregation.weighted_mean": {"Averaging": "WeightedMean"},
+    "hansa.analytics.data_quality": {"Quality": "DataQuality"},
+    "hansa.analytics.heavy_hitters": {"FrequentValues": "HeavyHitters"},
+    "hansa.analytics.inference.t_test_anova": {"Comparison": "GroupComparison"},
     "hansa.artifacts.round_timing": {"Pace": "RoundTiming"},
     "hansa.attacks.observed_updates": {"SeenUpdate": "ObservedUpdate"},
     "hansa.attacks.poisoning.attack": {"Opens": "BackdoorAttack"},
@@ -72,6 +78,7 @@ RENAMED: Final = {
         "Differentiates": "SupportsGradients",
         "Freezes": "SupportsFreezing",
         "Releases": "SupportsDP",
+        "Splits": "SupportsSplit",
     },
     "hansa.core.message": {"require_few": "check_scalar_count"},
     "hansa.core.party": {
@@ -87,7 +94,16 @@ RENAMED: Final = {
         "own_memory": "get_stage_state",
         "Turn": "StageContext",
     },
-    "hansa.core.privacy.events": {"Drawn": "SampledWithoutReplacement", "Repeated": "SelfComposed"},
+    "hansa.core.privacy.events": {
+        "Drawn": "SampledWithoutReplacement",
+        "Repeated": "SelfComposed",
+        "DiscreteGaussian": "DiscreteGaussianEvent",
+        "Gaussian": "GaussianEvent",
+        "Local": "LocalDPEvent",
+        "NoisySteps": "DPSGDEvent",
+        "Pure": "PureDPEvent",
+        "Skellam": "SkellamEvent",
+    },
     "hansa.core.protocol": {"Occasion": "RoundContext", "Gathering": "CollectRequest", "Memory": "StageState"},
     "hansa.core.tensor": {
         "SumsLater": "SupportsAsyncSum",
@@ -98,14 +114,26 @@ RENAMED: Final = {
     },
     "hansa.core.update": {"Whole": "Discretized"},
     "hansa.crypto.zk.norm_proof": {"ProvenNorm": "NormProof"},
+    "hansa.data.codebook": {"Code": "CodebookEntry"},
+    "hansa.decentralized.d_psgd": {"DPSGD": "DecentralizedSGD"},
     "hansa.decentralized.mixing": {"agreement": "consensus_error", "Meeting": "RoundGraph"},
-    "hansa.deployment.doctor": {"examine": "diagnose"},
+    "hansa.deployment.doctor": {"examine": "diagnose", "Finding": "Diagnostic"},
+    "hansa.deployment.machine.policy": {"Rule": "PolicyRule"},
+    "hansa.deployment.machine.policy.rules": {"Rule": "PolicyRule"},
     "hansa.deployment.transport.leader_discovery": {"answering": "find_leader"},
     "hansa.export.protection.rate_limited_model": {"RationedModel": "RateLimitedModel"},
+    "hansa.export.protection.trigger_set": {"FALSE_CLAIM": "P_VALUE_THRESHOLD"},
+    "hansa.export.protection.watermark": {"FALSE_CLAIM": "P_VALUE_THRESHOLD", "false_claim": "watermark_p_value"},
+    "hansa.horizontal.engine.early_stopping": {"Stop": "EarlyStopping"},
+    "hansa.horizontal.engine.local_baselines": {"Comparison": "PersonalizationBaselines"},
     "hansa.horizontal.engine.sampling": {"Turns": "RoundRobin"},
+    "hansa.horizontal.gbdt.server": {"Boosting": "FederatedGBDT"},
+    "hansa.privacy.budget": {"Privacy": "PrivacyBudget"},
     "hansa.privacy.dp_ftrl": {"Buffered": "BLT"},
     "hansa.privacy.dp_sgd": {"ExamplePrivacy": "DPSGDConfig"},
+    "hansa.privacy.empirical_epsilon": {"Finding": "AuditResult"},
     "hansa.search.tuning": {"Found": "SearchResult"},
+    "hansa.simulation.engine.network": {"Partition": "NetworkPartition"},
     "hansa.testing.laws": {
         "ends_by_name": "fails_with_named_error",
         "survives_cuts": "survives_network_partitions",
@@ -128,11 +156,6 @@ def attach_aliases(module: ModuleType) -> None:
     """Bind the former names of a module in :data:`RENAMED`."""
     for old, new in RENAMED[module.__name__].items():
         setattr(module, old, getattr(module, new))
-
-
-def attach_splits(module: ModuleType) -> None:
-    """Bind ``Splits`` in :mod:`hansa.core.learner`. It is no alias, because ``SupportsSplit`` renamed one of its methods."""
-    vars(module)["Splits"] = import_module("hansa._compat.splits").Splits
 
 
 def attach_submodules(package: ModuleType) -> None:

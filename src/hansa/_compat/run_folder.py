@@ -18,6 +18,7 @@ from hansa.core.file_format import MAGIC
 from hansa.core.learner import Learner, SupportsNativeModel
 from hansa.core.message import fields_of
 from hansa.core.params import Layout, Params
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, MessageError
@@ -78,7 +79,7 @@ def order_for(learner: Learner, params: Params) -> Params:
     tensors = params.tensors()
     if type(learner).__module__.startswith("hansa.learners.torch") and isinstance(learner, SupportsNativeModel):
         # A torch learner needs the true input shape for init, but its module has the order.
-        module = learner.restored(params)
+        module = with_standard_names(learner).to_native(params)
         trained = [name for name, one in module.named_parameters() if one.requires_grad]
         frozen = [name for name, one in module.named_parameters() if not one.requires_grad]
         buffers = frozen + [name for name, _ in module.named_buffers() if name in tensors]

@@ -46,7 +46,7 @@ from hansa.aggregation.secure.two_server import TwoServerSum as TwoServerSum
 from hansa.aggregation.secure.two_server import two_server_sum as two_server_sum
 from hansa.aggregation.secure.verifiable import VerifiableSum as VerifiableSum
 from hansa.aggregation.secure.verifiable import verifiable_sum as verifiable_sum
-from hansa.aggregation.weighted_mean import Averaging as Averaging
+from hansa.aggregation.weighted_mean import WeightedMean as WeightedMean
 from hansa.aggregation.weighted_mean import mean as mean
 from hansa.core.pipeline import ClientStage as ClientStage
 from hansa.core.pipeline import Codec as Codec
@@ -74,3 +74,6 @@ laplace_each = local_laplace
 low_rank = powersgd
 one_bit = signsgd
 proven_sum = verifiable_sum
+
+# Names of 0.3.0
+Averaging = WeightedMean

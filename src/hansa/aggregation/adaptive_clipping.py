@@ -55,7 +55,7 @@ class AdaptiveClip(Adaptive[Update, Bounded]):
     learning_rate: float = 0.2
     zero_above: float | None = None
 
-    needs: ClassVar[str] = (
+    ordering_hint: ClassVar[str] = (
         "adaptive_clip bounds one client's influence, so it belongs before the updates are combined or noised"
     )
     effect: ClassVar[str] = (
@@ -76,17 +76,17 @@ class AdaptiveClip(Adaptive[Update, Bounded]):
         if self.zero_above is not None and not 1 <= self.zero_above < math.inf:
             raise ConfigError(f"adaptive_clip: zero_above must be at least 1, not {self.zero_above}")
 
-    def tell(self, memory: StageState) -> StageState:
+    def get_broadcast_settings(self, state: StageState) -> StageState:
         """Return the state that the server broadcasts this round."""
-        return memory or {_BOUND: Tensor(np.array([self.initial_bound]))}
+        return state or {_BOUND: Tensor(np.array([self.initial_bound]))}
 
     def bound_told(self, told: StageState) -> float:
         """Return the clip norm that the server has broadcast."""
         return self._read_clip_norm(told) * math.hypot(1.0, INDICATOR_SCALE)
 
-    def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Bounded, StageState]:
-        bound = self._read_clip_norm(turn.told)
-        layout = turn.occasion.params.layout
+    def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Bounded, StageState]:
+        bound = self._read_clip_norm(context.told)
+        layout = context.occasion.params.layout
         statistics = layout.size - layout.trained
         norm = value.delta.norm(value.delta.shape[0] - statistics)
         indicator = INDICATOR_SCALE * bound * (1 if norm <= bound else -1)
@@ -97,7 +97,7 @@ class AdaptiveClip(Adaptive[Update, Bounded]):
             delta = clip_update(value, bound, statistics).update.delta.array
 
         extended = np.insert(delta, delta.size - statistics, delta.dtype.type(indicator))
-        return Bounded(Update(Tensor(extended), value.weight, value.scalars), self.bound_told(turn.told)), memory
+        return Bounded(Update(Tensor(extended), value.weight, value.scalars), self.bound_told(context.told)), state
 
     def learn(self, mean: float, told: StageState) -> StageState:
         """Return the aggregator's state for the next round."""

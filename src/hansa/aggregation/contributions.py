@@ -61,13 +61,13 @@ class Coded(Numbered, frozen=True):
 
 
 async def send_contribution(
-    me: Party, to: str, occasion: RoundContext, value: Update | Bounded | Randomized | Encoded[Any]
+    me: Party, to: str, context: RoundContext, value: Update | Bounded | Randomized | Encoded[Any]
 ) -> None:
     """Send a client's update: the client's side of :func:`collect_contributions`."""
     if isinstance(value, Encoded):
-        await me.send(to, Coded(occasion.round, dict(value.parts), value.weight, value.scalars))
+        await me.send(to, Coded(context.round, dict(value.parts), value.weight, value.scalars))
     else:
-        await me.send(to, make_contribution(occasion.round, occasion.params.layout, value))
+        await me.send(to, make_contribution(context.round, context.params.layout, value))
 
 
 def make_contribution(round: int, layout: Layout, value: Update | Bounded | Randomized) -> Contribution:
@@ -113,7 +113,7 @@ class ContributionSink(Protocol):
 
 async def collect_contributions(
     me: Party,
-    gathering: CollectRequest,
+    request: CollectRequest,
     weights: Weights,
     sink: ContributionSink,
     *,
@@ -126,17 +126,17 @@ async def collect_contributions(
     Raises:
         QuorumNotReached: fewer clients than the quorum contributed by the deadline.
     """
-    rounds = dict(gathering.invited)
-    codec = gathering.read
-    validator = _UpdateValidator(gathering)
-    required = () if gathering.occasion is None else gathering.occasion.scalars
+    rounds = dict(request.invited)
+    codec = request.read
+    validator = _UpdateValidator(request)
+    required = () if request.occasion is None else request.occasion.scalars
     diverged = False
 
     def take(sender: str, message: Contribution | Coded) -> str | None:
         nonlocal diverged
         try:
             if codec is not None or isinstance(message, Coded):
-                message = _decode(message, gathering)
+                message = _decode(message, request)
             _check_scalars(message, required)
             if message.is_model:
                 validator.check_model(message.delta)
@@ -147,15 +147,15 @@ async def collect_contributions(
             diverged = diverged or isinstance(error, _DivergedUpdate)
             return str(error)
 
-        factor = 1.0 if gathering.factor is None else gathering.factor(message.round)
+        factor = 1.0 if request.factor is None else request.factor(message.round)
         sink.add(sender, message, weight, factor)
-        if gathering.seen is not None:
-            gathering.seen[sender,] = (message.delta.array, weight)
+        if request.seen is not None:
+            request.seen[sender,] = (message.delta.array, weight)
 
         return None
 
     def take_all(senders: Sequence[str], messages: Sequence[Contribution]) -> bool:
-        if add_rows is None or codec is not None or gathering.factor is not None or gathering.seen is not None:
+        if add_rows is None or codec is not None or request.factor is not None or request.seen is not None:
             return False
 
         reported = [message.weight for message in messages]
@@ -176,16 +176,16 @@ async def collect_contributions(
         kind,
         rounds,
         round=rounds,
-        until=gathering.deadline,
+        until=request.deadline,
         take=take,
-        enough=gathering.enough,
+        enough=request.enough,
         after=sink.settled,
-        has_quorum=at_least(gathering.quorum),
+        has_quorum=at_least(request.quorum),
         take_all=take_all,
     )
-    if len(arrived.parties) < max(gathering.quorum, 0 if gathering.fixed else 1):  # an empty mean is undefined
+    if len(arrived.parties) < max(request.quorum, 0 if request.fixed else 1):  # an empty mean is undefined
         waiting = {party: rounds[party] for party in arrived.silent}
-        raise make_quorum_error(me, gathering, list(arrived.parties), waiting, arrived.refused, diverged=diverged)
+        raise make_quorum_error(me, request, list(arrived.parties), waiting, arrived.refused, diverged=diverged)
     return arrived
 
 
@@ -205,15 +205,15 @@ def get_weight(weights: Weights, party: str, examples: float) -> float:
     return float(weights[party])
 
 
-def _decode(message: Contribution | Coded, gathering: CollectRequest) -> Contribution:
+def _decode(message: Contribution | Coded, request: CollectRequest) -> Contribution:
     if not isinstance(message, Coded):
         raise MessageError("an unencoded update, but the plan has a codec")
-    if gathering.read is None:
+    if request.read is None:
         raise MessageError("an encoded update, but the plan has no codec")
 
     try:
         with np.errstate(over="ignore", invalid="ignore"):  # the decoded vector is validated later
-            delta = gathering.read(message.parts, message.round)
+            delta = request.read(message.parts, message.round)
     except (KeyError, ValueError, IndexError) as error:
         raise MessageError(f"a coded update that cannot be read: {error}") from None
 
@@ -357,7 +357,7 @@ def _reject_update(delta: Tensor) -> MessageError:
 
 def make_quorum_error(
     me: Party,
-    gathering: CollectRequest,
+    request: CollectRequest,
     contributors: list[str],
     waiting: Mapping[str, int],
     refused: Mapping[str, str],
@@ -385,8 +385,8 @@ def make_quorum_error(
         rejections.append(f"{', '.join(listed)}{more}: {reason}")
         missing |= dict.fromkeys(listed, reason)
 
-    quorum = max(1, gathering.quorum)
-    message = f"{len(contributors)} of {len(gathering.invited)} invited parties contributed, the quorum is {quorum}"
+    quorum = max(1, request.quorum)
+    message = f"{len(contributors)} of {len(request.invited)} invited parties contributed, the quorum is {quorum}"
     if silent:
         message += f"; silent: {', '.join(silent)}"
     if rejections:
@@ -402,7 +402,7 @@ def make_quorum_error(
     return QuorumNotReached(
         message,
         party=me.name,
-        round=max(gathering.invited.values(), default=None),
+        round=max(request.invited.values(), default=None),
         remedy=", and ".join(remedies) or "the owners of these parties see the whole errors",
         missing=missing,
     )

@@ -47,12 +47,12 @@ _BLOCK: Final = 131_072
 
 @final
 @dataclass(frozen=True)
-class Averaging(Stage, Aggregation[U, Mean[U]]):
+class WeightedMean(Stage, Aggregation[U, Mean[U]]):
     """The weighted mean of plaintext updates. See :func:`mean`."""
 
     weights: Weights = "examples"
 
-    needs: ClassVar[str] = "a mean combines individual updates, once"
+    ordering_hint: ClassVar[str] = "a mean combines individual updates, once"
 
     effect: ClassVar[str] = "averages by {weights}; the server sees every party's update in the clear"
 
@@ -99,26 +99,26 @@ class Averaging(Stage, Aggregation[U, Mean[U]]):
                 f" ({nearest(missing[0], self.weights)}); give each party one"
             )
 
-    async def contribute(self, me: Party, to: str, occasion: RoundContext, value: U, memory: StageState) -> StageState:
-        await send_contribution(me, to, occasion, value)
+    async def contribute(self, me: Party, to: str, context: RoundContext, value: U, state: StageState) -> StageState:
+        await send_contribution(me, to, context, value)
         return NOTHING
 
-    async def collect(self, me: Party, gathering: CollectRequest, memory: StageState) -> Collected[Mean[U]]:
-        client_weight = 1.0 / gathering.cohort if gathering.fixed and self.uniform else None
-        summation = Summation(gathering.invited)
-        arrived = await collect_contributions(me, gathering, self.weights, summation, add_rows=summation.add_rows)
+    async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[U]]:
+        client_weight = 1.0 / request.cohort if request.fixed and self.uniform else None
+        summation = Summation(request.invited)
+        arrived = await collect_contributions(me, request, self.weights, summation, add_rows=summation.add_rows)
         if summation.model is not None:
             return Collected(summation.model, list(arrived.parties), arrived.refused)
 
         if not arrived.parties:  # an empty sum is zero, and the DP noise hides that it is empty
-            zeros = np.zeros(gathering.size, "float64" if gathering.dtype == "float64" else "float32")
+            zeros = np.zeros(request.size, "float64" if request.dtype == "float64" else "float32")
             return Collected(
-                Mean(delta=zeros, weight=0.0, count=0, scalars={}, bound=gathering.bound, share=client_weight),
+                Mean(delta=zeros, weight=0.0, count=0, scalars={}, bound=request.bound, share=client_weight),
                 [],
                 arrived.refused,
             )
 
-        average: Mean[U] = summation.mean(gathering.bound, gathering.cohort if gathering.fixed else None)
+        average: Mean[U] = summation.mean(request.bound, request.cohort if request.fixed else None)
         return Collected(replace(average, share=client_weight), list(arrived.parties), arrived.refused)
 
 
@@ -142,7 +142,7 @@ def mean(weights: Weights = "examples") -> Aggregation[U, Mean[U]]:
             ``"uniform"``: equal weights. ``{"north": 0.4, "south": 0.6}``: a positive weight per client; only the
             ratios matter.
     """
-    return Averaging(weights)
+    return WeightedMean(weights)
 
 
 class _Batch:

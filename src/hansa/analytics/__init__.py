@@ -1,20 +1,20 @@
 """Federated analytics: statistics over all parties' rows, computed from sums, without sending any row."""
 
-from hansa.aggregation.dp.record_level import RowNoise as RowNoise
+from hansa.aggregation.dp.record_level import RecordLevelDP as RecordLevelDP
 from hansa.analytics.analysis import Analysis as Analysis
 from hansa.analytics.counts import Histogram as Histogram
+from hansa.analytics.data_quality import DataQuality as DataQuality
 from hansa.analytics.data_quality import Drift as Drift
-from hansa.analytics.data_quality import Quality as Quality
 from hansa.analytics.ddsketch import QuantileSketch as QuantileSketch
 from hansa.analytics.distinct_values import DistinctValues as DistinctValues
 from hansa.analytics.frequency_sketch import FrequencySketch as FrequencySketch
 from hansa.analytics.gaussian_mixture import GaussianMixture as GaussianMixture
-from hansa.analytics.heavy_hitters import FrequentValues as FrequentValues
+from hansa.analytics.heavy_hitters import HeavyHitters as HeavyHitters
 from hansa.analytics.inference.contingency import Contingency as Contingency
 from hansa.analytics.inference.cox import Cox as Cox
 from hansa.analytics.inference.regression import Regression as Regression
 from hansa.analytics.inference.survival import Survival as Survival
-from hansa.analytics.inference.t_test_anova import Comparison as Comparison
+from hansa.analytics.inference.t_test_anova import GroupComparison as GroupComparison
 from hansa.analytics.kmeans import KMeans as KMeans
 from hansa.analytics.moments import Correlation as Correlation
 from hansa.analytics.moments import PrincipalComponents as PrincipalComponents
@@ -26,26 +26,33 @@ from hansa.analytics.table import Table as Table
 
 __all__ = [
     "Analysis",
-    "Comparison",
+    "Answer",
     "Contingency",
     "Correlation",
     "Cox",
-    "Answer",
+    "DataQuality",
     "DistinctValues",
     "Drift",
     "FrequencySketch",
-    "FrequentValues",
     "GaussianMixture",
+    "GroupComparison",
+    "HeavyHitters",
     "Histogram",
     "KMeans",
     "PrincipalComponents",
-    "Quality",
     "QuantileSketch",
     "Quantiles",
     "Query",
+    "RecordLevelDP",
     "Regression",
-    "RowNoise",
     "Statistics",
     "Survival",
     "Table",
 ]
+
+# Names of 0.3.0. A star import provides them, and the API reference omits them.
+Comparison = GroupComparison
+FrequentValues = HeavyHitters
+Quality = DataQuality
+RowNoise = RecordLevelDP
+__all__ += ["Comparison", "FrequentValues", "Quality", "RowNoise"]

@@ -12,7 +12,7 @@ from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
 from hansa.aggregation.dp.failures import conceal_failure
-from hansa.aggregation.dp.record_level import RowNoise
+from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, is_noisy, require_linear
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
 from hansa.analytics.query import NOISY, Answer, Query, State, Sums
@@ -117,7 +117,7 @@ class Analysis(Protocol):
     - With a noise stage in the aggregation, no row decides whether a party answers. Its sums are clipped to the clip
       norm, and it sends zeros where it would otherwise withdraw. Both bias the answer towards zero.
     - A value can still be a small count by its meaning: the sum of a binary column is its number of ones.
-    - With ``record_level_dp``, the guarantee of :class:`~hansa.analytics.RowNoise` holds against every other party, without
+    - With ``record_level_dp``, the guarantee of :class:`~hansa.analytics.RecordLevelDP` holds against every other party, without
       secure aggregation.
 
     >>> import hansa as hs
@@ -147,7 +147,7 @@ class Analysis(Protocol):
     min_rows: int = 5
     deadline: float = 600.0
     quorum: float = 1.0
-    record_level_dp: RowNoise | None = None
+    record_level_dp: RecordLevelDP | None = None
     max_abs_sum: float = _DEFAULT_LARGEST
 
     uses = frozenset({"aggregation"})
@@ -243,7 +243,7 @@ class Analysis(Protocol):
                 f"Analysis: noise would invalidate the p-values and confidence intervals of {type(self.query).__name__}; "
                 "remove the noise, or query 'statistics' or a 'histogram'"
             )
-        if self.query.searches and not aggregation.hides and self.min_rows > 1 and self.record_level_dp is None:
+        if self.query.searches and not aggregation.is_secure and self.min_rows > 1 and self.record_level_dp is None:
             raise ConfigError(
                 f"Analysis: the counts for {type(self.query).__name__} jointly reveal individual rows, so the server must not see a party's local counts;"
                 " end the aggregation with 'secure_sum'"
@@ -267,10 +267,10 @@ class Analysis(Protocol):
                 client,
                 sent_by("server", kinds=(Question, *aggregation.answers)),
                 invitations=(Question,),
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 saves=LastAnswer,
-                vouched=("client",) if aggregation.signed else (),
+                verifies_signatures_of=("client",) if aggregation.signed else (),
             ),
         }
         return aggregation.roles(roles, "client", "server")
@@ -298,10 +298,10 @@ class Analysis(Protocol):
             round = checkpoint.round + 1
             state = _to_arrays(checkpoint.state)
             self._require_allowed(round)
-            if checkpoint.round and aggregation.hides:
+            if checkpoint.round and aggregation.is_secure:
                 quorum = len(checkpoint.parties)
 
-            hints = dict(aggregation.tell(checkpoint.memory))
+            hints = dict(aggregation.get_broadcast_settings(checkpoint.memory))
             question = Question(
                 round=round,
                 state=checkpoint.state,
@@ -371,7 +371,7 @@ class Analysis(Protocol):
             vector = _flatten(
                 {name: part for name, part in sums.items() if name in shapes or name not in optional}, shapes
             )
-            if self.record_level_dp is None and not aggregation.hides:
+            if self.record_level_dp is None and not aggregation.is_secure:
                 self._require_no_small_cells(sums, state)
 
             return vector
@@ -399,7 +399,7 @@ class Analysis(Protocol):
 
     def _is_unrepeatable(self, aggregation: Aggregation[Any, Any]) -> bool:
         """Return whether a second sum for the same round would leak more than the first."""
-        return aggregation.hides or is_noisy(aggregation) or self.record_level_dp is not None
+        return aggregation.is_secure or is_noisy(aggregation) or self.record_level_dp is not None
 
     def _require_allowed(self, round: int) -> None:
         """Check that a round is within the agreed number of rounds.

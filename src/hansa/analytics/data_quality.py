@@ -29,6 +29,7 @@ from hansa.analytics.query import (
     require_finite,
 )
 from hansa.analytics.table import Table
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.errors import ConfigError, RunError
 
@@ -37,8 +38,9 @@ _FAULTS: Final = ("missing", "below", "above")
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
-class Quality(Query):
+class DataQuality(Query):
     """The counts of missing and out-of-range values in each column.
 
     If a count is suppressed, the column's next smallest is suppressed too, since the total would otherwise reveal it.
@@ -63,7 +65,7 @@ class Quality(Query):
         if (self.low or self.high) and (
             not len(self.columns) == len(self.low) == len(self.high) or (np.array(self.low) > self.high).any()
         ):
-            raise ConfigError("Quality: low and high need one value per column, with low <= high")
+            raise ConfigError("DataQuality: low and high need one value per column, with low <= high")
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""

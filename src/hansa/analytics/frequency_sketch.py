@@ -62,7 +62,7 @@ _MAX_PREFIXES: Final = 1024
 class FrequencySketch(Query):
     """Heavy hitters by Count Sketch: the values that occur in at least ``min_count`` rows, most frequent first, in two rounds.
 
-    :class:`~hansa.analytics.FrequentValues` finds all of them in about eight rounds. This query may miss a value whose count
+    :class:`~hansa.analytics.HeavyHitters` finds all of them in about eight rounds. This query may miss a value whose count
     is below a few times the sketch's error, sqrt(sum of squared counts / ``width``), where values that share their
     leading bytes count as one. The reported counts are exact. Under ``record_level_dp``, the other query is more accurate.
 
@@ -148,7 +148,7 @@ class FrequencySketch(Query):
             counts = get_weighted(total)[frequent]
             result = rank_heavy_hitters(kinds, keys, counts, total, self.max_values)
 
-        remark = "The sketch may have missed values; FrequentValues finds all."
+        remark = "The sketch may have missed values; HeavyHitters finds all."
         return result.with_remarks(remark) if isinstance(result, Answer) else result
 
     def _find_candidates(self, sketch: Array) -> State:

@@ -4,7 +4,7 @@ Values are read as :mod:`64-bit keys <hansa.analytics.value_keys>`. Each round c
 prefix, and extends the prefixes that reach the threshold by a byte, or by half a byte if there are many. A last round
 spells the frequent strings: the sum of their UTF-8 bytes, divided by their count, is the string. The paper gets its
 privacy from sampling a few voters per level. Here all rows count, so the answer is exact, and privacy comes from
-:class:`~hansa.analytics.RowNoise`.
+:class:`~hansa.analytics.RecordLevelDP`.
 
 Reference: Zhu, Kairouz, McMahan, Sun and Li, "Federated Heavy Hitters Discovery with Differential Privacy", AISTATS
 2020.
@@ -86,7 +86,7 @@ def count_indices(table: Table, indices: Array, weights: Array, size: int) -> Su
 @final
 @accepts_former_spellings
 @dataclass(frozen=True)
-class FrequentValues(Query):
+class HeavyHitters(Query):
     """A frequency table, or heavy hitters: the values that occur in at least ``min_count`` rows, most frequent first.
 
     The column may hold numbers, dates or strings. A value in fewer than ``min_rows`` rows is neither counted nor named.
@@ -110,9 +110,9 @@ class FrequentValues(Query):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.count("FrequentValues.min_count", self.min_count)
-        validation.count("FrequentValues.max_values", self.max_values)
-        object.__setattr__(self, "values", normalize_labels("FrequentValues: values", self.values))
+        validation.count("HeavyHitters.min_count", self.min_count)
+        validation.count("HeavyHitters.max_values", self.max_values)
+        object.__setattr__(self, "values", normalize_labels("HeavyHitters: values", self.values))
 
     @property
     def searches(self) -> bool:  # type: ignore[override]
@@ -231,7 +231,7 @@ def require_spellable(table: Table, name: str) -> None:
     """
     if table.noisy and any(encode_text(text)[0] == TEXT for text in table.read_column(name).categories):
         raise ColumnError(
-            f"the column '{name}' holds strings, which record_level_dp hides; list them in FrequentValues(values=...)"
+            f"the column '{name}' holds strings, which record_level_dp hides; list them in HeavyHitters(values=...)"
         )
 
 
@@ -246,7 +246,7 @@ def rank_heavy_hitters(
     # Under noise a string's key cannot be spelled; in a numeric column it is a false positive.
     order = np.flatnonzero((kinds != TEXT) | (NOISY not in total))
     if not len(order):
-        raise RunError("DP noise hides the frequent strings", remedy="list them in FrequentValues(values=...)")
+        raise RunError("DP noise hides the frequent strings", remedy="list them in HeavyHitters(values=...)")
 
     omitted = max(len(order) - most, 0)
     order = order[np.argsort(-counts[order], kind="stable")[:most]]

@@ -22,7 +22,7 @@ from hansa.core.update import Update
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
 from hansa.plan import Plan
-from hansa.privacy import Finding, account, one_run_bound
+from hansa.privacy import AuditResult, account, one_run_bound
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.empirical_epsilon import COLLUSION, PREDICTABLE_NOISE, check_claim, get_noise_event
 from hansa.simulation.simulate import check, simulate
@@ -43,17 +43,17 @@ class CanaryStage(ClientStage[Update, Update]):
     seed: int
     share: float
 
-    needs = "a canary replaces a party's raw update, so it must be the first stage"
+    ordering_hint = "a canary replaces a party's raw update, so it must be the first stage"
     effect = "replaces some parties' updates by random directions"
 
-    def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Update, StageState]:
-        flat = turn.occasion.params.flat
-        party = turn.draws.party.name
+    def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
+        flat = context.occasion.params.flat
+        party = context.draws.party.name
         if not self.is_canary(party):
-            return value, memory
+            return value, state
 
         delta = _CANARY_NORM * self.is_included(party) * self.direction(party, flat.size)
-        return Update(Tensor(delta.astype(flat.dtype)), value.weight, value.scalars), memory
+        return Update(Tensor(delta.astype(flat.dtype)), value.weight, value.scalars), state
 
     def is_canary(self, party: str) -> bool:
         """Return whether a party is a canary."""
@@ -80,7 +80,7 @@ def audit_run(
     delta: float = 1e-5,
     confidence: float = 0.95,
     seed: int = 0,
-) -> Finding:
+) -> AuditResult:
     """Audit a plan's claimed epsilon in one training run, by membership inference on canary clients.
 
     With probability 1/2 a canary sends its own random direction, and otherwise zero; the other parties train. The

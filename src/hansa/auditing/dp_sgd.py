@@ -22,7 +22,7 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners import SGD, DPSGDConfig
 from hansa.privacy.accountant import account
-from hansa.privacy.empirical_epsilon import PREDICTABLE_NOISE, Finding, Floats, check_claim, two_sample_bound
+from hansa.privacy.empirical_epsilon import PREDICTABLE_NOISE, AuditResult, Floats, check_claim, two_sample_bound
 
 _DATASET_SIZE: Final = 4
 """The dataset size; the expected batch size is 1."""
@@ -50,7 +50,7 @@ def audit_examples(
     delta: float = 0.1,
     confidence: float = 0.99,
     seed: int = 0,
-) -> Finding:
+) -> AuditResult:
     """Estimate a lower bound on the epsilon of a learner's DP-SGD, and compare it with the accountant's claim.
 
     The learner trains on four examples with its own clip norm and a noise multiplier of 1: ``draws`` times with the

@@ -213,7 +213,7 @@ def _count_examples(parts: Sequence[Examples]) -> Counter[bytes]:
 def _observe(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
     """Run the plan once and return the attacker's view."""
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
-    servers = [name for name, role in roles.items() if not role.several]
+    servers = [name for name, role in roles.items() if not role.multi_party]
     run = simulate(plan, data, record=(*servers, *data.names), progress=False)
     trusted = claim.mechanism.startswith(("central", "DP-FTRL"))
     outputs: dict[str, Any] = {"status": run.status, "cause": run.cause, "model": run.params}

@@ -29,6 +29,8 @@ from hansa.auditing.server_view import observe_first_round
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsPredict
 from hansa.core.params import Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEAK
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
@@ -75,32 +77,33 @@ class Reconstruction:
 
 
 @final
+@keep_former_names(LEAK)
 @dataclass(frozen=True)
 class Leak:
     """The result of :func:`audit_leak`.
 
     Args:
-        together: the number of parties whose updates the server sees only in aggregate; 1 if it sees each.
+        group_size: the number of parties whose updates the server sees only in aggregate; 1 if it sees each.
         updates: the number of updates attacked.
         psnr: for each attack, the PSNR of each example's closest candidate in dB, shape (examples,).
-        blind: the baseline: the PSNR of the mean example, which needs no attack.
+        baseline_psnr: the baseline: the PSNR of the mean example, which needs no attack.
         best: the best reconstructions, in descending order.
         span: the data range of the features.
         labels: the fraction of labels recovered from the last layer; None if the task has no classes.
         guessed: the same fraction for a baseline that assumes uniform classes.
-        unseen: the audit's limitations, one sentence each.
+        limitations: the audit's limitations, one sentence each.
         refused: whether the parties rejected the server's model and sent nothing.
     """
 
-    together: int
+    group_size: int
     updates: int
     psnr: Mapping[str, Array]
-    blind: Array
+    baseline_psnr: Array
     best: Sequence[Reconstruction]
     span: float
     labels: float | None
     guessed: float | None
-    unseen: Sequence[str]
+    limitations: Sequence[str]
     refused: bool = False
 
     @property
@@ -110,7 +113,7 @@ class Leak:
 
     def shows(self, attack: str) -> Array:
         """Return a mask of the examples that ``attack`` recovers, shape (examples,)."""
-        return self.psnr[attack] >= self.blind + RECOVERY_MARGIN_DB
+        return self.psnr[attack] >= self.baseline_psnr + RECOVERY_MARGIN_DB
 
     def picture(self) -> bytes | None:
         """Return a PNG grid with the best-reconstructed originals in the first row, and one row per attack below.
@@ -131,17 +134,17 @@ class Leak:
         return render_grid([[image.reshape(shape) for image in row] for row in rows])
 
     def __str__(self) -> str:
-        behind = f"{self.blind.size:,} examples behind"
+        behind = f"{self.baseline_psnr.size:,} examples behind"
         if self.refused:
             lines = ["the parties refuse the altered model, and send the server nothing"]
-        elif self.together > 1:
-            lines = [f"the server sees no single update, only the sum of {self.together}, with {behind} it"]
+        elif self.group_size > 1:
+            lines = [f"the server sees no single update, only the sum of {self.group_size}, with {behind} it"]
         else:
             lines = [f"the server sees every update; {self.updates} were attacked, with {behind} them"]
 
         for attack, ratios in self.psnr.items():
-            index = int((ratios - self.blind).argmax())
-            summary = f"best PSNR {ratios[index]:.0f} dB (mean-example baseline {self.blind[index]:.0f} dB)"
+            index = int((ratios - self.baseline_psnr).argmax())
+            summary = f"best PSNR {ratios[index]:.0f} dB (mean-example baseline {self.baseline_psnr[index]:.0f} dB)"
             best_ssim = self._compute_best_ssim(attack)
             summary += "" if best_ssim is None else f"; SSIM {best_ssim:.2f}"
             lines.append(f"{attack}: {self.shows(attack).sum():,} examples recovered, {summary}")
@@ -149,7 +152,7 @@ class Leak:
         if self.labels is not None:
             lines.append(f"last layer: {self.labels:.0%} of the labels recovered (uniform baseline {self.guessed:.0%})")
 
-        return "\n".join([*lines, *(f"not seen: {sentence}" for sentence in self.unseen)])
+        return "\n".join([*lines, *(f"not seen: {sentence}" for sentence in self.limitations)])
 
     def _compute_best_ssim(self, attack: str) -> float | None:
         """Return the attack's highest SSIM among the best reconstructions, or None if the examples are not images."""
@@ -220,15 +223,15 @@ def audit_leak(
         if model is None or not error.is_caused_by(MessageRefused):
             raise
         return Leak(
-            together=1,
+            group_size=1,
             updates=0,
             psnr={},
-            blind=np.zeros(0),
+            baseline_psnr=np.zeros(0),
             best=[],
             span=1.0,
             labels=None,
             guessed=None,
-            unseen=unseen,
+            limitations=unseen,
             refused=True,
         )
 
@@ -341,15 +344,15 @@ class _Attacker:
         """Return the accumulated result."""
         n_correct, n_baseline, n_labels = self.labels.tolist()
         return Leak(
-            together=len(seen[0].parties),
+            group_size=len(seen[0].parties),
             updates=len(seen),
             psnr={name: np.concatenate(ratios) for name, ratios in self.psnr.items() if name in self.tried},
-            blind=np.concatenate(self.blind),
+            baseline_psnr=np.concatenate(self.blind),
             best=self.best,
             span=self.span,
             labels=n_correct / n_labels if n_labels else None,
             guessed=n_baseline / n_labels if n_labels else None,
-            unseen=list(self.limitations),
+            limitations=list(self.limitations),
         )
 
 

@@ -22,7 +22,7 @@ from hansa.core.tensor import Array
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
 from hansa.plan import Plan
-from hansa.privacy import Finding, Guarantee, account, one_run_bound
+from hansa.privacy import AuditResult, Guarantee, account, one_run_bound
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.empirical_epsilon import check_claim
 from hansa.simulation.modified_data import TransformedData
@@ -84,7 +84,7 @@ class Membership:
 
     scores: Mapping[str, Array]
     members: Mapping[str, Mask]
-    finding: Finding | None
+    finding: AuditResult | None
     unseen: Sequence[str]
 
     def rate(self, attack: str, false: float = 0.01) -> float:
@@ -252,7 +252,7 @@ def _derive_claim(plan: Plan, data: FederatedData, delta: float) -> Guarantee | 
     return min(guarantees, key=lambda entry: entry.epsilon, default=None)
 
 
-def _test_claim(scores: Array, members: Mask, claim: Guarantee, confidence: float) -> Finding:
+def _test_claim(scores: Array, members: Mask, claim: Guarantee, confidence: float) -> AuditResult:
     """Guess "member" for the top decile of scores and "non-member" for the bottom one, and bound epsilon from below.
 
     Raises:

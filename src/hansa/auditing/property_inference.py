@@ -102,7 +102,7 @@ def audit_property(plan: Plan, data: FederatedData, *, runs: int = 16, seed: int
     label, common = _choose_label(data)
     view = None
     cohort = min(len(data), _MAX_PARTIES)
-    if not plan.aggregation.hides:
+    if not plan.aggregation.is_secure:
         updates = observe_first_round(replace(plan, protocol=replace(protocol, cohort=cohort)), data)
         indices = {name: index for index, name in enumerate(data.names)}
         has_property = np.array([common[indices[update.parties[0]]] for update in updates])

@@ -18,13 +18,15 @@ from hansa.aggregation.robust import (
     norm_bound,
     trimmed_mean,
 )
-from hansa.aggregation.weighted_mean import Averaging
+from hansa.aggregation.weighted_mean import WeightedMean
 from hansa.attacks.poisoning import Attack, Backdoor, BackdoorAttack, Tailored
 from hansa.auditing.server_view import require_synchronous
 from hansa.config.registry import find, names
 from hansa.core.learner import SupportsPredict
 from hansa.core.params import Params
 from hansa.core.protocol import Aggregation
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import ATTACK_OUTCOME
 from hansa.core.rng import Key
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
@@ -51,6 +53,7 @@ DEFAULT_DEFENCES: Final[Defences] = {
 
 
 @final
+@keep_former_names(ATTACK_OUTCOME)
 @dataclass(frozen=True)
 class AttackOutcome:
     """The results of one attack against each defence.
@@ -59,16 +62,16 @@ class AttackOutcome:
         attack: the attack's name, or ``"none"``.
         metric: ``"accuracy"``, or ``"loss"`` if the task has no classes.
         scores: the final model's test metric for each defence; NaN if the run did not complete.
-        opened: the backdoor's attack success rate for each defence; empty for other attacks.
-        untaught: the baseline success rate, on the first defence's model trained without an attack; None for other
+        attack_success_rate: the backdoor's attack success rate for each defence; empty for other attacks.
+        baseline_success_rate: the baseline success rate, on the first defence's model trained without an attack; None for other
             attacks.
     """
 
     attack: str
     metric: str
     scores: Mapping[str, float]
-    opened: Mapping[str, float] = field(default_factory=dict)
-    untaught: float | None = None
+    attack_success_rate: Mapping[str, float] = field(default_factory=dict)
+    baseline_success_rate: float | None = None
 
 
 def select_attacks(plan: Plan, data: FederatedData) -> dict[str, Attack]:
@@ -91,7 +94,7 @@ def _is_applicable(attack: Attack, plan: Plan, data: FederatedData) -> bool:
 
 def select_defences(plan: Plan) -> Defences:
     """Return the plain mean and the plan's aggregation, or :data:`DEFAULT_DEFENCES` if that is itself the mean."""
-    if isinstance(plan.aggregation, Averaging):
+    if isinstance(plan.aggregation, WeightedMean):
         return {"mean": plan.aggregation, **DEFAULT_DEFENCES}
     return {"mean": mean(), "the plan's": plan.aggregation}
 
@@ -148,7 +151,13 @@ def audit_attacks(
                 success_rates[name] = _measure_backdoor(backdoor, plan, run.params, data)
 
         baseline_rate = None if backdoor is None else _measure_backdoor(backdoor, plan, clean_params, data)
-        yield AttackOutcome(attack=title, metric=metric, scores=scores, opened=success_rates, untaught=baseline_rate)
+        yield AttackOutcome(
+            attack=title,
+            metric=metric,
+            scores=scores,
+            attack_success_rate=success_rates,
+            baseline_success_rate=baseline_rate,
+        )
 
 
 def _measure_backdoor(attack: BackdoorAttack, plan: Plan, params: Params | None, data: FederatedData) -> float:

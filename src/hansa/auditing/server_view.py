@@ -28,9 +28,9 @@ SERVER: Final = "server"
 class RecordAggregate(ServerStage[Any, Any]):
     """A stage that records the aggregate in the server's state, as a curious server could."""
 
-    needs = "it records an aggregate"
+    ordering_hint = "it records an aggregate"
 
-    def on_server(self, value: Any, turn: StageContext, memory: StageState) -> tuple[Any, StageState]:
+    def on_server(self, value: Any, context: StageContext, state: StageState) -> tuple[Any, StageState]:
         mean: Mean[Any] = value.mean if isinstance(value, Noised) else value
         return value, {"delta": Tensor(mean.delta.copy())}
 
@@ -69,7 +69,7 @@ def observe_first_round(plan: Plan, data: FederatedData, model: Params | None = 
     """
     protocol = require_synchronous(plan)
     aggregation = plan.aggregation
-    hides = plan.aggregation.hides
+    hides = plan.aggregation.is_secure
     size = aggregation.group_size
     if size is not None:
         raise ConfigError(

@@ -127,7 +127,7 @@ def explanation(plan: Plan) -> Explanation:
     return Explanation(
         name=plan.name,
         digest=str(plan.digest),
-        protocol=spellings.renames_of(kind).class_name or kind.__name__,
+        protocol=spellings.get_former_class_name(kind),
         settings=settings,
         waits=_describe_round(plan, plan.protocol.terms(), population, size),
         disclosures=list(privacy.disclosures),
@@ -168,8 +168,8 @@ def _describe_round(plan: Plan, terms: Terms, population: int | None, size: int 
     lines = []
     if population is not None and (forecast := plan.protocol.forecast(population)):
         lines.append(forecast)
-    if terms.wait is not None:
-        lines.append(f"timeout: {terms.wait:g} s")
+    if terms.timeout is not None:
+        lines.append(f"timeout: {terms.timeout:g} s")
 
     cohort_size = population if terms.cohort is None and terms.named is None else terms.cohort or len(terms.named or ())
     if "aggregation" not in plan.protocol.uses or cohort_size is None:

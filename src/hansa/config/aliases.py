@@ -30,7 +30,7 @@ _FRAMES_TO_CALLER: Final = 4
 
 
 def accepts_former_spellings(cls: type[T]) -> type[T]:
-    """Add the former keywords, attributes, values and methods to a class and its subclasses.
+    """Add the former keywords, attributes and values to a class and its subclasses.
 
     Place it above ``@dataclass``.
     """
@@ -38,8 +38,6 @@ def accepts_former_spellings(cls: type[T]) -> type[T]:
     inherited = renames_of(cls)
     setattr(cls, "__hansa_renames__", inherited | own)  # noqa: B010 - the class does not declare it
 
-    for standard, former in own.methods.items():
-        setattr(cls, former, getattr(cls, standard))
     if own.values:
         _accept_values(cls, own)
     if own.settings:

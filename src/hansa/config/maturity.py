@@ -148,7 +148,7 @@ def _list_for_stage(stage: Any) -> Iterator[Construction]:
         yield from (c.DISCRETE_NOISE, c.SKELLAM_RDP)
     elif name in _STAGES:
         yield from _STAGES[name]
-    elif isinstance(stage, Mechanism) or getattr(stage, "hides", False):
+    elif isinstance(stage, Mechanism) or getattr(stage, "is_secure", False):
         yield from _list_undeclared(stage)
 
     if name == "secure_sum" and not stage.complete_graph:

@@ -36,14 +36,12 @@ class Renames:
             other is known by its key. Both are in the former spelling. A file's top level is the name of the file.
         settings: the renamed fields.
         values: the renamed values, by the standard spelling of their field.
-        methods: the renamed methods.
         class_name: the former name of the class, where output that programs read contains it.
     """
 
     tables: Iterable[str] = ()
     settings: Mapping[str, str] = field(default_factory=dict)
     values: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
-    methods: Mapping[str, str] = field(default_factory=dict)
     class_name: str = ""
 
     def __or__(self, other: Renames) -> Renames:
@@ -52,7 +50,6 @@ class Renames:
             tables=other.tables,
             settings={**self.settings, **other.settings},
             values={**self.values, **other.values},
-            methods={**self.methods, **other.methods},
             class_name=other.class_name,
         )
 
@@ -119,7 +116,6 @@ _DP_SGD: Final = {"dp_sgd": "private"}
 _FRACTION: Final = {"fraction": "share"}
 _HEAVY_HITTERS: Final = {"min_count": "least", "max_values": "most"}
 _KEY_LEVEL: Final = {"security_level": "level"}
-_LOSS_METHODS: Final = {"loss_and_grad": "loss_and_slope"}
 _SPLITS: Final = {"min_samples_leaf": "least_rows", "min_split_gain": "least_gain"}
 _TREES: Final = {"max_depth": "depth", "max_leaves": "leaves", "max_bins": "bins", **_SPLITS}
 _SECURE_SUM: Final = {"max_colluding_fraction": "corrupt", "max_weight": "most_examples"}
@@ -144,13 +140,15 @@ _GRANTS: Final = {
 COMPONENTS: Final[Mapping[str, Renames]] = {
     # The tables of a plan that name no component
     "Plan": Renames(["plan"], {"published_constructions_only": "published_only"}),
-    "Code": Renames(["codebook entry"], {"std": "deviation"}),
+    "CodebookEntry": Renames(["codebook entry"], {"std": "deviation"}),
     "Deployment": Renames(["deployment"], {"min_parties": "least", "join_timeout": "within"}),
     "Simulation": Renames(["simulation"], {"backend": "on"}),
     # Horizontal protocols
     "AFL": Renames(["protocols.afl"], {"lambda_learning_rate": "weight_rate"}),
     "APFL": Renames(["protocols.apfl"], {"alpha": "share"}),
-    "Boosting": Renames(["protocols.boosting"], {"record_level_dp": "row_noise", "reveal_histograms": "shown"}),
+    "FederatedGBDT": Renames(
+        ["protocols.boosting"], {"record_level_dp": "row_noise", "reveal_histograms": "shown"}, class_name="Boosting"
+    ),
     "Ditto": Renames(["protocols.ditto"], {"lam": "pull"}),
     "FedBABU": Renames(["protocols.fedbabu"], {"finetune_epochs": "tuning_epochs"}),
     "FedBuff": Renames(["protocols.fedbuff"], {"buffer_size": "buffer"}),
@@ -160,7 +158,7 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
     "PFedMe": Renames(["protocols.pfedme"], {"lam": "pull", "local_learning_rate": "rate"}),
     "RoLoRA": Renames(["protocols.rolora"], {"alternating_tensors": "turns"}),
     "Evaluation": Renames(["evaluation"], {"held_out_clients": "unseen"}),
-    "Comparison": Renames(
+    "PersonalizationBaselines": Renames(
         ["compare"],
         {"finetune_epochs": "tuning_epochs", "finetune_lr_scale": "tuning_rate"},
         values={"models": {"global": "common", "finetuned": "tuned", "knn_per": "neighbours"}},
@@ -174,7 +172,7 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
         _entries("protocols", "dpsgd gradient_tracking exact_diffusion d2 push_sum gosgd choco"),
         {"placement": "places"},
     ),
-    "DPSGD": Renames(["protocols.dpsgd"], {"clip_radius": "radius"}),
+    "DecentralizedSGD": Renames(["protocols.dpsgd"], {"clip_radius": "radius"}, class_name="DPSGD"),
     "Choco": Renames(["protocols.choco"], {"gamma": "pace"}),
     "Ring": Renames(["topologies.ring"], {"neighbors_per_side": "reach"}),
     "SmallWorld": Renames(["topologies.small_world"], {"neighbors_per_side": "reach"}),
@@ -219,7 +217,9 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
         ["protocols.analysis"], {"min_rows": "least_rows", "record_level_dp": "row_noise", "max_abs_sum": "largest"}
     ),
     "FrequencySketch": Renames(["queries.frequency_sketch"], _HEAVY_HITTERS),
-    "FrequentValues": Renames(["queries.frequent_values"], _HEAVY_HITTERS),
+    "DataQuality": Renames(class_name="Quality"),
+    "GroupComparison": Renames(class_name="Comparison"),
+    "HeavyHitters": Renames(["queries.frequent_values"], _HEAVY_HITTERS, class_name="FrequentValues"),
     "GaussianMixture": Renames(["queries.gaussian_mixture"], {"n_components": "groups", "tol": "gain"}),
     "PrincipalComponents": Renames(["queries.principal_components"], {"standardize": "scaled"}),
     "Quantiles": Renames(["queries.quantiles"], {"q": "shares"}),
@@ -228,12 +228,10 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
         {"q": "shares", "relative_accuracy": "accuracy", "min_value": "smallest", "max_value": "largest"},
     ),
     # Learners
-    "NetworkLearner": Renames(methods=_LOSS_METHODS),
     "Linear": Renames(["learners.linear"], _DP_SGD),
     "Softmax": Renames(["learners.softmax"], _DP_SGD),
     "MLP": Renames(["learners.mlp"], _DP_SGD),
     "Pretrained": Renames(["learners.pretrained"], _DP_SGD),
-    "Jax": Renames(methods=_LOSS_METHODS),
     "Torch": Renames(
         ["learners.torch"],
         {
@@ -243,7 +241,6 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
             "accumulate_grad_batches": "accumulate",
             **_DP_SGD,
         },
-        methods=_LOSS_METHODS,
     ),
     "DPSGDConfig": Renames(["private"], {"max_grad_norm": "bound"}),
     "LoRA": Renames(
@@ -307,7 +304,7 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
             "max_rows_per_day": "most_rows_a_day",
         },
     ),
-    "Rule": Renames(["rules"], _GRANTS),
+    "PolicyRule": Renames(["rules"], _GRANTS),
     "Required": Renames(["require"], {"min": "least", "max": "most"}),
     "RequiredEvidence": Renames(["require_attestation"], {"min_firmware": "least_firmware"}),
     # hub.toml
@@ -330,6 +327,13 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
 """The renames of Hansa's classes, by class name. A class also has those of its base classes."""
 
 NONE: Final = Renames()
+
+
+def get_former_class_name(kind: type) -> str:
+    """Return the name that a class has in output that programs read: the former one, if Hansa renamed the class."""
+    is_built_in = kind.__module__.startswith("hansa.")
+    renames = renames_of(kind) if is_built_in else NONE
+    return renames.class_name or kind.__name__
 
 
 def renames_of(kind: Any) -> Renames:

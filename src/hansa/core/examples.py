@@ -16,12 +16,15 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import EXAMPLES
 from hansa.core.site import Site
 from hansa.core.table import Table
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 
 
+@keep_former_names(EXAMPLES)
 class Examples:
     """A dataset of features ``x`` (n, ...), with optional targets ``y`` (n, ...) and ``ids`` (n,).
 
@@ -107,10 +110,10 @@ class Examples:
         weights = self.weights
         return float(len(self)) if weights is None else float(weights.sum(dtype=np.float64))
 
-    def shares(self) -> Array | None:
+    def normalized_weights(self) -> Array | None:
         """Return the weights normalized to mean 1, as float64; None if uniform.
 
-        >>> Examples(np.eye(2), weights=np.array([300.0, 100.0])).shares().tolist()
+        >>> Examples(np.eye(2), weights=np.array([300.0, 100.0])).normalized_weights().tolist()
         [1.5, 0.5]
 
         Raises:

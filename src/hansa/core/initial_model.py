@@ -12,6 +12,7 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsNativeModel, SupportsUnsharedTensors
 from hansa.core.message import Message
 from hansa.core.params import Layout, Params, mark_base_omitted
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
@@ -134,7 +135,9 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
         return adopted
 
     _check_unsent_tensors(
-        loaded, learner.complete(model) if isinstance(learner, SupportsUnsharedTensors) else {}, model
+        loaded,
+        with_standard_names(learner).to_state_dict(model) if isinstance(learner, SupportsUnsharedTensors) else {},
+        model,
     )
     return model
 
@@ -156,7 +159,7 @@ def adopt_frozen(learner: Learner, model: Params, fingerprint: bytes) -> Params 
 
     adopted = Params(model.flat, replace(model.layout, frozen=fingerprint))
     try:
-        learner.restored(adopted)  # rebuilds the frozen parameters and verifies them
+        with_standard_names(learner).to_native(adopted)  # rebuilds the frozen parameters and verifies them
     except ConfigError:
         return None
 
@@ -185,7 +188,7 @@ def load_trained_tensors(learner: Learner, fresh: Params, given: Params) -> Para
     )
     model = require_finite(Params(given.flat[: trained.size].copy(), trained))
     if isinstance(learner, SupportsNativeModel):
-        learner.restored(model)  # verifies the names and the base
+        with_standard_names(learner).to_native(model)  # verifies the names and the base
 
     return model
 

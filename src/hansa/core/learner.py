@@ -16,7 +16,10 @@ from msgspec.structs import replace
 
 from hansa.core.examples import Examples, LocalData
 from hansa.core.params import Layout, Params
-from hansa.core.privacy.events import NoisySteps
+from hansa.core.privacy.events import DPSGDEvent
+from hansa.core.renames.interfaces import RenamedInterface, with_standard_names
+from hansa.core.renames.structs import RenamedStruct
+from hansa.core.renames.table import LOCAL_WORK
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Rows, stacked
 from hansa.core.update import Update
@@ -25,7 +28,7 @@ from hansa.errors import ConfigError, nearest
 Metrics = Mapping[str, float]
 
 
-class LocalWork(msgspec.Struct, frozen=True, gc=False):
+class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK, frozen=True, gc=False):
     """An algorithm's settings for one local training, on top of the learner's own.
 
     The local objective is the learner's loss plus ``proximal / 2 * ||w - w0||^2 + <linear, w - w0>``, where ``w0`` is
@@ -36,15 +39,15 @@ class LocalWork(msgspec.Struct, frozen=True, gc=False):
         round: the round, from 1, for learning-rate schedules and gradual unfreezing. 0 means outside any round, and
             disables both.
         proximal: the non-negative coefficient of the proximal term.
-        linear: the linear term, shape (size,), or None.
+        gradient_correction: the linear term, shape (size,), or None.
         epochs: overrides the learner's number of local epochs.
         steps: a number of local steps to run instead of epochs.
         full_batch: whether to use all examples in one batch, regardless of the learner's batch size.
-        learning_rate: a multiplier on the learner's learning rate.
+        lr_scale: a multiplier on the learner's learning rate.
         statistics: whether the update includes the change in running statistics, even if they stay local.
-        start: the initial values, shape (size,); None for the received model. Both terms still refer to the received
-            model, and the update is relative to ``start``. Requires :class:`SupportsPartialTraining`.
-        trains: the names of the tensors to train; None for all. The others are frozen: neither gradients, weight decay
+        initial_params: the initial values, shape (size,); None for the received model. Both terms still refer to the received
+            model, and the update is relative to ``initial_params``. Requires :class:`SupportsPartialTraining`.
+        trainable: the names of the tensors to train; None for all. The others are frozen: neither gradients, weight decay
             nor momentum move them. Requires :class:`SupportsPartialTraining`.
         traces_sgd: whether a learner that runs the user's own optimizer must verify that it is SGD, and report the
             scalars ``base_rate`` (the learning rate before any schedule) and ``displacement`` (how far its steps move a
@@ -57,14 +60,14 @@ class LocalWork(msgspec.Struct, frozen=True, gc=False):
 
     round: int = 0
     proximal: float = 0.0
-    linear: Array | None = None
+    gradient_correction: Array | None = None
     epochs: int | None = None
     steps: int | None = None
     full_batch: bool = False
-    learning_rate: float = 1.0
+    lr_scale: float = 1.0
     statistics: bool = False
-    start: Array | None = None
-    trains: frozenset[str] | None = None
+    initial_params: Array | None = None
+    trainable: frozenset[str] | None = None
     traces_sgd: bool = False
     returns_model: bool = False
     reports_gradient: bool = False
@@ -72,7 +75,7 @@ class LocalWork(msgspec.Struct, frozen=True, gc=False):
     @property
     def plain(self) -> bool:
         """Whether no field is an array, so that the value can be compared and hashed."""
-        return self.linear is None and self.start is None
+        return self.gradient_correction is None and self.initial_params is None
 
 
 @runtime_checkable
@@ -96,7 +99,7 @@ class Learner(Protocol):
 
 
 @runtime_checkable
-class SupportsBatchFit(Protocol):
+class SupportsBatchFit(Protocol, metaclass=RenamedInterface):
     """A trainer of many parties in one call: a :class:`BatchLearner`, or an algorithm's own trainer.
 
     *Invariant*: as for :class:`BatchLearner`.
@@ -112,13 +115,13 @@ class SupportsBatchFit(Protocol):
         """Train each party, starting from the same model."""
         ...
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return how many parties to train in one call, from the model's size alone."""
         ...
 
 
 @runtime_checkable
-class BatchLearner(Learner, Protocol):
+class BatchLearner(Learner, Protocol, metaclass=RenamedInterface):
     """A learner that can train many parties in one call.
 
     *Invariant*: ``fit_many(p, datas, works, rngs)[i]`` equals ``fit(p, datas[i], works[i], rngs[i])`` within the
@@ -140,7 +143,7 @@ class BatchLearner(Learner, Protocol):
         """Evaluate each party as ``evaluate`` does."""
         ...
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return how many parties to train in one call, from the model's size alone."""
         ...
 
@@ -215,19 +218,19 @@ class TreeLearner(Protocol):
 
 
 @runtime_checkable
-class SupportsNativeModel(Protocol):
+class SupportsNativeModel(Protocol, metaclass=RenamedInterface):
     """A learner that can convert parameters into its library's native model object."""
 
-    def restored(self, params: Params) -> Any:
+    def to_native(self, params: Params) -> Any:
         """Return the native model with these parameters, for use outside Hansa."""
         ...
 
 
 @runtime_checkable
-class SupportsUnsharedTensors(Protocol):
+class SupportsUnsharedTensors(Protocol, metaclass=RenamedInterface):
     """A learner whose models have tensors that are never sent: integers, masks and aliases of tied weights."""
 
-    def complete(self, params: Params) -> Mapping[str, Array]:
+    def to_state_dict(self, params: Params) -> Mapping[str, Array]:
         """Return all tensors of the model with these parameters, by the library's names."""
         ...
 
@@ -265,37 +268,39 @@ def fit_sequentially(
 def apply_start_values(
     params: Params | Sequence[Params], works: Sequence[LocalWork]
 ) -> tuple[Params | Sequence[Params], Sequence[LocalWork]]:
-    """Return equivalent models and settings in which :attr:`LocalWork.start` is folded into the model.
+    """Return equivalent models and settings in which :attr:`LocalWork.initial_params` is folded into the model.
 
     The proximal term stays centred on ``w0``. For a start ``s``, ``proximal * (w - w0)`` equals ``proximal * (w - s)``
     plus the constant ``proximal * (s - w0)``, which moves into the linear term.
 
     >>> model = Params.of({"w": np.zeros(2)}, dtype="float64")
-    >>> models, works = apply_start_values(model, [LocalWork(proximal=0.5, start=np.array([2.0, 4.0]))])
-    >>> models[0].flat.tolist(), works[0].linear.tolist(), works[0].start
+    >>> models, works = apply_start_values(model, [LocalWork(proximal=0.5, initial_params=np.array([2.0, 4.0]))])
+    >>> models[0].flat.tolist(), works[0].gradient_correction.tolist(), works[0].initial_params
     ([2.0, 4.0], [1.0, 2.0], None)
 
     Raises:
         ConfigError: a start differs in size from the model.
     """
-    if all(work.start is None for work in works):
+    if all(work.initial_params is None for work in works):
         return params, works
 
     models = [params] * len(works) if isinstance(params, Params) else list(params)
     folded = list(works)
     for i, (model, work) in enumerate(zip(models, works, strict=True)):
-        if work.start is None:
+        if work.initial_params is None:
             continue
-        if work.start.shape != model.flat.shape:
-            raise ConfigError(f"LocalWork.start has shape {work.start.shape}, but the model has {model.flat.shape}")
+        if work.initial_params.shape != model.flat.shape:
+            raise ConfigError(
+                f"LocalWork.initial_params has shape {work.initial_params.shape}, but the model has {model.flat.shape}"
+            )
 
-        models[i] = model.replaced(work.start)
-        linear = work.linear
+        models[i] = model.replaced(work.initial_params)
+        linear = work.gradient_correction
         if work.proximal:
             offset = work.proximal * (models[i].flat - model.flat)
             linear = offset if linear is None else linear + offset
 
-        folded[i] = replace(work, linear=linear, start=None)
+        folded[i] = replace(work, gradient_correction=linear, initial_params=None)
 
     return models, folded
 
@@ -338,12 +343,12 @@ def require_plain(work: LocalWork, trainer: str, others: str) -> None:
         feature
         for feature, requested in (
             ("a proximal term", work.proximal != 0),
-            ("a linear term", work.linear is not None and bool(np.any(work.linear))),
+            ("a linear term", work.gradient_correction is not None and bool(np.any(work.gradient_correction))),
             ("a number of steps", work.steps is not None),
             ("full batches", work.full_batch),
-            ("a learning-rate factor", work.learning_rate != 1.0),
-            ("a custom starting point", work.start is not None),
-            ("frozen tensors", work.trains is not None),
+            ("a learning-rate factor", work.lr_scale != 1.0),
+            ("a custom starting point", work.initial_params is not None),
+            ("frozen tensors", work.trainable is not None),
             ("the step sizes of local SGD", work.traces_sgd),
             ("the mean gradient of local steps", work.reports_gradient),
         )
@@ -359,7 +364,7 @@ def require_plain(work: LocalWork, trainer: str, others: str) -> None:
 class SupportsPartialTraining(Protocol):
     """A learner that can start from values other than the received model, and can freeze tensors.
 
-    It honours :attr:`LocalWork.start` and :attr:`LocalWork.trains`. Personalization needs both.
+    It honours :attr:`LocalWork.initial_params` and :attr:`LocalWork.trainable`. Personalization needs both.
     """
 
     @property
@@ -379,7 +384,7 @@ class SupportsAdapters(Protocol):
 
 
 @runtime_checkable
-class SupportsDP(Protocol):
+class SupportsDP(Protocol, metaclass=RenamedInterface):
     """A learner that supports DP-SGD: a dataclass with the field ``private``.
 
     The guarantee needs a secret training key, which protocols get from :func:`hansa.core.party.fit_key`.
@@ -390,7 +395,7 @@ class SupportsDP(Protocol):
         """The :class:`hansa.learners.DPSGDConfig`; None if DP-SGD is off."""
         ...
 
-    def release(self, examples: int) -> NoisySteps | None:
+    def privacy_event(self, examples: int) -> DPSGDEvent | None:
         """Return the privacy event of one local training on this many examples; None if DP-SGD is off."""
         ...
 
@@ -401,9 +406,9 @@ def uses_dp_sgd(learner: Learner) -> bool:
     return getattr(learner, "private", None) is not None and isinstance(learner, SupportsDP)
 
 
-def example_release(learner: Learner, examples: int) -> NoisySteps | None:
+def example_release(learner: Learner, examples: int) -> DPSGDEvent | None:
     """Return the privacy event of one local training on this many examples; None without DP-SGD."""
-    return learner.release(examples) if isinstance(learner, SupportsDP) else None
+    return with_standard_names(learner).privacy_event(examples) if isinstance(learner, SupportsDP) else None
 
 
 @runtime_checkable
@@ -425,10 +430,10 @@ outputs, for example on 0/1 labels.
 
 
 @runtime_checkable
-class SupportsOutputScale(Protocol):
+class SupportsOutputScale(Protocol, metaclass=RenamedInterface):
     """A learner that declares the kind of its outputs, so that they can be converted to classes and probabilities."""
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return the kind of :meth:`SupportsPredict.predict`'s outputs for inputs shaped like ``x`` (n, ...)."""
         ...
 
@@ -451,7 +456,7 @@ class SupportsGradients(Protocol):
 
 
 @runtime_checkable
-class SupportsRepresentations(Protocol):
+class SupportsRepresentations(Protocol, metaclass=RenamedInterface):
     """A learner that exposes the representation that feeds its model's last layer.
 
     *Invariant*: ``pulled(p, x, slope)`` is the gradient of ``(represent(p, x) * slope).sum()`` with respect to ``p``.
@@ -461,13 +466,13 @@ class SupportsRepresentations(Protocol):
         """Return the representation of ``x`` in evaluation mode, shape (n, width)."""
         ...
 
-    def pulled(self, params: Params, x: Array, slope: Array) -> Array:
-        """Backpropagate ``slope``, the gradient at the representation, to the parameters: shape (size,)."""
+    def representation_vjp(self, params: Params, x: Array, cotangent: Array) -> Array:
+        """Backpropagate ``cotangent``, the gradient at the representation, to the parameters: shape (size,)."""
         ...
 
 
 @runtime_checkable
-class SupportsSplit(Protocol):
+class SupportsSplit(Protocol, metaclass=RenamedInterface):
     """A learner whose model can be one segment of a network in split learning.
 
     A bottom party sends the activations from ``forward`` to the party above. The top party computes the loss on its
@@ -497,13 +502,13 @@ class SupportsSplit(Protocol):
 
 
 @runtime_checkable
-class SupportsFreezing(Protocol):
+class SupportsFreezing(Protocol, metaclass=RenamedInterface):
     """A learner whose models may have frozen parts.
 
     ``init`` and updates omit the frozen parts, so they are never sent. Each party rebuilds them from the model itself.
     """
 
-    def whole(self, params: Params, example: Examples) -> Params:
+    def with_frozen(self, params: Params, example: Examples) -> Params:
         """Return ``params`` followed by the frozen parts, for examples like ``example``."""
         ...
 
@@ -539,10 +544,10 @@ def has_local_statistics(learner: Learner, params: Params) -> bool:
 
 
 @runtime_checkable
-class SupportsNotes(Protocol):
+class SupportsNotes(Protocol, metaclass=RenamedInterface):
     """A learner that can warn its owner before a run, for example about a slow training path."""
 
-    def remark(self, params: Params, example: Examples) -> str:
+    def describe_warnings(self, params: Params, example: Examples) -> str:
         """Return a note about training ``params`` on examples like ``example``; empty if there is none.
 
         Raises:
@@ -553,7 +558,7 @@ class SupportsNotes(Protocol):
 
 def get_learner_note(learner: Learner, params: Params, example: Examples) -> str:
     """Return the learner's note, or an empty string."""
-    return learner.remark(params, example) if isinstance(learner, SupportsNotes) else ""
+    return with_standard_names(learner).describe_warnings(params, example) if isinstance(learner, SupportsNotes) else ""
 
 
 def get_full_model(learner: Learner, params: Params, example: Examples) -> Params:
@@ -561,7 +566,7 @@ def get_full_model(learner: Learner, params: Params, example: Examples) -> Param
     if params.layout.omits_base or not isinstance(learner, SupportsFreezing):
         return params
 
-    full = learner.whole(params, example)
+    full = with_standard_names(learner).with_frozen(params, example)
     groups = params.layout.groups
     if groups:
         return Params(full.flat, dataclasses.replace(full.layout, groups=groups))
@@ -570,7 +575,7 @@ def get_full_model(learner: Learner, params: Params, example: Examples) -> Param
 
 _MEMORIZED_LOSS: Final = 0.02
 """The mean loss at which examples count as memorized, firmly enough to survive later training on other data."""
-_BURST: Final = LocalWork(steps=20, learning_rate=0.1)
+_BURST: Final = LocalWork(steps=20, lr_scale=0.1)
 """One short burst of training, so that the model changes no more than necessary."""
 _MAX_BURSTS: Final = 200
 

@@ -26,7 +26,7 @@ from msgspec import structs
 from hansa.core.message import Message
 from hansa.core.params import Layout
 from hansa.core.party import Party
-from hansa.core.privacy.events import Local, PoissonSampled, SampledWithoutReplacement, is_mechanism
+from hansa.core.privacy.events import LocalDPEvent, PoissonSampled, SampledWithoutReplacement, is_mechanism
 from hansa.core.protocol import (
     NOTHING,
     OWNER,
@@ -38,6 +38,8 @@ from hansa.core.protocol import (
     StageState,
     sent_by,
 )
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import STAGE
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
@@ -58,16 +60,17 @@ _OVERHEAD_ELEMENTS: Final = 4096
 """Extra elements allowed in that limit for an encoding's names and scales."""
 
 
+@keep_former_names(STAGE)
 class Stage(ABC):
     """The base class of all stages.
 
     Attributes:
-        needs: why the stage requires its input type; it ends the error for an ill-typed pipeline.
+        ordering_hint: why the stage requires its input type; it ends the error for an ill-typed pipeline.
         effect: the description for ``hansa explain``, with settings as ``{placeholders}``.
         effect_on_sums: replaces ``effect``, if set, for exact sums under secure aggregation.
     """
 
-    needs: ClassVar[str]
+    ordering_hint: ClassVar[str]
     effect: ClassVar[str] = ""
     effect_on_sums: ClassVar[str] = ""
 
@@ -120,7 +123,7 @@ class ClientStage(Stage, Generic[A, B]):
     orders: ClassVar[tuple[type[Message], ...]] = ()
 
     @property
-    def remembers(self) -> bool:
+    def is_stateful(self) -> bool:
         """Whether the stage carries state between rounds. It is committed only if the contribution was included."""
         return False
 
@@ -136,7 +139,7 @@ class ClientStage(Stage, Generic[A, B]):
         """
 
     @abstractmethod
-    def on_client(self, value: A, turn: StageContext, memory: StageState) -> tuple[B, StageState]:
+    def on_client(self, value: A, context: StageContext, state: StageState) -> tuple[B, StageState]:
         """Return the transformed value and this party's state for the next round."""
 
     @overload
@@ -152,7 +155,9 @@ class ClientStage(Stage, Generic[A, B]):
 
         def __ror__(self, left: Any) -> Any:
             if isinstance(left, Aggregation):
-                raise ConfigError(f"{_quote_name(self)} cannot follow {_quote_name(stages(left)[-1])}: {self.needs}")
+                raise ConfigError(
+                    f"{_quote_name(self)} cannot follow {_quote_name(stages(left)[-1])}: {self.ordering_hint}"
+                )
             return NotImplemented
 
 
@@ -221,9 +226,9 @@ class Adaptive(ClientStage[A, B]):
     The aggregator reads its mean after all other stages, and broadcasts the new setting in the next round.
     """
 
-    @abstractmethod
-    def tell(self, memory: StageState) -> StageState:
-        """Return the setting to broadcast this round, given the aggregator's state."""
+    def get_broadcast_settings(self, state: StageState) -> StageState:
+        """Return the setting to broadcast this round, given the aggregator's state. A subclass must override it."""
+        raise NotImplementedError(f"{type(self).__name__} does not implement get_broadcast_settings")
 
     @abstractmethod
     def bound_told(self, told: StageState) -> float:
@@ -255,14 +260,14 @@ class Projection(ClientStage[V, V]):
         """Return the projected length of ``size`` trainable elements."""
 
     @abstractmethod
-    def restore(self, short: Array, size: int, round: int, memory: StageState) -> tuple[Array, StageState]:
+    def restore(self, short: Array, size: int, round: int, state: StageState) -> tuple[Array, StageState]:
         """Reconstruct ``size`` trainable elements from a projected aggregate; also return the aggregator's next state."""
 
 
 class ServerStage(Stage, Generic[A, B]):
     """A pure function of the aggregate, applied by the aggregator."""
 
-    def tell(self, memory: StageState) -> StageState:
+    def get_broadcast_settings(self, state: StageState) -> StageState:
         """Return the public settings to broadcast to the contributors' side of this stage this round."""
         return NOTHING
 
@@ -274,12 +279,14 @@ class ServerStage(Stage, Generic[A, B]):
         """
 
     @abstractmethod
-    def on_server(self, value: A, turn: StageContext, memory: StageState) -> tuple[B, StageState]:
+    def on_server(self, value: A, context: StageContext, state: StageState) -> tuple[B, StageState]:
         """Return the transformed aggregate and the state for the next round."""
 
     def __ror__(self: ServerStage[D, E], left: Aggregation[C, D]) -> Aggregation[C, E]:
         if isinstance(left, ClientStage):
-            raise ConfigError(f"{_quote_name(self)} cannot follow {_quote_name(stages(left)[-1])}: {self.needs}")
+            raise ConfigError(
+                f"{_quote_name(self)} cannot follow {_quote_name(stages(left)[-1])}: {self.ordering_hint}"
+            )
         if not isinstance(left, Aggregation):
             return NotImplemented
         return _concatenate(left, self)
@@ -290,7 +297,7 @@ class ServerStage(Stage, Generic[A, B]):
 class _ClientStages(ClientStage[Any, Any]):
     parts: tuple[ClientStage[Any, Any], ...]
 
-    def on_client(self, value: Any, turn: StageContext, memory: StageState) -> tuple[Any, StageState]:
+    def on_client(self, value: Any, context: StageContext, state: StageState) -> tuple[Any, StageState]:
         raise ConfigError("stages run inside a pipeline: end with 'mean' or another aggregation")
 
 
@@ -362,22 +369,22 @@ class Pipeline(Aggregation[Any, Any]):
         return self.core.answers
 
     @property
-    def remembers(self) -> bool:
-        return self.core.remembers or any(stage.remembers for stage in self.parts[: self.place])
+    def is_stateful(self) -> bool:
+        return self.core.is_stateful or any(stage.is_stateful for stage in self.parts[: self.place])
 
     @property
-    def hides(self) -> bool:
-        return self.core.hides
+    def is_secure(self) -> bool:
+        return self.core.is_secure
 
     @property
     def uniform(self) -> bool:
         return self.core.uniform
 
     @property
-    def simultaneous(self) -> bool:
+    def needs_synchronous_rounds(self) -> bool:
         # Server stages, projections and adaptive stages all need contributions from a single round.
         per_round = bool(self.projections) or self.adaptive is not None
-        return self.core.simultaneous or self.place < len(self.parts) - 1 or per_round
+        return self.core.needs_synchronous_rounds or self.place < len(self.parts) - 1 or per_round
 
     @property
     def signed(self) -> bool:
@@ -390,8 +397,8 @@ class Pipeline(Aggregation[Any, Any]):
     def honest(self, contributions: int) -> int:
         return self.core.honest(contributions)
 
-    def count_honest(self, occasion: RoundContext) -> int:
-        return self.core.count_honest(occasion)
+    def count_honest(self, context: RoundContext) -> int:
+        return self.core.count_honest(context)
 
     @property
     def group_size(self) -> int | None:
@@ -418,116 +425,110 @@ class Pipeline(Aggregation[Any, Any]):
         for stage in self.parts[: self.place + 1]:
             stage.admit(parties)
 
-    def tell(self, memory: StageState) -> StageState:
+    def get_broadcast_settings(self, state: StageState) -> StageState:
         broadcast: dict[str, Tensor] = {}
         for index, stage in enumerate(self.parts):
             if index >= self.place or isinstance(stage, Adaptive):
-                broadcast |= prefix_stage_state(index, stage.tell(get_stage_state(memory, index)))
+                broadcast |= prefix_stage_state(index, stage.get_broadcast_settings(get_stage_state(state, index)))
         return broadcast
 
-    async def contribute(
-        self, me: Party, to: str, occasion: RoundContext, value: Any, memory: StageState
-    ) -> StageState:
-        self._check_quorum(me, occasion)
-        occasion = self._with_cohort(me, me.name, occasion)
-        state = dict[str, Tensor]()
-        statistics = occasion.params.layout.size - occasion.params.layout.trained
+    async def contribute(self, me: Party, to: str, context: RoundContext, value: Any, state: StageState) -> StageState:
+        self._check_quorum(me, context)
+        context = self._with_cohort(me, me.name, context)
+        new_state = dict[str, Tensor]()
+        statistics = context.params.layout.size - context.params.layout.trained
         if any(map(is_mechanism, self.parts)):
-            value = sanitize_update(value, occasion.scalars)
+            value = sanitize_update(value, context.scalars)
 
         for index, stage in enumerate(self.parts[: self.place]):
-            context = _make_context(me, occasion, index, self.core.count_honest(occasion))
+            stage_context = _make_context(me, context, index, self.core.count_honest(context))
             if isinstance(value, Bounded) and is_mechanism(stage):
                 value = reclip_half(value, statistics)
-            value, substate = stage.on_client(value, context, get_stage_state(memory, index))
-            state |= prefix_stage_state(index, substate)
+            value, substate = stage.on_client(value, stage_context, get_stage_state(state, index))
+            new_state |= prefix_stage_state(index, substate)
 
-        if isinstance(value, Bounded) and self.hides:
+        if isinstance(value, Bounded) and self.is_secure:
             value = reclip_half(value, statistics)
 
-        substate = await self.core.contribute(me, to, occasion, value, get_stage_state(memory, self.place))
-        return state | prefix_stage_state(self.place, substate)
+        substate = await self.core.contribute(me, to, context, value, get_stage_state(state, self.place))
+        return new_state | prefix_stage_state(self.place, substate)
 
-    def _with_cohort(self, me: Party, contributor: str, occasion: RoundContext) -> RoundContext:
-        """Return ``occasion`` with the cohort size that the plan sets for the role of ``contributor``."""
-        if self.terms is None or not self.hides:
-            return occasion
+    def _with_cohort(self, me: Party, contributor: str, context: RoundContext) -> RoundContext:
+        """Return ``context`` with the cohort size that the plan sets for the role of ``contributor``."""
+        if self.terms is None or not self.is_secure:
+            return context
         role = next(role for role in me.roster.values() if contributor in role)
-        return structs.replace(occasion, cohort=self.terms.wanted(role))
+        return structs.replace(context, cohort=self.terms.target_contributions(role))
 
-    def _check_quorum(self, me: Party, occasion: RoundContext) -> None:
+    def _check_quorum(self, me: Party, context: RoundContext) -> None:
         """Check that the server's quorum for secure aggregation is at least the plan's.
 
         Raises:
             MessageRefused: it is lower, so the server could sum this update with only those of colluding parties.
         """
-        if self.terms is None or not self.hides:
+        if self.terms is None or not self.is_secure:
             return
 
-        min_quorum = self.terms.fewest(next(role for role in me.roster.values() if me.name in role))
-        if occasion.quorum < min_quorum:
+        min_quorum = self.terms.min_contributions(next(role for role in me.roster.values() if me.name in role))
+        if context.quorum < min_quorum:
             raise MessageRefused(
-                f"the server asks for a sum of {occasion.quorum} parties or more, and the plan for {min_quorum}"
+                f"the server asks for a sum of {context.quorum} parties or more, and the plan for {min_quorum}"
             )
 
-    async def collect(self, me: Party, gathering: CollectRequest, memory: StageState) -> Collected[Any]:
-        if gathering.occasion is not None and gathering.invited:
-            gathering = replace(
-                gathering, occasion=self._with_cohort(me, next(iter(gathering.invited)), gathering.occasion)
-            )
+    async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Any]:
+        if request.occasion is not None and request.invited:
+            request = replace(request, occasion=self._with_cohort(me, next(iter(request.invited)), request.occasion))
 
-        sizes = self._list_sizes(gathering)
+        sizes = self._list_sizes(request)
         adaptive = self.adaptive
         size = sizes[-1] + (adaptive is not None)
-        gathering = replace(
-            gathering,
+        request = replace(
+            request,
             size=size,
-            bound=self.bound_told(NOTHING if gathering.occasion is None else gathering.occasion.told),
-            read=self._make_decoder(size, gathering),
+            bound=self.bound_told(NOTHING if request.occasion is None else request.occasion.told),
+            read=self._make_decoder(size, request),
             before=self.parts[: self.place],
             # The noise covers one party's contribution to the sum, but not the number of contributors.
-            fixed=adds_aggregate_noise(self) and gathering.cohort > 0,
+            fixed=adds_aggregate_noise(self) and request.cohort > 0,
         )
-        collected = await self.core.collect(me, gathering, get_stage_state(memory, self.place))
-        state = prefix_stage_state(self.place, collected.memory)
+        collected = await self.core.collect(me, request, get_stage_state(state, self.place))
+        new_state = prefix_stage_state(self.place, collected.memory)
 
-        value, restored = self._unproject(collected.value, sizes, gathering, memory)
-        state = state | restored
-        occasion = gathering.occasion
+        value, restored = self._unproject(collected.value, sizes, request, state)
+        new_state = new_state | restored
+        occasion = request.occasion
         for index, stage in enumerate(self.parts[self.place + 1 :], self.place + 1):
             if occasion is None:
                 raise ConfigError(f"{_quote_name(stage)} works on rounds, and this protocol has none")
-            value, substate = stage.on_server(value, _make_context(me, occasion, index), get_stage_state(memory, index))
-            state |= prefix_stage_state(index, substate)
+            value, substate = stage.on_server(value, _make_context(me, occasion, index), get_stage_state(state, index))
+            new_state |= prefix_stage_state(index, substate)
 
         if adaptive is not None and occasion is not None:
-            value, mean = _split_scalar(value, gathering.statistics)
-            state |= prefix_stage_state(
+            value, mean = _split_scalar(value, request.statistics)
+            new_state |= prefix_stage_state(
                 adaptive, self.parts[adaptive].learn(mean, get_stage_state(occasion.told, adaptive))
             )
 
         if occasion is not None and occasion.still:  # DP noise was added to the running statistics too
             delta = (value.mean if isinstance(value, Noised) else value).delta
-            delta[delta.size - gathering.statistics :] = 0
+            delta[delta.size - request.statistics :] = 0
 
-        return replace(collected, value=value, memory=state)
+        return replace(collected, value=value, memory=new_state)
 
-    def _list_sizes(self, gathering: CollectRequest) -> list[int]:
+    def _list_sizes(self, request: CollectRequest) -> list[int]:
         """Return the length of a party's vector before any projection, and after each."""
-        buffers = gathering.statistics
+        buffers = request.statistics
         lengths = [stage.length for stage in self.projections]
-        return list(accumulate(lengths, lambda size, length: length(size - buffers) + buffers, initial=gathering.size))
+        return list(accumulate(lengths, lambda size, length: length(size - buffers) + buffers, initial=request.size))
 
-    def _make_decoder(
-        self, size: int, gathering: CollectRequest
-    ) -> Callable[[Mapping[str, Tensor], int], Tensor] | None:
+    def _make_decoder(self, size: int, request: CollectRequest) -> Callable[[Mapping[str, Tensor], int], Tensor] | None:
         """Return a function that decodes a contribution of a given round, or None without a codec."""
         if self.codec is None:
             return None
 
-        dtype = gathering.dtype or "float32"
-        buffers = gathering.statistics
-        layout = None if gathering.occasion is None else gathering.occasion.params.layout
+        dtype = request.dtype or "float32"
+        buffers = request.statistics
+        layout = None if request.occasion is None else request.occasion.params.layout
         return lambda parts, round: self.decoded(parts, Expected(size, dtype, buffers, round, layout))
 
     def decoded(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
@@ -545,21 +546,21 @@ class Pipeline(Aggregation[Any, Any]):
         return codec.decode(parts, expected)
 
     def _unproject(
-        self, value: Any, sizes: Sequence[int], gathering: CollectRequest, memory: StageState
+        self, value: Any, sizes: Sequence[int], request: CollectRequest, memory: StageState
     ) -> tuple[Any, dict[str, Tensor]]:
         """Invert the projections, and return the full-length aggregate with those stages' new state."""
         state: dict[str, Tensor] = {}
         if not self.projections:
             return value, state
 
-        (round,) = set(gathering.invited.values())
+        (round,) = set(request.invited.values())
         delta = value.delta
-        untouched = gathering.statistics + (self.adaptive is not None)
+        untouched = request.statistics + (self.adaptive is not None)
         indices = [index for index, stage in enumerate(self.parts) if isinstance(stage, Projection)]
         for index, size in zip(reversed(indices), reversed(sizes[:-1]), strict=True):
             trained = delta.size - untouched
             projected = delta[:trained]
-            size = size - gathering.statistics
+            size = size - request.statistics
             full, substate = self.parts[index].restore(projected, size, round, get_stage_state(memory, index))
             delta = np.concatenate([full, delta[trained:]])
             state |= prefix_stage_state(index, substate)
@@ -575,21 +576,21 @@ def _split_scalar(value: Any, statistics: int) -> tuple[Any, float]:
     return Noised(update) if isinstance(value, Noised) else update, float(mean.delta[index])
 
 
-def _make_context(me: Party, occasion: RoundContext, index: int, honest: int = 1) -> StageContext:
-    return StageContext(occasion, Draws(me, occasion.round, index), get_stage_state(occasion.told, index), honest)
+def _make_context(me: Party, context: RoundContext, index: int, honest: int = 1) -> StageContext:
+    return StageContext(context, Draws(me, context.round, index), get_stage_state(context.told, index), honest)
 
 
-def get_stage_state(memory: StageState, number: int) -> StageState:
+def get_stage_state(state: StageState, number: int) -> StageState:
     """Extract one stage's entries from a pipeline's state; the inverse of :func:`prefix_stage_state`."""
-    if not memory:
+    if not state:
         return NOTHING
     mark = f"{number}/"
-    return {name.removeprefix(mark): value for name, value in memory.items() if name.startswith(mark)}
+    return {name.removeprefix(mark): value for name, value in state.items() if name.startswith(mark)}
 
 
-def prefix_stage_state(number: int, memory: StageState) -> dict[str, Tensor]:
+def prefix_stage_state(number: int, state: StageState) -> dict[str, Tensor]:
     """Prefix the names in a stage's state with the stage's index."""
-    return {f"{number}/{name}": value for name, value in memory.items()}
+    return {f"{number}/{name}": value for name, value in state.items()}
 
 
 def _concatenate(left: Any, right: Any) -> Any:
@@ -613,12 +614,12 @@ def stages(pipeline: Any) -> list[Any]:
 def adds_aggregate_noise(aggregation: Aggregation[Any, Any]) -> bool:
     """Return whether a stage adds central or distributed DP noise, as opposed to local noise or none."""
     releases = [stage.guarantee() for stage in stages(aggregation) if is_mechanism(stage)]
-    return any(not isinstance(release, Local) for release in releases)
+    return any(not isinstance(release, LocalDPEvent) for release in releases)
 
 
 def needs_secret_cohorts(terms: Terms, aggregation: Aggregation[Any, Any], population: int) -> bool:
     """Return whether the server must keep cohorts secret, because epsilon relies on amplification by sampling."""
-    if aggregation.hides:  # the participants of secure aggregation know each other
+    if aggregation.is_secure:  # the participants of secure aggregation know each other
         return False
 
     round_terms = structs.replace(terms, rounds=None)

@@ -84,7 +84,7 @@ def compose(parts: Sequence[Any], names: Sequence[str] = ()) -> Aggregation[Any,
         bindings: dict[Any, Any] = {}
         if not _fits(input_type, value, bindings):
             raise ConfigError(
-                f"'{name}' cannot follow {producer}: it takes {_describe(input_type)}, but {producer} gives {_describe(value)}; {part.needs}"
+                f"'{name}' cannot follow {producer}: it takes {_describe(input_type)}, but {producer} gives {_describe(value)}; {part.ordering_hint}"
             )
         if isinstance(part, Mechanism) and aggregation is not None and not aggregation.uniform:
             raise ConfigError(
@@ -121,7 +121,9 @@ def _check_lengths(parts: Sequence[Any], names: Sequence[str]) -> None:
                 " unbounded; use distributed noise, such as 'skellam'"
             )
         if isinstance(part, Codec) and part.shaped and any(isinstance(other, Projection | Adaptive) for other in parts):
-            raise ConfigError(f"'{name}' cannot follow a stage that changes the length of updates: {part.needs}")
+            raise ConfigError(
+                f"'{name}' cannot follow a stage that changes the length of updates: {part.ordering_hint}"
+            )
         if isinstance(part, Projection) and adaptive:
             raise ConfigError(f"'{name}' cannot follow '{adaptive}', which appends a number to updates; write it first")
 

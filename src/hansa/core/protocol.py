@@ -24,6 +24,8 @@ from hansa.core.params import Layout, Params
 from hansa.core.party import Party
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import DPClaim
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import AGGREGATION, ROLE
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
@@ -189,6 +191,7 @@ class PredictionAnswer(Numbered, frozen=True):
     problem: str = ""
 
 
+@keep_former_names(ROLE)
 @dataclass(frozen=True)
 class Role:
     """A role's program, and what the runtime needs to know about it.
@@ -200,11 +203,11 @@ class Role:
         starts: whether the program starts with the run. Otherwise each message in ``invitations`` starts it once.
         invitations: the message classes that start the program. Any other message that finds no running program is
             dropped as late.
-        several: whether any number of parties have this role. Otherwise exactly one does, and is named after it.
-        owns: whether the role's parties own data.
+        multi_party: whether any number of parties have this role. Otherwise exactly one does, and is named after it.
+        owns_data: whether the role's parties own data.
         peers: whether the role's parties message each other. In a deployment they can do so only if this is set.
-        vouched: the roles whose signatures the program verifies, in addition to those it receives messages from.
-        apart: the roles that must not share a machine with this one.
+        verifies_signatures_of: the roles whose signatures the program verifies, in addition to those it receives messages from.
+        separate_from: the roles that must not share a machine with this one.
         saves: the class of the program's saved state, or None.
         result: the class of the program's result, or None.
         ends_run: whether the run ends once all such programs have returned; None defaults to ``starts``. The other
@@ -223,11 +226,11 @@ class Role:
     receives: Mapping[type[Message], tuple[str, ...]]
     starts: bool = False
     invitations: tuple[type[Message], ...] = ()
-    several: bool = False
-    owns: bool = False
+    multi_party: bool = False
+    owns_data: bool = False
     peers: bool = False
-    vouched: tuple[str, ...] = ()
-    apart: tuple[str, ...] = ()
+    verifies_signatures_of: tuple[str, ...] = ()
+    separate_from: tuple[str, ...] = ()
     saves: type[Message] | None = None
     result: type[Params] | type[Message] | None = None
     ends_run: bool | None = None
@@ -497,6 +500,7 @@ class Collected(Generic[Y]):
     valuation: object = None
 
 
+@keep_former_names(AGGREGATION)
 class Aggregation(ABC, Generic[X_in, Y_out]):
     """A subprotocol in which n contributors each input an X and the aggregator outputs a Y.
 
@@ -526,12 +530,12 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
         return ()
 
     @property
-    def remembers(self) -> bool:
+    def is_stateful(self) -> bool:
         """Whether contributors carry state between rounds. It is committed only if their contribution was included."""
         return False
 
     @property
-    def hides(self) -> bool:
+    def is_secure(self) -> bool:
         """Whether this is secure aggregation: no party, not even the aggregator, sees an individual contribution."""
         return False
 
@@ -541,7 +545,7 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
         return False
 
     @property
-    def simultaneous(self) -> bool:
+    def needs_synchronous_rounds(self) -> bool:
         """Whether all contributions must come from one round, which rules out asynchronous protocols."""
         return False
 
@@ -549,9 +553,9 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
         """Return how many of at least ``contributions`` contributors are guaranteed not to collude with the aggregator."""
         return contributions
 
-    def count_honest(self, occasion: RoundContext) -> int:
+    def count_honest(self, context: RoundContext) -> int:
         """Return the minimum number of honest contributions in a round's aggregate; distributed noise is split among that many."""
-        return self.honest(occasion.quorum)
+        return self.honest(context.quorum)
 
     @property
     def group_size(self) -> int | None:
@@ -595,18 +599,16 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
             ConfigError: the settings do not fit one of them.
         """
 
-    def tell(self, memory: StageState) -> StageState:
+    def get_broadcast_settings(self, state: StageState) -> StageState:
         """Return the public settings to broadcast to the contributors this round, given the aggregator's state."""
         return NOTHING
 
     @abstractmethod
-    async def contribute(
-        self, me: Party, to: str, occasion: RoundContext, value: X_in, memory: StageState
-    ) -> StageState:
+    async def contribute(self, me: Party, to: str, context: RoundContext, value: X_in, state: StageState) -> StageState:
         """Run the contributor's side, and return its state for the next round."""
 
     @abstractmethod
-    async def collect(self, me: Party, gathering: CollectRequest, memory: StageState) -> Collected[Y_out]:
+    async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Y_out]:
         """Run the aggregator's side.
 
         Raises:

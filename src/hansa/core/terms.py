@@ -14,15 +14,17 @@ import msgspec
 
 from hansa.core.privacy.events import (
     Correlated,
-    DiscreteGaussian,
+    DiscreteGaussianEvent,
+    DPSGDEvent,
     Event,
-    Local,
-    NoisySteps,
+    LocalDPEvent,
     PoissonSampled,
     SampledWithoutReplacement,
     SelfComposed,
-    Skellam,
+    SkellamEvent,
 )
+from hansa.core.renames.structs import RenamedStruct
+from hansa.core.renames.table import TERMS
 
 UNCOUNTED: Final = 1 << 62
 """The :attr:`Terms.rows_a_day` of a protocol whose parties answer every inference request without a quota."""
@@ -36,22 +38,22 @@ by any other rule.
 """
 
 
-_CLIENT_SIDE_NOISE: Final = (Local, NoisySteps, Skellam, DiscreteGaussian)
+_CLIENT_SIDE_NOISE: Final = (LocalDPEvent, DPSGDEvent, SkellamEvent, DiscreteGaussianEvent)
 """The events whose noise the parties add themselves."""
 
 
-class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=True, forbid_unknown_fields=True):
     """A protocol's requirements on its parties.
 
     Args:
         rounds: the maximum number of rounds; None if unbounded.
-        wait: the longest timeout of any program, in seconds; None if unbounded.
+        timeout: the longest timeout of any program, in seconds; None if unbounded.
         cohort: the target number of contributions per aggregate; None for all parties.
         quorum: the minimum fraction of the cohort that an aggregate needs.
-        drawing: the client sampling scheme.
+        sampling: the client sampling scheme.
         named: the only parties that contribute, if the plan names them.
         skips: whether a round below the quorum is skipped, leaving the model unchanged, instead of ending the run.
-        needs, setting: the minimum number of data-owning parties to start, and the name of the protocol setting that
+        min_parties, setting: the minimum number of data-owning parties to start, and the name of the protocol setting that
             determines it (empty if none does).
         reports: the maximum number of reported rounds, if each spans several aggregates; None for ``rounds``.
         rows_a_day: the maximum number of rows that a party answers for in 24 hours, over all runs on the same data.
@@ -60,13 +62,13 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     rounds: int | None
-    wait: float | None
+    timeout: float | None
     cohort: int | None = None
     quorum: float = 1.0
-    drawing: Drawing = "all"
+    sampling: Drawing = "all"
     named: tuple[str, ...] | None = None
     skips: bool = False
-    needs: int = 1
+    min_parties: int = 1
     setting: str = ""
     reports: int | None = None
     rows_a_day: int | None = None
@@ -77,20 +79,20 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The number of the last round that the run can report."""
         return self.rounds if self.reports is None else self.reports
 
-    def wanted(self, parties: Collection[str]) -> int:
+    def target_contributions(self, parties: Collection[str]) -> int:
         """Return the target number of contributions per aggregate, given the distinct ``parties``."""
         if self.named is not None:
             return sum(name in parties for name in self.named)
         return len(parties) if self.cohort is None else min(self.cohort, len(parties))
 
-    def fewest(self, parties: Collection[str]) -> int:
+    def min_contributions(self, parties: Collection[str]) -> int:
         """Return a lower bound on the updates in any aggregate of the distinct ``parties``, however many drop out.
 
-        >>> Terms(5, 600.0, cohort=10, quorum=0.5, drawing="uniform").fewest([f"party-{i}" for i in range(20)])
+        >>> Terms(5, 600.0, cohort=10, quorum=0.5, sampling="uniform").min_contributions([f"party-{i}" for i in range(20)])
         5
         """
-        wanted = self.wanted(parties)
-        return min(wanted, 1 if self.drawing in ("poisson", "any") else share_of(wanted, self.quorum))
+        wanted = self.target_contributions(parties)
+        return min(wanted, 1 if self.sampling in ("poisson", "any") else share_of(wanted, self.quorum))
 
     def event(self, release: Event, population: int) -> Event:
         """Return the event of a whole run over ``population`` parties, given the per-round event ``release``.
@@ -98,8 +100,8 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Noise that the parties add gets no amplification by sampling: they know the cohort, and the total noise depends
         on its size.
 
-        >>> from hansa.core.privacy.events import Gaussian
-        >>> print(Terms(50, 600.0, cohort=10, drawing="uniform").event(Gaussian(1.1), 100))
+        >>> from hansa.core.privacy.events import GaussianEvent
+        >>> print(Terms(50, 600.0, cohort=10, sampling="uniform").event(GaussianEvent(1.1), 100))
         Gaussian noise with multiplier 1.1, on 10 of 100 parties drawn without replacement, 50 times
         """
         separation = self.separation(population)
@@ -107,9 +109,9 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             release = replace(release, separation=separation)
             separation = 1
         elif self.cohort is not None and self.cohort < population and not isinstance(release, _CLIENT_SIDE_NOISE):
-            if self.drawing == "poisson":
+            if self.sampling == "poisson":
                 release = PoissonSampled(release, self.cohort / population)
-            elif self.drawing == "uniform":
+            elif self.sampling == "uniform":
                 release = SampledWithoutReplacement(release, self.cohort, population)
 
         if self.rounds is None:
@@ -119,10 +121,10 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def separation(self, population: int) -> int:
         """Return the minimum separation, in rounds, between a party's participations; 1 allows every round.
 
-        >>> Terms(50, 600.0, cohort=10, drawing="turns").separation(45)
+        >>> Terms(50, 600.0, cohort=10, sampling="turns").separation(45)
         4
         """
-        if self.drawing == "turns" and self.cohort is not None:
+        if self.sampling == "turns" and self.cohort is not None:
             return max(1, population // self.cohort)
         return 1
 

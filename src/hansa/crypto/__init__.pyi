@@ -15,10 +15,10 @@ from hansa.crypto.zk.committed_sum import CommittedSum as CommittedSum
 from hansa.crypto.zk.norm_proof import NormProof as NormProof
 from hansa.export.protection.trigger_set import TriggerSet as _TriggerSet
 from hansa.export.protection.watermark import Watermark as _Watermark
-from hansa.export.protection.watermark import false_claim as _false_claim
+from hansa.export.protection.watermark import watermark_p_value as _watermark_p_value
 
 # Names of 0.2.0
 ProvenNorm = NormProof
 TriggerSet = _TriggerSet
 Watermark = _Watermark
-false_claim = _false_claim
+false_claim = _watermark_p_value

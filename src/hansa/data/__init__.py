@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hansa.data import skew as skew
-from hansa.data.codebook import Code as Code
+from hansa.data.codebook import CodebookEntry as CodebookEntry
 from hansa.data.codebook import codebook_of as codebook_of
 from hansa.data.dataset import Assignment as Assignment
 from hansa.data.dataset import Dataset as Dataset
@@ -36,7 +36,7 @@ __all__ = [
     "SOURCES",
     "Assignment",
     "ByColumn",
-    "Code",
+    "CodebookEntry",
     "Columns",
     "Dataset",
     "Dirichlet",
@@ -59,3 +59,7 @@ __all__ = [
     "split_for_unit",
     "write",
 ]
+
+# Names of 0.3.0. A star import provides them, and the API reference omits them.
+Code = CodebookEntry
+__all__ += ["Code"]

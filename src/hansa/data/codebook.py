@@ -27,7 +27,7 @@ from hansa.errors import ConfigError, DataError
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, slots=True)
-class Code:
+class CodebookEntry:
     """The encoding of one column.
 
     Args:
@@ -53,7 +53,7 @@ class Code:
             raise DataError("duplicate category; list each category once")
 
 
-def read(value: str | Mapping[str, Any]) -> dict[str, Code]:
+def read(value: str | Mapping[str, Any]) -> dict[str, CodebookEntry]:
     """Parse a codebook, from a TOML or JSON file or from an equivalent mapping, into codes by column.
 
     >>> read({"dose": {"mean": 2.5}})["dose"].std
@@ -68,7 +68,7 @@ def read(value: str | Mapping[str, Any]) -> dict[str, Code]:
 
     errors: list[str] = []
     codes = schema.read(
-        Mapping[str, Code], table, "codebook", lambda path, message: errors.append(f"{path}: {message}")
+        Mapping[str, CodebookEntry], table, "codebook", lambda path, message: errors.append(f"{path}: {message}")
     )
     if errors:
         raise DataError("; ".join(errors))
@@ -92,7 +92,7 @@ def _read_file(path: Path) -> Any:
 
 def get_categories(codebook: str | Mapping[str, Any], column: str) -> tuple[str, ...]:
     """Return the categories that a codebook lists for a column; empty if it lists none."""
-    return read(codebook).get(column, Code()).categories
+    return read(codebook).get(column, CodebookEntry()).categories
 
 
 def codebook_of(dataset: Dataset) -> dict[str, dict[str, Any]]:

@@ -3,7 +3,7 @@
 from hansa.decentralized.choco import Choco as Choco
 from hansa.decentralized.choco import CodedModel as CodedModel
 from hansa.decentralized.d2 import D2 as D2
-from hansa.decentralized.d_psgd import DPSGD as DPSGD
+from hansa.decentralized.d_psgd import DecentralizedSGD as DecentralizedSGD
 from hansa.decentralized.d_psgd import PeerModel as PeerModel
 from hansa.decentralized.exact_diffusion import CorrectedModel as CorrectedModel
 from hansa.decentralized.exact_diffusion import ExactDiffusion as ExactDiffusion
@@ -38,12 +38,12 @@ from hansa.decentralized.topology import Torus as Torus
 from hansa.decentralized.topology import connected as connected
 
 __all__ = [
+    "D2",
     "Choco",
     "CodedModel",
     "Complete",
     "CorrectedModel",
-    "D2",
-    "DPSGD",
+    "DecentralizedSGD",
     "ErdosRenyi",
     "ExactDiffusion",
     "Exponential",
@@ -75,3 +75,7 @@ __all__ = [
     "mixing_matrix",
     "spectral_gap",
 ]
+
+# Names of 0.3.0. A star import provides them, and the API reference omits them.
+DPSGD = DecentralizedSGD
+__all__ += ["DPSGD"]

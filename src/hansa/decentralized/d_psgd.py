@@ -63,7 +63,7 @@ class PeerModel(Numbered, frozen=True):
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
-class DPSGD(Gossip):
+class DecentralizedSGD(Gossip):
     """D-PSGD: in each round a peer averages its model with its neighbours' and adds its local update.
 
     A peer sends its model ``x_i`` to its neighbours, trains from it to ``x_i + delta_i``, and continues from
@@ -76,7 +76,7 @@ class DPSGD(Gossip):
     substitutes its own model, and does not wait for that neighbour again until it hears from it or all neighbours have
     timed out. No wait exceeds ``deadline``.
 
-    >>> DPSGD(rounds=100).topology
+    >>> DecentralizedSGD(rounds=100).topology
     Ring(neighbors_per_side=1)
 
     Args:
@@ -92,14 +92,14 @@ class DPSGD(Gossip):
     def __post_init__(self) -> None:
         Gossip.__post_init__(self)
         if self.clip_radius is not None:
-            validation.positive("DPSGD.clip_radius", self.clip_radius)
+            validation.positive("DecentralizedSGD.clip_radius", self.clip_radius)
 
-        validation.count("DPSGD.byzantine", self.byzantine, least=0)
+        validation.count("DecentralizedSGD.byzantine", self.byzantine, least=0)
         if self.byzantine and self.clip_radius is not None:
-            raise ConfigError("DPSGD: clip_radius and byzantine are two defences; set only one of them")
+            raise ConfigError("DecentralizedSGD: clip_radius and byzantine are two defences; set only one of them")
         if self.placement == "links" and (self.byzantine or self.clip_radius is not None):
             raise ConfigError(
-                "DPSGD: a Byzantine peer can choose its neighbours by misreporting latencies, which weakens radius and"
+                "DecentralizedSGD: a Byzantine peer can choose its neighbours by misreporting latencies, which weakens radius and"
                 " byzantine; remove placement"
             )
 
@@ -114,7 +114,7 @@ class DPSGD(Gossip):
         return make_peer_role(self, lambda me: _run_peer(self, learner, me), PeerState, PeerModel)
 
 
-async def _run_peer(protocol: DPSGD, learner: Learner, me: Party) -> Params:
+async def _run_peer(protocol: DecentralizedSGD, learner: Learner, me: Party) -> Params:
     state = me.saved
     if not isinstance(state, PeerState):
         state = PeerState(0, init_model(protocol, learner, me), places=await assign_vertices(protocol, me))
@@ -158,7 +158,7 @@ def _with_statistics(params: Params, values: Array | float) -> Params:
 
 
 def _mix(
-    protocol: DPSGD, params: Params, models: Mapping[str, Array], neighbourhood: Neighbourhood
+    protocol: DecentralizedSGD, params: Params, models: Mapping[str, Array], neighbourhood: Neighbourhood
 ) -> tuple[Array, float]:
     """Return the mixed model, and the mean distance to the neighbours' models (the median, with a defence)."""
     local = params.flat

@@ -152,7 +152,9 @@ def make_peer_role(
     probe_kinds = (PeerProbe, PeerLinks, PeerPlaces) if protocol.placement == "links" else ()
     receives = sent_by("peer", kinds=(*kinds, PeerScores, Withdraw, *probe_kinds))
     return {
-        "peer": Role(program, receives, starts=True, several=True, owns=True, peers=True, saves=saves, result=Params)
+        "peer": Role(
+            program, receives, starts=True, multi_party=True, owns_data=True, peers=True, saves=saves, result=Params
+        )
     }
 
 
@@ -221,7 +223,7 @@ def init_shared_model(protocol: Gossip, learner: Learner, me: Party) -> Params:
     params = init_model(protocol, learner, me)
     if has_local_statistics(learner, params):
         raise ConfigError(
-            f"{type(protocol).__name__} sends running statistics, but this learner keeps them local; use DPSGD"
+            f"{type(protocol).__name__} sends running statistics, but this learner keeps them local; use DecentralizedSGD"
         )
 
     return params

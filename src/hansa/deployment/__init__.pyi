@@ -1,6 +1,6 @@
 from hansa.deployment.daemon import run_hub as run_hub
 from hansa.deployment.daemon import run_node as run_node
-from hansa.deployment.doctor import Finding as Finding
+from hansa.deployment.doctor import Diagnostic as Diagnostic
 from hansa.deployment.doctor import diagnose as diagnose
 from hansa.deployment.hub.bootstrap import create as create
 from hansa.deployment.hub.hub import Hub as Hub
@@ -8,7 +8,7 @@ from hansa.deployment.hub.service import serving as serving
 from hansa.deployment.identity.credentials import Credentials as Credentials
 from hansa.deployment.identity.invitation import read_invitation as read_invitation
 from hansa.deployment.machine.policy import Policy as Policy
-from hansa.deployment.machine.policy import Rule as Rule
+from hansa.deployment.machine.policy import PolicyRule as PolicyRule
 from hansa.deployment.machine.settings import HubSettings as HubSettings
 from hansa.deployment.machine.settings import NodeSettings as NodeSettings
 from hansa.deployment.machine.settings import load_hub as load_hub
@@ -33,3 +33,7 @@ from hansa.deployment.worker.process import Workers as Workers
 
 # Names of 0.2.0
 examine = diagnose
+
+# Names of 0.3.0
+Finding = Diagnostic
+Rule = PolicyRule

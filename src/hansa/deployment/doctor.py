@@ -61,7 +61,7 @@ RECOMMENDED_FREE_BYTES: Final = 2 * 2**30
 
 @final
 @dataclass(frozen=True)
-class Finding:
+class Diagnostic:
     """The result of one check.
 
     Args:
@@ -78,7 +78,7 @@ class Finding:
         return printable(f"{self.verdict:<8} {self.about}: {self.text}", 8000)
 
 
-def diagnose(home: Path) -> Iterator[Finding]:
+def diagnose(home: Path) -> Iterator[Diagnostic]:
     """Check a home, and its connection to the hub."""
     yield from _check_software()
     yield from _check_home(home)
@@ -88,7 +88,7 @@ def diagnose(home: Path) -> Iterator[Finding]:
     yield _check_disk(home, MIN_FREE_BYTES)
     if needs_upgrade(home):
         text = "written by Hansa 0.1.0; the next start of its hub or node upgrades it, so run first: hansa backup FILE"
-        yield Finding("warning", "home", text)
+        yield Diagnostic("warning", "home", text)
 
     is_hub = has_identity(home / "operator") or (home / "authority").exists()
     if is_hub:
@@ -100,7 +100,7 @@ def diagnose(home: Path) -> Iterator[Finding]:
         yield from _check_node(home)
         return
     except HansaError as error:
-        yield Finding("problem", "identity", str(error))
+        yield Diagnostic("problem", "identity", str(error))
         if not is_hub:
             yield from _check_clock_via_hub(home, str(error))
         return
@@ -112,43 +112,43 @@ def diagnose(home: Path) -> Iterator[Finding]:
         yield from _check_remote_hub(credentials)
 
 
-def _check_software() -> Iterator[Finding]:
+def _check_software() -> Iterator[Diagnostic]:
     libraries = ", ".join(f"{name} {version(name)}" for name in ("grpcio", "cryptography"))
     python = ".".join(str(part) for part in sys.version_info[:3])
-    yield Finding(
+    yield Diagnostic(
         "ok", "software", f"Hansa {version('hansa')}, protocol {packets.PROTOCOL}, Python {python}, {libraries}"
     )
 
 
-def _check_home(home: Path) -> Iterator[Finding]:
+def _check_home(home: Path) -> Iterator[Diagnostic]:
     try:
         info = home.stat()
     except OSError as error:
-        yield Finding("problem", "home", f"{home}: {error.strerror}; join with: hansa join - --home {home}")
+        yield Diagnostic("problem", "home", f"{home}: {error.strerror}; join with: hansa join - --home {home}")
         return
     if not stat.S_ISDIR(info.st_mode):
-        yield Finding("problem", "home", f"{home} is not a directory; check --home")
+        yield Diagnostic("problem", "home", f"{home} is not a directory; check --home")
     elif info.st_uid != os.geteuid():
-        yield Finding("problem", "home", f"{home} belongs to user {info.st_uid}; run this as that user")
+        yield Diagnostic("problem", "home", f"{home} belongs to user {info.st_uid}; run this as that user")
     elif info.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        yield Finding("problem", "home", f"others can write to {home}; run: chmod 700 {home}")
+        yield Diagnostic("problem", "home", f"others can write to {home}; run: chmod 700 {home}")
     elif info.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-        yield Finding("warning", "home", f"others can read {home}; run: chmod 700 {home}")
+        yield Diagnostic("warning", "home", f"others can read {home}; run: chmod 700 {home}")
     else:
-        yield Finding("ok", "home", f"{home} is accessible only to its owner")
+        yield Diagnostic("ok", "home", f"{home} is accessible only to its owner")
 
 
-def _check_disk(home: Path, min_bytes: int) -> Finding:
+def _check_disk(home: Path, min_bytes: int) -> Diagnostic:
     free = shutil.disk_usage(home).free
     if free < min_bytes:
-        return Finding(
+        return Diagnostic(
             "problem", "disk", f"{free / 1e6:,.0f} MB are free at {home}; free up disk space before starting"
         )
 
-    return Finding("ok", "disk", f"{free / 1e9:,.1f} GB are free")
+    return Diagnostic("ok", "disk", f"{free / 1e9:,.1f} GB are free")
 
 
-def _check_spool(home: Path, limit: int, default: int) -> Iterator[Finding]:
+def _check_spool(home: Path, limit: int, default: int) -> Iterator[Diagnostic]:
     """Yield a warning if free disk space is below the configured spool limit, or by default too low for small runs."""
     free = shutil.disk_usage(home).free
     customized = limit != default
@@ -162,10 +162,10 @@ def _check_spool(home: Path, limit: int, default: int) -> Iterator[Finding]:
     else:
         text = f"{figures}, and in-flight messages need {required / 1e9:,.1f} GB; free up disk space"
 
-    yield Finding("warning", "disk", text)
+    yield Diagnostic("warning", "disk", text)
 
 
-def _check_certificate(credentials: Credentials) -> Finding:
+def _check_certificate(credentials: Credentials) -> Diagnostic:
     identity = credentials.identity
     until = credentials.certificate.not_after
     if credentials.renew_due(time.time()):
@@ -176,20 +176,20 @@ def _check_certificate(credentials: Credentials) -> Finding:
         hint = renewal_hints.get(
             identity.kind, "ask the operator for a new invitation once it has expired, and join with the same home"
         )
-        return Finding("warning", "certificate", f"{identity}, until {date(until)}: {hint}")
+        return Diagnostic("warning", "certificate", f"{identity}, until {date(until)}: {hint}")
 
-    return Finding("ok", "certificate", f"{identity}, until {date(until)}")
+    return Diagnostic("ok", "certificate", f"{identity}, until {date(until)}")
 
 
-def _check_node(home: Path) -> Iterator[Finding]:
+def _check_node(home: Path) -> Iterator[Diagnostic]:
     try:
         settings = load_node(home / "node.toml")
     except HansaError as error:
         for line in str(error).splitlines():
-            yield Finding("problem", "settings", line)
+            yield Diagnostic("problem", "settings", line)
         return
 
-    yield Finding("ok", "settings", f"{home / 'node.toml'}")
+    yield Diagnostic("ok", "settings", f"{home / 'node.toml'}")
     yield from _check_spool(home, settings.limits.spool, NodeLimits().spool)
     yield from _check_memory_limit(home, settings.limits.memory)
     yield _check_gpus(settings.limits.gpus)
@@ -201,7 +201,7 @@ def _check_node(home: Path) -> Iterator[Finding]:
     yield from check_code(without_wildcards, "[policy] allowed_imports")
 
     if (home / OTHER).exists():
-        yield Finding(
+        yield Diagnostic(
             "problem",
             "the hub's audit log",
             "split view: the hub has shown two inconsistent logs; see: hansa audit head --hub",
@@ -209,30 +209,30 @@ def _check_node(home: Path) -> Iterator[Finding]:
 
     restores = explain_restores(home)
     if restores:
-        yield Finding("warning", "the hub's audit log", restores)
+        yield Diagnostic("warning", "the hub's audit log", restores)
 
     yield from _check_data(settings.data, is_node=True, timeout=settings.limits.data_load_timeout)
     yield from _check_budgets(home, settings)
 
 
-def _check_memory_limit(home: Path, memory: int) -> Iterator[Finding]:
+def _check_memory_limit(home: Path, memory: int) -> Iterator[Diagnostic]:
     if not memory or sys.platform != "linux":
         return
 
     limit = f"{memory / 1e9:,.3g} GB per worker"
     reason = cgroups.read_fallback_reason(home)
     if reason is None:
-        yield Finding("ok", "memory", f"{limit}; the next start shows whether cgroups enforce it")
+        yield Diagnostic("ok", "memory", f"{limit}; the next start shows whether cgroups enforce it")
     elif reason:
         text = f"{limit} limited address space (RLIMIT_AS) at the last start, because {reason}. {cgroups.REMEDY}"
-        yield Finding("warning", "memory", text)
+        yield Diagnostic("warning", "memory", text)
     else:
-        yield Finding("ok", "memory", f"{limit}, by cgroups at the last start")
+        yield Diagnostic("ok", "memory", f"{limit}, by cgroups at the last start")
 
 
 def _check_oidc(
     settings: OidcSettings, home: Path, route: Route = DEFAULT_ROUTE, console: str = ""
-) -> Iterator[Finding]:
+) -> Iterator[Diagnostic]:
     """Check the provider's metadata and keys, and the client's credentials. ``console`` is its URL, if known."""
     if not settings.issuer:
         return
@@ -246,27 +246,29 @@ def _check_oidc(
         provider.fetch_keys()
         provider.check_client(redirect_uri)
     except HansaError as error:
-        yield Finding("problem", "single sign-on", str(error))
+        yield Diagnostic("problem", "single sign-on", str(error))
         return
 
     target = redirect_uri if console else f"{CALLBACK_PATH} at the console's address"
-    yield Finding("ok", "single sign-on", f"{settings.issuer} answers; the redirect URI to register there is {target}")
+    yield Diagnostic(
+        "ok", "single sign-on", f"{settings.issuer} answers; the redirect URI to register there is {target}"
+    )
 
 
-def _check_gpus(gpus: Sequence[int | str]) -> Finding:
+def _check_gpus(gpus: Sequence[int | str]) -> Diagnostic:
     selection = select_gpus(gpus)
     installed = list_installed_gpus()
     text = f"workers use {selection}; nvidia-smi lists {'; '.join(installed) or 'none'}"
     missing = find_missing_gpus(selection, installed)
     if missing:
-        return Finding("warning", "GPUs", f"{text}, so {', '.join(missing)} is unknown; check [limits] gpus")
+        return Diagnostic("warning", "GPUs", f"{text}, so {', '.join(missing)} is unknown; check [limits] gpus")
     if selection.warning:
-        return Finding("warning", "GPUs", f"{text}; {selection.warning}")
+        return Diagnostic("warning", "GPUs", f"{text}; {selection.warning}")
 
-    return Finding("ok", "GPUs", text)
+    return Diagnostic("ok", "GPUs", text)
 
 
-def _check_budgets(home: Path, settings: NodeSettings) -> Iterator[Finding]:
+def _check_budgets(home: Path, settings: NodeSettings) -> Iterator[Diagnostic]:
     """Report each dataset's cumulative privacy loss against its limit."""
     policy = settings.policy
     file = home / "node.db"
@@ -278,22 +280,22 @@ def _check_budgets(home: Path, settings: NodeSettings) -> Iterator[Finding]:
         try:
             balance = compute_balance(policy, stored_expenses(file, name), count_stored_unbudgeted(file, name))
         except StoreError as error:
-            yield Finding("warning", f"privacy.{name}", str(error))
+            yield Diagnostic("warning", f"privacy.{name}", str(error))
             continue
 
         level: Verdict = "ok" if balance.epsilon < limit and not balance.unbudgeted else "warning"
         text = f"cumulative epsilon {balance.epsilon:.3g}, budget {limit:g}"
         if balance.qualify():
             text += f", {balance.qualify()}"
-        yield Finding(level, f"privacy.{name}", text)
+        yield Diagnostic(level, f"privacy.{name}", text)
 
 
-def _check_policy(settings: NodeSettings) -> Iterator[Finding]:
+def _check_policy(settings: NodeSettings) -> Iterator[Diagnostic]:
     policy = settings.policy
-    yield from (Finding("warning", "policy", text) for text in describe_unbound(policy, settings.data))
+    yield from (Diagnostic("warning", "policy", text) for text in describe_unbound(policy, settings.data))
     empty = find_empty_allowlists(policy)
     if empty:
-        yield Finding("warning", "policy", f"allows no run: [policy] {', '.join(empty)} in node.toml lists nothing")
+        yield Diagnostic("warning", "policy", f"allows no run: [policy] {', '.join(empty)} in node.toml lists nothing")
         return
 
     for variant in policy.variants:
@@ -305,17 +307,17 @@ def _check_policy(settings: NodeSettings) -> Iterator[Finding]:
             approval_text = "allowed runs start without approval"
 
         datasets = f" {', '.join(variant.protocols)} on {', '.join(variant.data)}" if policy.rules else ""
-        yield Finding("ok", "policy", f"{', '.join(variant.submitters)} may submit{datasets}; {approval_text}")
+        yield Diagnostic("ok", "policy", f"{', '.join(variant.submitters)} may submit{datasets}; {approval_text}")
 
     for name in dict.fromkeys(name for variant in policy.variants for name in variant.learners):
         try:
             if name != ANY:
                 registry.find("learners", name)
         except MissingExtra as error:
-            yield Finding("warning", "policy", f"learners allows {name}, which cannot run here: {error}")
+            yield Diagnostic("warning", "policy", f"learners allows {name}, which cannot run here: {error}")
 
 
-def examine_plan(file: Path) -> Iterator[Finding]:
+def examine_plan(file: Path) -> Iterator[Diagnostic]:
     """Check the custom code that a plan references, and report what node owners must do to allow it.
 
     Raises:
@@ -324,10 +326,12 @@ def examine_plan(file: Path) -> Iterator[Finding]:
     plan, _ = plans.load(file, {})
     references = summary_of(plan).code
     if plan.code:
-        yield Finding("ok", "code", f"the learner's code is the bundle {plan.code}; each node needs [bundles] enabled")
+        yield Diagnostic(
+            "ok", "code", f"the learner's code is the bundle {plan.code}; each node needs [bundles] enabled"
+        )
 
     if not references:
-        yield Finding("ok", "code", f"the plan references no {'other' if plan.code else 'custom'} code")
+        yield Diagnostic("ok", "code", f"the plan references no {'other' if plan.code else 'custom'} code")
         return
 
     yield from check_code(references, "code", file.parent)
@@ -335,10 +339,10 @@ def examine_plan(file: Path) -> Iterator[Finding]:
     for reference in references:
         by_setting.setdefault(registry.name_allowlist(reference), []).append(reference)
     settings = " and ".join(f"{setting} = {json.dumps(listed)}" for setting, listed in by_setting.items())
-    yield Finding("ok", "nodes", f"each node needs the modules installed, and [policy] {settings}")
+    yield Diagnostic("ok", "nodes", f"each node needs the modules installed, and [policy] {settings}")
 
 
-def check_code(references: Sequence[str], about: str, folder: Path | None = None) -> Iterator[Finding]:
+def check_code(references: Sequence[str], about: str, folder: Path | None = None) -> Iterator[Diagnostic]:
     """Check in a subprocess that each referenced object can be imported.
 
     Args:
@@ -350,37 +354,39 @@ def check_code(references: Sequence[str], about: str, folder: Path | None = None
         if reference.startswith(SCHEME):
             continue
         result = try_import(reference, folder)
-        yield Finding("problem" if result.failed else "ok", about, f"{reference}: {result.text}")
+        yield Diagnostic("problem" if result.failed else "ok", about, f"{reference}: {result.text}")
 
 
-def _check_data(bindings: Mapping[str, Binding], *, is_node: bool, timeout: float | None = None) -> Iterator[Finding]:
+def _check_data(
+    bindings: Mapping[str, Binding], *, is_node: bool, timeout: float | None = None
+) -> Iterator[Diagnostic]:
     if is_node and not bindings:
-        yield Finding("warning", "data", "no dataset is bound; a run that needs data cannot use this node")
+        yield Diagnostic("warning", "data", "no dataset is bound; a run that needs data cannot use this node")
 
     for name, binding in bindings.items():
         result = try_load(binding.plain(), is_node, timeout)
-        yield Finding("problem" if result.failed else "ok", f"data.{name}", result.text)
+        yield Diagnostic("problem" if result.failed else "ok", f"data.{name}", result.text)
 
 
-def _check_local_hub(home: Path) -> Iterator[Finding]:
+def _check_local_hub(home: Path) -> Iterator[Diagnostic]:
     try:
         settings = load_hub(home / "hub.toml")
         credentials = Credentials.load(home, time.time(), even_expired=True)
     except HansaError as error:
         for line in str(error).splitlines():
-            yield Finding("problem", "settings", line)
+            yield Diagnostic("problem", "settings", line)
         return
 
-    yield Finding("ok", "settings", f"{home / 'hub.toml'}")
+    yield Diagnostic("ok", "settings", f"{home / 'hub.toml'}")
     yield from _check_spool(home, settings.limits.spool, HubLimits().spool)
     yield from _check_memory_limit(home, settings.limits.memory)
     yield from _check_oidc(settings.oidc, home, console=settings.console)
 
     if not credentials.certificate.not_before <= time.time() <= credentials.certificate.not_after:
         text = f"not valid at {date(time.time())}; if the clock is right, the hub reissues it at startup"
-        yield Finding("warning", "hub certificate", text)
+        yield Diagnostic("warning", "hub certificate", text)
     else:
-        yield Finding(
+        yield Diagnostic(
             "ok", "hub certificate", f"until {date(credentials.certificate.not_after)}; the hub renews it automatically"
         )
 
@@ -390,13 +396,13 @@ def _check_local_hub(home: Path) -> Iterator[Finding]:
             f"invitations point to the loopback address {advertised}; for remote nodes, set listen and address in "
             "hub.toml"
         )
-        yield Finding("warning", "address", text)
+        yield Diagnostic("warning", "address", text)
 
     yield from _check_port(home, settings)
     yield from _check_data(settings.data, is_node=False)
 
 
-def _check_port(home: Path, settings: HubSettings) -> Iterator[Finding]:
+def _check_port(home: Path, settings: HubSettings) -> Iterator[Diagnostic]:
     """Check whether the hub is running, and if not, whether its port is free."""
     address = settings.listen
     last = listens_at(home)
@@ -404,41 +410,43 @@ def _check_port(home: Path, settings: HubSettings) -> Iterator[Finding]:
         address = Address(address.host, last.port)
 
     if not address.port or is_free(address):
-        yield Finding("ok", "port", f"the hub is not running, and {settings.listen} is free")
+        yield Diagnostic("ok", "port", f"the hub is not running, and {settings.listen} is free")
         return
 
     local_address = address.local
     try:
         credentials = credentials_at(home)
     except HansaError:  # reported by a separate finding
-        yield Finding("ok", "port", f"{address} is in use, possibly by this hub")
+        yield Diagnostic("ok", "port", f"{address} is in use, possibly by this hub")
         return
 
     try:
         greeting = asyncio.run(_greet(credentials, str(local_address)))
     except VersionMismatch as error:
-        yield Finding("problem", "versions", str(error))
+        yield Diagnostic("problem", "versions", str(error))
         return
     except HansaError as error:
-        yield Finding("problem", "port", f"{address} is in use by something other than this hub: {error}")
+        yield Diagnostic("problem", "port", f"{address} is in use by something other than this hub: {error}")
         return
 
-    yield Finding("ok", "port", f"this hub is running at {local_address} and accepts {greeting.kind} '{greeting.name}'")
+    yield Diagnostic(
+        "ok", "port", f"this hub is running at {local_address} and accepts {greeting.kind} '{greeting.name}'"
+    )
     for url in (settings.address, *settings.extra_addresses):
         if isinstance(url, TunnelUrl):
             yield _check_ingress(credentials, str(url))
 
 
-def _check_ingress(operator: Credentials, url: str) -> Finding:
+def _check_ingress(operator: Credentials, url: str) -> Diagnostic:
     """Call the hub at its public URL. A failure is only a warning, since this machine may have no route to it."""
     try:
         asyncio.run(_greet(operator, url))
     except HansaError as error:
-        return Finding("warning", "tunnel", str(error))
-    return Finding("ok", "tunnel", f"{url} leads to this federation's hub")
+        return Diagnostic("warning", "tunnel", str(error))
+    return Diagnostic("ok", "tunnel", f"{url} leads to this federation's hub")
 
 
-def _check_remote_hub(credentials: Credentials) -> Iterator[Finding]:
+def _check_remote_hub(credentials: Credentials) -> Iterator[Diagnostic]:
     for address in credentials.addresses:
         try:
             greeting = asyncio.run(_greet(credentials, address))
@@ -446,19 +454,19 @@ def _check_remote_hub(credentials: Credentials) -> Iterator[Finding]:
             text = str(error)
             if isinstance(error, Unreachable) and Dialer(address, credentials.route).direct:
                 text += f"; if its address has changed, edit {credentials.home / 'identity' / 'hub.json'}"
-            yield Finding("problem", f"hub {address}", text)
+            yield Diagnostic("problem", f"hub {address}", text)
             continue
 
         proxy = Dialer(address, credentials.route).proxy
         route = f" through {proxy}" if proxy else ""
         identity = f"{greeting.kind} '{greeting.name}'"
         text = f"reachable{route}, federation '{greeting.federation}', authenticated as {identity}"
-        yield Finding("ok", f"hub {address}", text)
+        yield Diagnostic("ok", f"hub {address}", text)
         yield _check_clock(greeting)
         yield _check_versions(greeting)
 
 
-def _check_clock_via_hub(home: Path, reported: str) -> Iterator[Finding]:
+def _check_clock_via_hub(home: Path, reported: str) -> Iterator[Diagnostic]:
     """Contact the hub to determine whether the certificate has expired or the local clock is wrong."""
     try:
         credentials = apply_node_network(Credentials.load(home, time.time(), even_expired=True))
@@ -467,7 +475,7 @@ def _check_clock_via_hub(home: Path, reported: str) -> Iterator[Finding]:
     for address in credentials.addresses:
         error = asyncio.run(diagnose_member(credentials, address))
         if str(error) != reported:
-            yield Finding("problem", f"hub {address}", str(error))
+            yield Diagnostic("problem", f"hub {address}", str(error))
 
 
 async def _greet(credentials: Credentials, address: str) -> api.Greeting:
@@ -492,52 +500,52 @@ async def _greet(credentials: Credentials, address: str) -> api.Greeting:
     raise await diagnose_member(credentials, address)
 
 
-def _check_clock(greeting: api.Greeting) -> Finding:
+def _check_clock(greeting: api.Greeting) -> Diagnostic:
     skew = greeting.time - time.time()
     direction = "ahead of" if skew > 0 else "behind"
     text = f"the hub's clock is {abs(skew):,.0f} s {direction} this one"
 
     if abs(skew) > BACKDATE:
-        return Finding("problem", "clock", f"{text}, so certificates are rejected; synchronize both with NTP")
+        return Diagnostic("problem", "clock", f"{text}, so certificates are rejected; synchronize both with NTP")
     if abs(skew) > MAX_CLOCK_SKEW:
-        return Finding("warning", "clock", f"{text}; synchronize both with NTP")
-    return Finding("ok", "clock", f"within {MAX_CLOCK_SKEW:g} s of the hub's")
+        return Diagnostic("warning", "clock", f"{text}; synchronize both with NTP")
+    return Diagnostic("ok", "clock", f"within {MAX_CLOCK_SKEW:g} s of the hub's")
 
 
-def _check_versions(greeting: api.Greeting) -> Finding:
+def _check_versions(greeting: api.Greeting) -> Diagnostic:
     release = Peer(greeting.software, greeting.protocol).release
     hub = f"the hub has Hansa {release} and speaks {greeting.oldest} to {greeting.protocol}"
     local = f"this one ({packets.SOFTWARE})"
 
     if greeting.protocol < packets.OLDEST:
-        return Finding("problem", "versions", f"{hub}, {local} needs {packets.OLDEST}; the hub must be upgraded")
+        return Diagnostic("problem", "versions", f"{hub}, {local} needs {packets.OLDEST}; the hub must be upgraded")
     if greeting.oldest > packets.PROTOCOL:
-        return Finding("problem", "versions", f"{hub}, {local} {packets.PROTOCOL}; upgrade Hansa here")
+        return Diagnostic("problem", "versions", f"{hub}, {local} {packets.PROTOCOL}; upgrade Hansa here")
 
     missing = [feature for protocol, (feature, _) in FEATURES.items() if protocol > greeting.protocol]
     if missing:
         text = f"{hub}; nodes of {packets.SOFTWARE} refuse {' and '.join(missing)} until the hub is upgraded"
-        return Finding("warning", "versions", text)
-    return Finding("ok", "versions", hub)
+        return Diagnostic("warning", "versions", text)
+    return Diagnostic("ok", "versions", hub)
 
 
-def post_mortem(run: api.RunView, events: Sequence[api.Event]) -> Iterator[Finding]:
+def post_mortem(run: api.RunView, events: Sequence[api.Event]) -> Iterator[Diagnostic]:
     """Yield a run's problems, each with its party or round and a remedy."""
     yield from _check_participants(run)
     yield from _check_events(run, events)
     yield _check_outcome(run)
 
 
-def _check_participants(run: api.RunView) -> Iterator[Finding]:
+def _check_participants(run: api.RunView) -> Iterator[Diagnostic]:
     """Yield the parties that take no part in a run, and the nodes at which it waits for a person."""
     for participant in run.participants:
         party = participant.party
         if participant.answer == "refused":
-            yield Finding("warning", party, f"refused: {participant.reason}; contact its owner")
+            yield Diagnostic("warning", party, f"refused: {participant.reason}; contact its owner")
         elif run.status == "running" and participant.answer != "accepted":
-            yield Finding("warning", party, f"the run started without it; {explain_late_join(run.run)}")
+            yield Diagnostic("warning", party, f"the run started without it; {explain_late_join(run.run)}")
         elif run.ended and not participant.answer:
-            yield Finding("warning", party, participant.reason or "did not answer; on that node, run: hansa doctor")
+            yield Diagnostic("warning", party, participant.reason or "did not answer; on that node, run: hansa doctor")
 
     advice = {
         "approval": f"its owner has not answered; on that node, run: hansa approve {run.run}",
@@ -546,27 +554,27 @@ def _check_participants(run: api.RunView) -> Iterator[Finding]:
     for wait in find_waits(run):
         if wait.reason in advice:
             for node in wait.nodes:
-                yield Finding("warning", node, advice[wait.reason])
+                yield Diagnostic("warning", node, advice[wait.reason])
 
 
-def _check_events(run: api.RunView, events: Sequence[api.Event]) -> Iterator[Finding]:
+def _check_events(run: api.RunView, events: Sequence[api.Event]) -> Iterator[Diagnostic]:
     """Yield the failures, the rejected messages and the rounds' notes."""
     for event in events:
         if event.kind in ("trouble", "refused"):
             location = event.party
             if event.round is not None:
                 location += f", round {event.round}"
-            yield Finding("warning", location or run.run, event.text)
+            yield Diagnostic("warning", location or run.run, event.text)
         elif event.kind == "round" and event.text:
-            yield Finding("warning", f"round {event.round}", event.text)
+            yield Diagnostic("warning", f"round {event.round}", event.text)
 
 
-def _check_outcome(run: api.RunView) -> Finding:
+def _check_outcome(run: api.RunView) -> Diagnostic:
     if run.status in ("failed", "stopped"):
         verdict: Verdict = "problem" if run.status == "failed" else "warning"
         location = f"{name_party(run, run.party)}: " if run.party else ""
         remedy = run.remedy or f"resume from its last checkpoint with: hansa resume {run.run}"
-        return Finding(verdict, f"run {run.run}", f"{run.status}: {location}{run.cause}; {remedy}")
+        return Diagnostic(verdict, f"run {run.run}", f"{run.status}: {location}{run.cause}; {remedy}")
 
     text = run.status
     if run.round is not None:
@@ -577,4 +585,4 @@ def _check_outcome(run: api.RunView) -> Finding:
     wait = describe_wait(run)
     if wait:
         text += f"; {wait}"
-    return Finding("ok", f"run {run.run}", text)
+    return Diagnostic("ok", f"run {run.run}", text)

@@ -160,7 +160,7 @@ class Distilling(Protocol):
             )
         if any(isinstance(stage, Soteria) for stage in stages(aggregation)):
             raise ConfigError(f"{name}: 'soteria' prunes a model's layer, but the parties send logits; remove it")
-        if aggregation.remembers:
+        if aggregation.is_stateful:
             raise ConfigError(
                 f"{name}: error feedback and momentum apply to model updates, not to logits; remove the stateful stage"
             )
@@ -183,10 +183,10 @@ class Distilling(Protocol):
                 client,
                 sent_by("server", kinds=(Lesson, *aggregation.answers)),
                 invitations=(Lesson,),
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 saves=OwnModel,
-                vouched=("client",) if aggregation.signed else (),
+                verifies_signatures_of=("client",) if aggregation.signed else (),
                 personal=None if method.has_global_model else _get_personal_model,
             ),
         }
@@ -264,7 +264,7 @@ class _Server:
         Raises:
             RunError: the interrupted round was the last.
         """
-        protected = self.aggregation.hides or is_noisy(self.aggregation) or uses_dp_sgd(self.learner)
+        protected = self.aggregation.is_secure or is_noisy(self.aggregation) or uses_dp_sgd(self.learner)
         if protected and state.round + 1 == self.method.rounds:
             raise RunError(
                 "the run was interrupted in its last round, which cannot be repeated: two aggregates would leak more than one",
@@ -282,7 +282,7 @@ class _Server:
             params=state.params if self.method.has_global_model else None,
             seconds=self.protocol.deadline,
             quorum=share_of(len(self.me.roster["client"]), self.protocol.quorum),
-            told=dict(self.aggregation.tell(state.memory)),
+            told=dict(self.aggregation.get_broadcast_settings(state.memory)),
         )
 
     async def _collect(self, task: Lesson, rows: int, state: AverageScores) -> Collected[Any]:

@@ -18,11 +18,11 @@ from typing import Any, final
 
 import numpy as np
 
-from hansa._compat.splits import loss_and_grad, supports_split
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
-from hansa.core.learner import Learner, LocalWork, SupportsPredict, example_release, uses_dp_sgd
+from hansa.core.learner import Learner, LocalWork, SupportsPredict, SupportsSplit, example_release, uses_dp_sgd
 from hansa.core.params import Params
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
@@ -62,7 +62,7 @@ def require_distillable(name: str, learner: Learner) -> None:
     Raises:
         ConfigError: it cannot.
     """
-    if not (isinstance(learner, SupportsPredict) and supports_split(learner)):
+    if not (isinstance(learner, SupportsPredict) and isinstance(learner, SupportsSplit)):
         raise ConfigError(f"{name}: {type(learner).__name__} does not support distillation; use Softmax, MLP or Torch")
 
 
@@ -131,7 +131,11 @@ def train_chain(
                 activations.append(network.forward(part, activations[-1], key))
 
             output = activations.pop()
-            output_grad = np.zeros(output.shape) if y is None else loss_and_grad(networks[-1], output, y[rows])[1]
+            output_grad = (
+                np.zeros(output.shape)
+                if y is None
+                else with_standard_names(networks[-1]).loss_and_grad(output, y[rows])[1]
+            )
             if targets is not None:
                 output_grad = output_grad + t * (softmax(output / t) - targets[rows]) / len(rows)
 

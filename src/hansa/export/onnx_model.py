@@ -16,6 +16,7 @@ import numpy as np
 
 from hansa.core.learner import Learner, SupportsNativeModel, SupportsPredict
 from hansa.core.params import Params
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.data.signature.affine import Affine
@@ -89,7 +90,7 @@ def to_onnx(
 
 def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...], are_integers: bool) -> Any:
     is_dense = isinstance(learner, Linear | Softmax | MLP)
-    restored = learner.restored(params) if isinstance(learner, SupportsNativeModel) else None
+    restored = with_standard_names(learner).to_native(params) if isinstance(learner, SupportsNativeModel) else None
     torch = sys.modules.get("torch")
     sklearn = sys.modules.get("sklearn.base")
     if torch is not None and isinstance(restored, torch.nn.Module):

@@ -5,11 +5,11 @@ from hansa.horizontal.engine.algorithm import ClientRound as ClientRound
 from hansa.horizontal.engine.client import PartyState as PartyState
 from hansa.horizontal.engine.client import TrainTask as TrainTask
 from hansa.horizontal.engine.early_stopping import Best as Best
-from hansa.horizontal.engine.early_stopping import Stop as Stop
+from hansa.horizontal.engine.early_stopping import EarlyStopping as EarlyStopping
 from hansa.horizontal.engine.evaluation import EvaluateTask as EvaluateTask
 from hansa.horizontal.engine.evaluation import Evaluation as Evaluation
 from hansa.horizontal.engine.evaluation import Scores as Scores
-from hansa.horizontal.engine.local_baselines import Comparison as Comparison
+from hansa.horizontal.engine.local_baselines import PersonalizationBaselines as PersonalizationBaselines
 from hansa.horizontal.engine.round import RoundState as RoundState
 from hansa.horizontal.engine.sampling import Fixed as Fixed
 from hansa.horizontal.engine.sampling import Poisson as Poisson
@@ -23,7 +23,7 @@ from hansa.horizontal.fairness.qfedavg import QFedAvg as QFedAvg
 from hansa.horizontal.fairness.term import TERM as TERM
 from hansa.horizontal.fedbuff import FedBuff as FedBuff
 from hansa.horizontal.federaser import FedEraser as FedEraser
-from hansa.horizontal.gbdt.server import Boosting as Boosting
+from hansa.horizontal.gbdt.server import FederatedGBDT as FederatedGBDT
 from hansa.horizontal.hierarchical.protocol import Hierarchical as Hierarchical
 from hansa.horizontal.lora.fedex_lora import FedExLoRA as FedExLoRA
 from hansa.horizontal.lora.flora import FLoRA as FLoRA
@@ -60,3 +60,8 @@ from hansa.horizontal.personalization.pfedme import PFedMe as PFedMe
 
 # Names of 0.2.0
 Turns = RoundRobin
+
+# Names of 0.3.0
+Boosting = FederatedGBDT
+Comparison = PersonalizationBaselines
+Stop = EarlyStopping

@@ -164,7 +164,9 @@ class CrossSiteEvaluation(Protocol):
             "server": Role(
                 server, sent_by("client", kinds=(TrainedAlone, Measured, Withdraw)), starts=True, result=CrossSiteTable
             ),
-            "client": Role(client, sent_by("server", kinds=requests), invitations=requests, several=True, owns=True),
+            "client": Role(
+                client, sent_by("server", kinds=requests), invitations=requests, multi_party=True, owns_data=True
+            ),
         }
 
 

@@ -65,16 +65,18 @@ class FedEraser(Synchronous):
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             trained = local.params.layout.trained
-            norms = local.own.get(_NORMS, np.zeros(0))
+            norms = local.client_state.get(_NORMS, np.zeros(0))
             norm = update.delta.norm(trained)
             if local.round <= len(norms):
                 factor = float(norms[local.round - 1]) / norm if norm else 1.0
-                return Update(update.delta.scaled(factor, trained), update.weight, update.scalars), local.own
+                return Update(update.delta.scaled(factor, trained), update.weight, update.scalars), local.client_state
 
             missed = np.zeros(local.round - 1 - len(norms))
-            return update, {**local.own, _NORMS: np.concatenate([norms, missed, [norm]])}
+            return update, {**local.client_state, _NORMS: np.concatenate([norms, missed, [norm]])}
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             return moved(params, mean), slots
 
-        return Algorithm(step, work=work, report=report, confirmed=True)
+        return Algorithm(step, work=work, report=report, commit_on_ack=True)

@@ -135,7 +135,7 @@ class Attribution:
         Raises:
             ConfigError: the aggregation is incompatible with the method.
         """
-        if aggregation.hides and aggregation.group_size is None:
+        if aggregation.is_secure and aggregation.group_size is None:
             raise ConfigError(
                 "attribution needs individual updates, but this aggregation hides them; end with 'mean' or a robust rule, or use 'secure_groups'"
                 " for the credit of groups"

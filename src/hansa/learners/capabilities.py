@@ -12,12 +12,17 @@ from typing import Final, Literal, TypeAlias
 
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import Learner, Metrics
+from hansa.core.renames.table import LOCAL_WORK
 from hansa.errors import ConfigError, PlanError
 
 WorkField: TypeAlias = Literal[
     "proximal", "linear", "epochs", "steps", "full_batch", "learning_rate", "traces_sgd", "reports_gradient"
 ]
-"""A field of :class:`~hansa.core.learner.LocalWork`. ``start`` and ``trains`` are declared by ``trains_parts``."""
+"""A request in :class:`~hansa.core.learner.LocalWork`, named after its field.
+
+``linear`` stands for ``gradient_correction`` and ``learning_rate`` for ``lr_scale``; a learner may declare either name. Support for
+``initial_params`` and ``trainable`` is declared by ``trains_parts``.
+"""
 
 _DESCRIPTIONS: Final[Mapping[WorkField, str]] = {
     "proximal": "a proximal term",
@@ -34,7 +39,8 @@ _DEFAULT_WORK: Final = frozenset(_DESCRIPTIONS) - {"traces_sgd", "reports_gradie
 
 def supports_work(learner: Learner, field: WorkField) -> bool:
     """Return whether a learner honours a field. Without ``supported_work``, it honours all but the last two."""
-    return field in getattr(learner, "supported_work", _DEFAULT_WORK)
+    declared = getattr(learner, "supported_work", _DEFAULT_WORK)
+    return any(LOCAL_WORK.fields.get(name, name) == field for name in declared)
 
 
 def require_work(learner: Learner, algorithm: str, *, remedy: str = "", **needs: object) -> None:

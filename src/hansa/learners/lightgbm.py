@@ -82,7 +82,7 @@ _REJECTED_PARAMS: Final = {
 @final
 @dataclass(frozen=True)
 class LightGBM(LibraryTrees):
-    """LightGBM at each party, for :class:`hansa.horizontal.Boosting` with ``bagging`` or ``cyclic``.
+    """LightGBM at each party, for :class:`hansa.horizontal.FederatedGBDT` with ``bagging`` or ``cyclic``.
 
     Each party grows trees on its own rows, in bins that all parties share. The model has the format of
     :class:`~hansa.learners.BoostedTrees`, and ``run.model()`` returns it as a ``lightgbm.Booster`` that predicts the same.
@@ -182,7 +182,7 @@ class LightGBM(LibraryTrees):
 
         return float(-np.sign(gradient) * (min(step, bound) if bound > 0 else step))
 
-    def restored(self, params: Params) -> Any:
+    def to_native(self, params: Params) -> Any:
         """Return a ``lightgbm.Booster`` with these trees."""
         return lightgbm.Booster(model_str=lightgbm_model(self.form.trees(params)).decode())
 

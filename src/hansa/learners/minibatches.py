@@ -148,7 +148,7 @@ def padded_batches(schedules: Sequence[Minibatches], rngs: Sequence[Key], width:
 
 def factors(datas: Sequence[Examples], table: npt.NDArray[np.int64]) -> npt.NDArray[np.float64] | None:
     """Return the normalized sample weight of each entry of ``table``, or None if no party has weights."""
-    sample_weights = [data.shares() for data in datas]
+    sample_weights = [data.normalized_weights() for data in datas]
     if sample_weights[0] is None and _are_identical(sample_weights):
         return None
     rows = zip(sample_weights, np.maximum(table, 0), strict=True)

@@ -26,7 +26,7 @@ class Term:
     *Laws*: ``+`` is commutative and, within rounding, associative; ``Term()`` is its identity.
 
     >>> work = (proximal(0.1) + proximal(0.2)).work(round=3)
-    >>> work.round, round(work.proximal, 12), work.linear is None
+    >>> work.round, round(work.proximal, 12), work.gradient_correction is None
     (3, 0.3, True)
 
     Args:
@@ -42,8 +42,8 @@ class Term:
 
     def apply(self, work: LocalWork) -> LocalWork:
         """Return ``work`` with this term added to its own."""
-        total = Term(work.proximal, work.linear) + self
-        return msgspec.structs.replace(work, proximal=total.proximal, linear=total.linear)
+        total = Term(work.proximal, work.gradient_correction) + self
+        return msgspec.structs.replace(work, proximal=total.proximal, gradient_correction=total.linear)
 
     def work(
         self,

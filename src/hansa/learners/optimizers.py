@@ -141,7 +141,7 @@ def learning_rate(optimizer: Optimizer, work: LocalWork, epoch: int = 0, step: i
     """
     index = {"rounds": work.round - 1, "epochs": epoch, "steps": step}[optimizer.schedule.over]
     factor = 1.0 if index < 0 else optimizer.schedule.factor(index)
-    return optimizer.learning_rate * factor * work.learning_rate
+    return optimizer.learning_rate * factor * work.lr_scale
 
 
 def _check_adam(name: str, optimizer: Adam | AdamW) -> None:

@@ -30,7 +30,9 @@ from hansa.core.learner import (
     check_device,
 )
 from hansa.core.params import Params
-from hansa.core.privacy.events import NoisySteps
+from hansa.core.privacy.events import DPSGDEvent
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Rows
 from hansa.core.update import Update
@@ -62,6 +64,7 @@ class Head(
 
 @final
 @accepts_former_spellings
+@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class Pretrained:
     """Train a small head on the features of a frozen, pretrained network.
@@ -162,9 +165,9 @@ class Pretrained:
 
         return self.trained.fit_many(heads, [self._with_features(data) for data in datas], works, rngs)
 
-    def release(self, examples: int) -> NoisySteps | None:
+    def privacy_event(self, examples: int) -> DPSGDEvent | None:
         """Return the privacy event of one local training on this many examples, or None without :attr:`private`."""
-        return self.trained.release(examples)
+        return self.trained.privacy_event(examples)
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return the head's metrics."""
@@ -182,9 +185,9 @@ class Pretrained:
         """Return the head's outputs for examples ``x``."""
         return self.trained.predict(self._head(params, x.shape[1:]), self.features(x))
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale of the head's outputs, such as logits."""
-        return self.trained.scale(self._head(params, x.shape[1:]), self.features(x[:1]))
+        return self.trained.output_type(self._head(params, x.shape[1:]), self.features(x[:1]))
 
     def gradient(self, params: Params, data: Examples) -> Array:
         """Return the gradient of the mean loss on ``data`` with respect to the head's parameters."""
@@ -198,9 +201,9 @@ class Pretrained:
         """Reject head settings that do not support sample weights."""
         self.trained.check_weights()
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return the number of parties to train per call."""
-        return self.trained.chunk(params)
+        return self.trained.clients_per_batch(params)
 
     @property
     def trains_parts(self) -> bool:

@@ -32,6 +32,8 @@ from hansa.config.settings import coerce_fields, plain_value
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially, require_plain
 from hansa.core.params import Layout, Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -48,6 +50,7 @@ _ESTIMATORS: dict[str, Any] = {kind.__name__: kind for kind in (*_SGD_MODELS, *_
 
 
 @final
+@keep_former_names(LEARNER)
 @dataclass(frozen=True, slots=True)
 class Sklearn:
     """Train a scikit-learn linear model or MLP.
@@ -172,7 +175,7 @@ class Sklearn:
         estimator = _make_estimator(self)
         classes, features = _shape(self, params)
         x, y = _validate_examples(name, data, features, classes)
-        sample_weight = data.shares()
+        sample_weight = data.normalized_weights()
         epochs = self.epochs if work.epochs is None else work.epochs
         if isinstance(estimator, _SOLVER_MODELS) and epochs > 1:
             raise ConfigError(
@@ -225,14 +228,14 @@ class Sklearn:
             y=y,
             classes=classes,
             metrics=_metrics(self, estimator),
-            sample_weight=data.shares(),
+            sample_weight=data.normalized_weights(),
         )
 
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
         """Evaluate each party as :meth:`evaluate` does."""
         return [self.evaluate(params, data) for data in datas]
 
-    def restored(self, params: Params) -> Any:
+    def to_native(self, params: Params) -> Any:
         """Return an estimator with these coefficients, as if it had been fitted."""
         return _load_coefficients(_make_estimator(self), params, _shape(self, params)[0])
 
@@ -249,7 +252,7 @@ class Sklearn:
         scores: Array = fitted.decision_function(x)
         return scores if scores.ndim == 2 else np.stack([-scores, scores], axis=1)
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return whether the estimator outputs regression values, logits or uncalibrated scores."""
         estimator = _make_estimator(self)
         if not sklearn.base.is_classifier(estimator):
@@ -272,7 +275,7 @@ class Sklearn:
                 f"{_name(self)} does not support sample weights in scikit-learn {sklearn.__version__}; install 1.7 or later, or use MLP"
             )
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return a small number, since scikit-learn trains parties one by one."""
         return 4
 
@@ -351,7 +354,7 @@ def _class_weight(name: str, weights: Mapping[str, Any]) -> dict[int, float]:
 def _unsupported_error(name: str) -> ConfigError:
     if _TREES.search(name):
         return ConfigError(
-            f"Sklearn cannot average the trees of {name!r}; use BoostedTrees (name = 'boosted_trees') with the Boosting"
+            f"Sklearn cannot average the trees of {name!r}; use BoostedTrees (name = 'boosted_trees') with the FederatedGBDT"
             " protocol, which grows trees on all parties' rows. For a random forest, set forest=50, learning_rate=1.0,"
             " rows=0.6 and columns=0.4, and run one round"
         )

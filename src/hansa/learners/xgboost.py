@@ -80,7 +80,7 @@ _REJECTED_PARAMS: Final = {
 @final
 @dataclass(frozen=True)
 class XGBoost(LibraryTrees):
-    """XGBoost at each party, for :class:`hansa.horizontal.Boosting` with ``bagging`` or ``cyclic``.
+    """XGBoost at each party, for :class:`hansa.horizontal.FederatedGBDT` with ``bagging`` or ``cyclic``.
 
     Each party grows trees on its own rows, in bins that all parties share. The model has the format of
     :class:`~hansa.learners.BoostedTrees`, and ``run.model()`` returns it as an ``xgboost.Booster`` that predicts the
@@ -90,7 +90,7 @@ class XGBoost(LibraryTrees):
     >>> x = np.random.default_rng(0).normal(size=(300, 2)).astype(np.float32)
     >>> import hansa as hs
     >>> data = hs.data.arrays(x, (x.sum(axis=1) > 0).astype(int)).partition(hs.data.IID(), parties=3)
-    >>> run = hs.simulate(hs.Plan(hs.Boosting(rounds=5, bagging=True, reveal_histograms=True), learner), data)
+    >>> run = hs.simulate(hs.Plan(hs.FederatedGBDT(rounds=5, bagging=True, reveal_histograms=True), learner), data)
     >>> run.metrics["test_accuracy"] > 0.8, run.model().num_boosted_rounds()
     (True, 16)
 
@@ -168,7 +168,7 @@ class XGBoost(LibraryTrees):
             rate=rate,
         )
 
-    def restored(self, params: Params) -> Any:
+    def to_native(self, params: Params) -> Any:
         """Return an ``xgboost.Booster`` with these trees."""
         return xgboost.Booster(model_file=bytearray(xgboost_model(self.form.trees(params))))
 

@@ -39,7 +39,7 @@ _BUNDLE_LIMITS: Final = " (a model from a code bundle supports only plain local 
 
 
 class Budget(ABC):
-    """A budget for a whole run. The ``[privacy]`` table is a :class:`hansa.privacy.Privacy`."""
+    """A budget for a whole run. The ``[privacy]`` table is a :class:`hansa.privacy.PrivacyBudget`."""
 
     @abstractmethod
     def kept_by(self, plan: Plan) -> Mapping[str, Any]:
@@ -65,7 +65,7 @@ class Plan:
         inputs: earlier runs whose final states the parties start from, such as ``{"model": "run:first"}``, or the
             digest of a model file, ``"sha256:..."``. A local TOML plan may write the latter as ``"file:PATH"``.
         codebook: the agreed categories, fill values and scales of the parties' table columns; see
-            :class:`hansa.data.Code`.
+            :class:`hansa.data.CodebookEntry`.
         seed: the seed of all public randomness.
         name: a human-readable name.
         data: the dataset for a simulation, if the plan specifies one.
@@ -133,7 +133,7 @@ class Plan:
         errors = checks.check_type("protocol", self.protocol, Protocol, "FedAvg(...)")
         errors += checks.check_type("learner", self.learner, Learner, "Softmax(...)")
         if self.privacy is not None:
-            errors += checks.check_type("privacy", self.privacy, Budget, "Privacy(epsilon=3)")
+            errors += checks.check_type("privacy", self.privacy, Budget, "PrivacyBudget(epsilon=3)")
         return errors + checks.check_aggregation_type(self.aggregation)
 
     def _attach_code(self) -> list[str]:

@@ -21,17 +21,17 @@ from typing import Any, Final, Literal, final
 from hansa.core.privacy.claim import GaussianReleases, format_epsilon
 from hansa.core.privacy.events import (
     Correlated,
-    DiscreteGaussian,
+    DiscreteGaussianEvent,
+    DPSGDEvent,
     Event,
-    Gaussian,
+    GaussianEvent,
     Laplace,
-    Local,
-    NoisySteps,
+    LocalDPEvent,
     PoissonSampled,
-    Pure,
+    PureDPEvent,
     SampledWithoutReplacement,
     SelfComposed,
-    Skellam,
+    SkellamEvent,
 )
 from hansa.errors import ConfigError, MissingExtra
 
@@ -80,7 +80,7 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
     *Guarantees*: epsilon is an upper bound. Below 20 it is tight to within 1 % for Gaussian and Skellam noise with
     Poisson sampling; a larger epsilon gives little protection however tight it is.
 
-    >>> print(account(SelfComposed(PoissonSampled(Gaussian(1.0), 0.01), 1000)))
+    >>> print(account(SelfComposed(PoissonSampled(GaussianEvent(1.0), 0.01), 1000)))
     epsilon 1.83 at delta 1e-05, when one party is added or removed
 
     Args:
@@ -103,10 +103,12 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
         raise MissingExtra("the privacy accountant", "privacy") from None
 
     release = _unwrap_mechanism(event)
-    mechanism, local = (release.event, True) if isinstance(release, Local) else (release, isinstance(release, Pure))
-    if isinstance(mechanism, Pure) and method == "pld":
+    mechanism, local = (
+        (release.event, True) if isinstance(release, LocalDPEvent) else (release, isinstance(release, PureDPEvent))
+    )
+    if isinstance(mechanism, PureDPEvent) and method == "pld":
         return Guarantee(_compose_pure(mechanism.epsilon, _count_releases(event), delta), delta, "replace")
-    if isinstance(mechanism, Skellam) and mechanism.rdp_only:
+    if isinstance(mechanism, SkellamEvent) and mechanism.rdp_only:
         return Guarantee(_compute_skellam_epsilon(event, delta), delta, "add or remove")
 
     if _samples_without_replacement(event):
@@ -121,7 +123,7 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
         accountant = rdp.RdpAccountant()
         epsilon = min(epsilon, _compute_epsilon(accountant, _to_rdp_event(event, accountant, dp, factor), delta))
 
-    unit: Literal["party", "example"] = "example" if isinstance(release, NoisySteps) else "party"
+    unit: Literal["party", "example"] = "example" if isinstance(release, DPSGDEvent) else "party"
     return Guarantee(epsilon, delta, "replace" if local else "add or remove", unit)
 
 
@@ -132,7 +134,7 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
     (1 - q) N(0, z^2) + q N(1, z^2) against (1 - q) N(0, z^2) + q N(-1, z^2) (Lebeda, Regehr, Kamath and Steinke,
     "Avoiding Pitfalls for Privacy Accounting of Subsampled Mechanisms under Composition", SaTML 2025).
 
-    >>> print(account_replacement(SelfComposed(Gaussian(10.0), 10)))
+    >>> print(account_replacement(SelfComposed(GaussianEvent(10.0), 10)))
     epsilon 2.59 at delta 1e-05, when one party has its data replaced
 
     Raises:
@@ -146,12 +148,12 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
     from dp_accounting import pld, rdp
 
     noise = _unwrap_mechanism(event)
-    if isinstance(noise, Skellam) and noise.rdp_only:
+    if isinstance(noise, SkellamEvent) and noise.rdp_only:
         doubled = replace(noise, multiplier=noise.multiplier / 2, steps=2 * noise.steps)
         return replace(account(SelfComposed(doubled, _count_releases(event)), delta), relation="replace")
 
     release = event.event if isinstance(event, SelfComposed) else event
-    sampled = isinstance(release, PoissonSampled) and isinstance(release.event, Gaussian)
+    sampled = isinstance(release, PoissonSampled) and isinstance(release.event, GaussianEvent)
     dp_event = _to_dp_event(remove_sampling(event), dp, 0.5)
     if sampled and guarantee.epsilon < _MAX_PLD_EPSILON:
         accountant = pld.PLDAccountant(dp.NeighboringRelation.REPLACE_ONE, _choose_interval(event))
@@ -168,21 +170,21 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
 def reduce_to_gaussian(event: Event) -> GaussianReleases | None:
     """Return the Gaussian mechanisms as which :func:`account` treats a client-level run; None for other mechanisms.
 
-    >>> reduce_to_gaussian(SelfComposed(Local(Gaussian(4.0)), 10))
+    >>> reduce_to_gaussian(SelfComposed(LocalDPEvent(GaussianEvent(4.0)), 10))
     GaussianReleases(multiplier=2.0, count=10, probability=1.0, rdp_only=False)
     """
     release, count = (event.event, event.times) if isinstance(event, SelfComposed) else (event, 1)
     probability = 1.0
-    rdp_only = isinstance(release, Skellam) and release.rdp_only
+    rdp_only = isinstance(release, SkellamEvent) and release.rdp_only
 
     match release:
-        case Gaussian(multiplier):
+        case GaussianEvent(multiplier):
             pass
-        case PoissonSampled(Gaussian(multiplier), probability):
+        case PoissonSampled(GaussianEvent(multiplier), probability):
             pass
-        case Local(Gaussian(multiplier)):
+        case LocalDPEvent(GaussianEvent(multiplier)):
             multiplier /= 2
-        case Skellam() | DiscreteGaussian():
+        case SkellamEvent() | DiscreteGaussianEvent():
             multiplier = _equivalent_gaussian_multiplier(release)
         case Correlated():
             multiplier = release.multiplier / release.correlation.sensitivity(count, release.separation)
@@ -210,7 +212,7 @@ def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, 
     except ModuleNotFoundError:
         raise MissingExtra("the privacy accountant", "privacy") from None
 
-    total = SelfComposed(Gaussian(1.0), sum(count for _, _, count in releases))
+    total = SelfComposed(GaussianEvent(1.0), sum(count for _, _, count in releases))
     composed = dp.ComposedDpEvent(
         [dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(q, dp.GaussianDpEvent(z)), n) for z, q, n in releases]
     )
@@ -226,7 +228,7 @@ def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, 
 def remove_sampling(event: Event) -> Event:
     """Return the event of a party that is known to be in every sampled cohort.
 
-    >>> print(remove_sampling(SelfComposed(PoissonSampled(Gaussian(1.0), 0.01), 3)))
+    >>> print(remove_sampling(SelfComposed(PoissonSampled(GaussianEvent(1.0), 0.01), 3)))
     Gaussian noise with multiplier 1, 3 times
     """
     if isinstance(event, SelfComposed):
@@ -249,13 +251,13 @@ def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
         raise MissingExtra("the privacy accountant", "privacy") from None
 
     release = _unwrap_mechanism(event)
-    mechanism = release.event if isinstance(release, Local) else release
-    if isinstance(mechanism, Pure):  # Bun and Steinke, "Concentrated Differential Privacy", TCC 2016
+    mechanism = release.event if isinstance(release, LocalDPEvent) else release
+    if isinstance(mechanism, PureDPEvent):  # Bun and Steinke, "Concentrated Differential Privacy", TCC 2016
         return tuple(
             _count_releases(event) * min(mechanism.epsilon, order * mechanism.epsilon**2 / 2) for order in orders
         )
 
-    local = isinstance(release, Local)
+    local = isinstance(release, LocalDPEvent)
     without_replacement = _samples_without_replacement(event)
     relation = dp.NeighboringRelation.REPLACE_ONE if without_replacement else dp.NeighboringRelation.ADD_OR_REMOVE_ONE
     accountant = rdp.RdpAccountant(orders, relation)
@@ -337,7 +339,7 @@ def _count_releases(event: Event) -> int:
     """Return the number of releases in ``event``."""
     if isinstance(event, SelfComposed):
         return event.times * _count_releases(event.event)
-    return event.steps if isinstance(event, NoisySteps) else 1
+    return event.steps if isinstance(event, DPSGDEvent) else 1
 
 
 def _samples_without_replacement(event: Event) -> bool:
@@ -368,16 +370,16 @@ def _to_dp_event(event: Event, dp: Any, factor: float) -> Any:
     The factor is 0.5 under replace-one adjacency, where the sensitivity of a sum is twice the contribution bound.
     """
     match event:
-        case Gaussian(multiplier):
+        case GaussianEvent(multiplier):
             return dp.GaussianDpEvent(factor * multiplier)
-        case Skellam() | DiscreteGaussian():
+        case SkellamEvent() | DiscreteGaussianEvent():
             return dp.GaussianDpEvent(factor * _equivalent_gaussian_multiplier(event))
-        case Pure(epsilon):
+        case PureDPEvent(epsilon):
             # Bun and Steinke, "Concentrated Differential Privacy", TCC 2016. Already stated for replacement: no factor.
             return dp.ZCDpEvent(epsilon**2 / 2)
-        case Local(inner):
+        case LocalDPEvent(inner):
             return _to_dp_event(inner, dp, factor)
-        case NoisySteps(multiplier, probability, steps):
+        case DPSGDEvent(multiplier, probability, steps):
             noise = dp.GaussianDpEvent(factor * multiplier)
             return dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(probability, noise), steps)
         case Laplace(multiplier):
@@ -395,7 +397,7 @@ def _to_dp_event(event: Event, dp: Any, factor: float) -> Any:
             return dp.SelfComposedDpEvent(_to_dp_event(inner, dp, factor), times)
 
 
-def _equivalent_gaussian_multiplier(noise: Skellam | DiscreteGaussian) -> float:
+def _equivalent_gaussian_multiplier(noise: SkellamEvent | DiscreteGaussianEvent) -> float:
     """Return the multiplier of a Gaussian mechanism that is no more private than this Skellam or discrete Gaussian one.
 
     Up to a statistical distance of 10^-32 per coordinate, either noise with standard deviation sigma equals Gaussian

@@ -41,7 +41,7 @@ _EPSILON_EVALUATIONS: Final = 10
 
 @final
 @dataclass(frozen=True)
-class Privacy(Budget):
+class PrivacyBudget(Budget):
     """The (epsilon, delta) budget of a run: the ``[privacy]`` table of a plan.
 
     =======================  ==========================================================================
@@ -63,7 +63,7 @@ class Privacy(Budget):
     for each party that owns data.
 
     >>> import hansa as hs
-    >>> plan = hs.Plan(hs.FedAvg(rounds=20, cohort=50), hs.learners.Softmax(), privacy=Privacy(epsilon=3))
+    >>> plan = hs.Plan(hs.FedAvg(rounds=20, cohort=50), hs.learners.Softmax(), privacy=PrivacyBudget(epsilon=3))
     >>> [type(stage).__name__ for stage in hs.aggregation.stages(plan.aggregation)]
     ['Clip', 'Skellam', 'SecureSum']
 
@@ -127,12 +127,12 @@ class Privacy(Budget):
         return {"privacy": budget, "protocol": protocol.within(allowance), "aggregation": aggregation}
 
 
-def _make_example_allowance(budget: Privacy, terms: Terms) -> Allowance:
+def _make_example_allowance(budget: PrivacyBudget, terms: Terms) -> Allowance:
     """Return the allowance for example-level DP, where each party calibrates its own noise."""
     return Allowance(budget.epsilon, budget.delta, None, terms.rounds or 1, population=1)
 
 
-def _enable_dp_sgd(budget: Privacy, plan: Plan) -> Learner:
+def _enable_dp_sgd(budget: PrivacyBudget, plan: Plan) -> Learner:
     """Return the plan's learner with DP-SGD calibrated to the budget.
 
     Raises:
@@ -156,8 +156,8 @@ def accounting_terms(terms: Terms, aggregation: Aggregation[Any, Any]) -> Terms:
 
     Secure aggregation reveals the cohort to its members, which rules out amplification by sampling.
     """
-    cohort_is_revealed = aggregation.hides and terms.drawing in ("uniform", "poisson")
-    return structs.replace(terms, drawing="other") if cohort_is_revealed else terms
+    cohort_is_revealed = aggregation.is_secure and terms.sampling in ("uniform", "poisson")
+    return structs.replace(terms, sampling="other") if cohort_is_revealed else terms
 
 
 def spent(allowance: Allowance, rounds: int) -> float:
@@ -165,8 +165,8 @@ def spent(allowance: Allowance, rounds: int) -> float:
 
     Under example-level DP the bound is the whole budget.
 
-    >>> from hansa.privacy import Gaussian
-    >>> allowance = Allowance(3.0, 1e-5, Gaussian(10.0), rounds=40, population=50)
+    >>> from hansa.privacy import GaussianEvent
+    >>> allowance = Allowance(3.0, 1e-5, GaussianEvent(10.0), rounds=40, population=50)
     >>> round(spent(allowance, 1), 2), round(spent(allowance, 4), 2), round(spent(allowance, 40), 2)
     (0.73, 0.73, 2.59)
     """
@@ -189,7 +189,7 @@ def _list_noise_events(aggregation: Aggregation[Any, Any]) -> list[Event]:
     return [stage.guarantee() for stage in stages(aggregation) if isinstance(stage, Mechanism)]
 
 
-def _fit_rounds(budget: Privacy, aggregation: Aggregation[Any, Any], terms: Terms) -> Allowance:
+def _fit_rounds(budget: PrivacyBudget, aggregation: Aggregation[Any, Any], terms: Terms) -> Allowance:
     """Return the allowance with as many rounds as the budget permits at the plan's noise level.
 
     Raises:
@@ -234,7 +234,7 @@ def _fit_rounds(budget: Privacy, aggregation: Aggregation[Any, Any], terms: Term
     return replace(allowance, rounds=low)
 
 
-def _get_population(budget: Privacy, terms: Terms) -> int:
+def _get_population(budget: PrivacyBudget, terms: Terms) -> int:
     return budget.population or terms.cohort or len(terms.named or ()) or 1
 
 
@@ -256,14 +256,14 @@ def _choose_aggregation(aggregation: Aggregation[Any, Any], terms: Terms) -> Agg
 def _choose_sampling(protocol: Protocol, aggregation: Aggregation[Any, Any], population: int) -> Protocol:
     """Replace uniform sampling by the scheme that needs the least noise."""
     terms = protocol.terms()
-    if terms.drawing != "uniform" or (terms.cohort or population) >= population:
+    if terms.sampling != "uniform" or (terms.cohort or population) >= population:
         return protocol
-    sampling = registry.find("samplings", "round_robin" if aggregation.hides else "poisson")()
+    sampling = registry.find("samplings", "round_robin" if aggregation.is_secure else "poisson")()
     return replace(protocol, sampling=sampling)  # type: ignore[type-var]
 
 
 def _add_calibrated_noise(
-    budget: Privacy, aggregation: Aggregation[Any, Any], terms: Terms, published_only: bool
+    budget: PrivacyBudget, aggregation: Aggregation[Any, Any], terms: Terms, published_only: bool
 ) -> Aggregation[Any, Any]:
     """Return the aggregation with clipping, uniform weights and noise calibrated to the budget.
 
@@ -273,15 +273,15 @@ def _add_calibrated_noise(
     plain = registry.find("stages", "mean")
     parts = [plain("uniform") if part == plain() else part for part in stages(aggregation)]
     population = _get_population(budget, terms)
-    noise = registry.find("stages", "skellam" if aggregation.hides else "gaussian")
-    if aggregation.hides and published_only:
+    noise = registry.find("stages", "skellam" if aggregation.is_secure else "gaussian")
+    if aggregation.is_secure and published_only:
         noise = _make_rdp_skellam
-    if not aggregation.hides and (separation := terms.separation(population)) > 1:
+    if not aggregation.is_secure and (separation := terms.separation(population)) > 1:
         noise = _make_blt_factory(separation)
 
     multiplier = _calibrate(budget.epsilon, noise, accounting_terms(terms, aggregation), population, budget.delta)
     index = next(position for position, part in enumerate(parts) if isinstance(part, Aggregation))
-    parts.insert(index + (not aggregation.hides), noise(_round_up(multiplier)))
+    parts.insert(index + (not aggregation.is_secure), noise(_round_up(multiplier)))
     if Pipeline(tuple(parts)).bound is None:
         parts.insert(0, registry.find("stages", "clip")(_DEFAULT_CLIP_NORM))
 

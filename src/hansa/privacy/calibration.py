@@ -30,13 +30,13 @@ def noise_multiplier(
     most ``epsilon``, and within 1 % of it.
 
     >>> from hansa import FedAvg
-    >>> from hansa.privacy import Gaussian
+    >>> from hansa.privacy import GaussianEvent
     >>> round(noise_multiplier(4.4, Gaussian, FedAvg(rounds=1, cohort=50).terms(), population=50), 2)
     1.0
 
     Args:
         epsilon: the target epsilon of the run.
-        release: maps a multiplier to the event of one release, such as :class:`~hansa.privacy.Gaussian`.
+        release: maps a multiplier to the event of one release, such as :class:`~hansa.privacy.GaussianEvent`.
         terms: the protocol's rounds and sampling, from ``protocol.terms()``.
         population: the number of parties that own data.
         delta: the target delta; choose it well below 1 / (number of parties).

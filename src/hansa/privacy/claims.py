@@ -141,8 +141,8 @@ def _account_clients(event: events.Event, delta: float, clip_norm: float | None,
     elif isinstance(release, events.Correlated) and release.separation > 1:
         sampling = f"round-robin, minimum separation {release.separation}"
 
-    replaces = replaces or isinstance(release, events.Local | events.Pure)
-    multiplier = getattr(release.event if isinstance(release, events.Local) else release, "multiplier", None)
+    replaces = replaces or isinstance(release, events.LocalDPEvent | events.PureDPEvent)
+    multiplier = getattr(release.event if isinstance(release, events.LocalDPEvent) else release, "multiplier", None)
 
     claim = DPClaim(
         unit="client",
@@ -154,7 +154,7 @@ def _account_clients(event: events.Event, delta: float, clip_norm: float | None,
         clip_norm=clip_norm,
         rounds=rounds,
         sampling=sampling,
-        assumptions=(_REAL_PEERS,) if isinstance(release, events.Skellam | events.DiscreteGaussian) else (),
+        assumptions=(_REAL_PEERS,) if isinstance(release, events.SkellamEvent | events.DiscreteGaussianEvent) else (),
     )
     try:
         epsilon = account(event, delta).epsilon
@@ -184,18 +184,23 @@ def _describe_secret_cohorts(claim: DPClaim, release: events.Event) -> str:
 
 def _name_mechanism(release: events.Event) -> str:
     match release:
-        case events.Local(events.Pure(epsilon)) | events.Pure(epsilon):
+        case events.LocalDPEvent(events.PureDPEvent(epsilon)) | events.PureDPEvent(epsilon):
             return f"local randomizer with ε = {epsilon:g} per round"
-        case events.Local(event):
-            return f"local {type(event).__name__}"
-        case events.Skellam():
+        case events.LocalDPEvent(event):
+            return f"local {_name_noise(event)}"
+        case events.SkellamEvent():
             return "distributed Skellam"
-        case events.DiscreteGaussian():
+        case events.DiscreteGaussianEvent():
             return "distributed discrete Gaussian"
         case events.Correlated(correlation=correlation):
             return f"DP-FTRL with {correlation}"
         case _:
-            return f"central {type(release).__name__}"
+            return f"central {_name_noise(release)}"
+
+
+def _name_noise(event: events.Event) -> str:
+    """Return "Gaussian" or "Laplace"."""
+    return type(event).__name__.removesuffix("Event")
 
 
 def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> list[DPClaim]:

@@ -26,7 +26,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
-from hansa.core.privacy.events import NoisySteps
+from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.core.terms import Terms
@@ -62,7 +62,7 @@ class DPSGDConfig:
     """Settings of DP-SGD, which clips per-example gradients and adds Gaussian noise at each local step.
 
     *Guarantees*: a party's updates satisfy example-level DP against every receiver, including the server. The event is
-    :class:`~hansa.core.privacy.events.NoisySteps`. Batches are Poisson-sampled, and their sum is divided by the
+    :class:`~hansa.core.privacy.events.DPSGDEvent`. Batches are Poisson-sampled, and their sum is divided by the
     expected batch size. Sampling and noise derive from the party's own secret.
 
     *Not protected*: a party's number of examples, its inferred category and class names, and test metrics. The
@@ -72,7 +72,7 @@ class DPSGDConfig:
 
     >>> from hansa.learners import Softmax
     >>> learner = Softmax(batch_size=20, dp_sgd=DPSGDConfig(noise_multiplier=1.1))
-    >>> print(learner.release(examples=200))
+    >>> print(learner.privacy_event(examples=200))
     10 DP-SGD steps with noise multiplier 1.1, on Poisson-sampled batches at rate 0.1
 
     Args:
@@ -123,7 +123,7 @@ class PrivateSteps:
     steps: int
 
     @property
-    def release(self) -> NoisySteps:
+    def release(self) -> DPSGDEvent:
         """The DP event that the accountant composes for this local training.
 
         Raises:
@@ -135,7 +135,7 @@ class PrivateSteps:
             multiplier = _calibrate(self.privacy.budget, _round_up(probability), max(self.steps, 1))
 
         require_noise(self.privacy)
-        return NoisySteps(multiplier or 0.0, probability, self.steps)
+        return DPSGDEvent(multiplier or 0.0, probability, self.steps)
 
     def batch(self, key: bytes, step: int) -> Ints:
         """Return the indices of one step's Poisson-sampled batch, which may be empty."""
@@ -169,7 +169,7 @@ def _calibrate(budget: ExampleBudget, probability: float, steps: int) -> float:
     """Return the smallest noise multiplier that keeps ``budget.trainings`` trainings within the budget."""
     terms = Terms(budget.trainings, None)
     return noise_multiplier(
-        budget.epsilon, lambda multiplier: NoisySteps(multiplier, probability, steps), terms, 1, budget.delta
+        budget.epsilon, lambda multiplier: DPSGDEvent(multiplier, probability, steps), terms, 1, budget.delta
     )
 
 
@@ -214,7 +214,7 @@ def training_key(name: str, start: Array, data: Examples, work: LocalWork, rng: 
         ConfigError: the training would not match the learner's privacy event: the algorithm overrides the steps or
             trains part of the model, the examples are weighted, or ``rng`` is public.
     """
-    if work.trains is not None:
+    if work.trainable is not None:
         raise ConfigError(
             f"{name}.dp_sgd clips the gradient of the whole model, but this algorithm trains some tensors only"
         )
@@ -230,8 +230,8 @@ def training_key(name: str, start: Array, data: Examples, work: LocalWork, rng: 
             f"{name}.dp_sgd needs a secret key, because the holder of a public one can subtract the noise; take it from hansa.core.party.fit_key"
         )
 
-    hasher = blake2b(f"{work.round}/{work.proximal!r}/{work.learning_rate!r}".encode(), digest_size=32, key=rng.digest)
-    for array in (start, work.linear):
+    hasher = blake2b(f"{work.round}/{work.proximal!r}/{work.lr_scale!r}".encode(), digest_size=32, key=rng.digest)
+    for array in (start, work.gradient_correction):
         hasher.update(b"" if array is None else np.ascontiguousarray(array).data)
 
     return hasher.digest()

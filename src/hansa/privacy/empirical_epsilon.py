@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.pipeline import stages
-from hansa.core.privacy.events import Event, Local, Mechanism, SelfComposed
+from hansa.core.privacy.events import Event, LocalDPEvent, Mechanism, SelfComposed
 from hansa.core.protocol import Aggregation
 from hansa.core.rng import Key
 from hansa.errors import AuditError, ConfigError, MissingExtra
@@ -48,7 +48,7 @@ _BLIND_SPOTS: Final = (
 
 @final
 @dataclass(frozen=True)
-class Finding:
+class AuditResult:
     """The result of an audit that did not refute the claim.
 
     Args:
@@ -69,7 +69,7 @@ class Finding:
 
 def audit_mechanism(
     pipeline: Aggregation[Any, Any], *, draws: int = 1000, delta: float = 0.1, confidence: float = 0.99, seed: int = 0
-) -> Finding:
+) -> AuditResult:
     """Measure a lower bound on a pipeline's epsilon, and compare it with the accountant's claim.
 
     Two adjacent cohorts each send updates through the configured stages for two rounds, ``draws`` times. An attacker
@@ -124,7 +124,7 @@ def get_noise_event(pipeline: Aggregation[Any, Any]) -> Event:
     raise ConfigError("no stage adds noise, so there is no claim to audit")
 
 
-def check_claim(epsilon: float, claim: Guarantee, confidence: float, unseen: tuple[str, ...] = ()) -> Finding:
+def check_claim(epsilon: float, claim: Guarantee, confidence: float, unseen: tuple[str, ...] = ()) -> AuditResult:
     """Compare an empirical epsilon with the claim, and return the finding.
 
     Raises:
@@ -135,7 +135,7 @@ def check_claim(epsilon: float, claim: Guarantee, confidence: float, unseen: tup
             f"privacy claim refuted: the empirical epsilon is at least {epsilon:.3g} at delta {claim.delta:g}, but"
             f" the claim is {claim.format()}; check the clipping, the noise scale, the divisor of the sum and the sampling"
         )
-    return Finding(epsilon, claim, confidence, unseen)
+    return AuditResult(epsilon, claim, confidence, unseen)
 
 
 def one_run_bound(canaries: int, guesses: int, correct: int, delta: float = 1e-5, confidence: float = 0.95) -> float:
@@ -207,11 +207,11 @@ def _run_trials(pipeline: Aggregation[Any, Any], release: Event, draws: int, key
     """
     direction = np.full(_MODEL_SIZE, _MODEL_SIZE**-0.5)
     updates = _UPDATE_NORM * np.outer([1.0, -1.0], direction)
-    if isinstance(release, Local):
+    if isinstance(release, LocalDPEvent):
         cohorts = {"audited": updates}, {"audited": -updates}
     else:
         # Secure aggregation needs at least three parties.
-        others = {f"other-{number}": updates for number in range(3 if pipeline.hides else 1)}
+        others = {f"other-{number}": updates for number in range(3 if pipeline.is_secure else 1)}
         cohorts = others | {"audited": -updates}, others
 
     size = max(map(len, cohorts))

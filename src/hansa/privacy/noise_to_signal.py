@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final
 
-from hansa.core.privacy.events import DiscreteGaussian, Event, Gaussian, Local, Mechanism, Skellam
+from hansa.core.privacy.events import DiscreteGaussianEvent, Event, GaussianEvent, LocalDPEvent, Mechanism, SkellamEvent
 
 MAX_HARMLESS_RATIO: Final = 0.03
 """The ratio below which the models in ``docs/privacy.md`` lose little or no accuracy."""
@@ -15,7 +15,7 @@ MAX_HARMLESS_RATIO: Final = 0.03
 def noise_ratio(event: Event, parties: int) -> float | None:
     """Return the per-coordinate standard deviation of the noise on the mean, divided by the clip norm.
 
-    >>> noise_ratio(Gaussian(1.5), parties=100)
+    >>> noise_ratio(GaussianEvent(1.5), parties=100)
     0.015
 
     Args:
@@ -25,9 +25,9 @@ def noise_ratio(event: Event, parties: int) -> float | None:
     Returns: None if the noise is not approximately Gaussian, or is correlated across rounds.
     """
     match event:
-        case Gaussian(multiplier) | Skellam(multiplier) | DiscreteGaussian(multiplier):
+        case GaussianEvent(multiplier) | SkellamEvent(multiplier) | DiscreteGaussianEvent(multiplier):
             return multiplier / parties
-        case Local(Gaussian(multiplier)):
+        case LocalDPEvent(GaussianEvent(multiplier)):
             return multiplier / math.sqrt(parties)
         case _:
             return None

@@ -54,7 +54,7 @@ def run_pipeline(pipeline: Aggregation[Any, Any], changes: Mapping[str, Array], 
     aggregates = []
     for index, updates in enumerate(np.stack(list(changes.values()), axis=1)):
         params = Params.of({"weight": np.zeros(updates.shape[1], np.float32)})
-        broadcast = pipeline.tell(states[_AGGREGATOR])
+        broadcast = pipeline.get_broadcast_settings(states[_AGGREGATOR])
         context = RoundContext(
             round=index + 1,
             agreement=key.digest * 2,

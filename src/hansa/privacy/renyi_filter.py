@@ -30,7 +30,7 @@ import numpy as np
 
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import Adjacency
-from hansa.core.privacy.events import Correlated, DiscreteGaussian, Local, Pure, Skellam
+from hansa.core.privacy.events import Correlated, DiscreteGaussianEvent, LocalDPEvent, PureDPEvent, SkellamEvent
 from hansa.core.privacy.relation import Relation, apply_group_privacy, count_steps
 from hansa.privacy.accountant import account, divergences, remove_sampling
 
@@ -78,8 +78,8 @@ class Expense(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 def expense(allowance: Allowance) -> Expense:
     """Return the privacy loss of a run that stays within ``allowance``.
 
-    >>> from hansa.privacy import Gaussian
-    >>> loss = expense(Allowance(3.0, 1e-5, Gaussian(10.0), rounds=40, population=50))
+    >>> from hansa.privacy import GaussianEvent
+    >>> loss = expense(Allowance(3.0, 1e-5, GaussianEvent(10.0), rounds=40, population=50))
     >>> loss.answers, round(loss.epsilon, 2), round(lifetime([(loss, 40)]), 2), round(lifetime([(loss, 40)] * 4), 2)
     (40, 2.59, 2.59, 6.25)
     """
@@ -105,9 +105,9 @@ def expense(allowance: Allowance) -> Expense:
         noise="central",
     )
     match remove_sampling(allowance.release):
-        case Local() | Pure():
+        case LocalDPEvent() | PureDPEvent():
             return msgspec.structs.replace(loss, noise="local")
-        case Skellam() | DiscreteGaussian():
+        case SkellamEvent() | DiscreteGaussianEvent():
             return msgspec.structs.replace(loss, noise="distributed")
 
     return loss

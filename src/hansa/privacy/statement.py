@@ -263,7 +263,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     terms = accounting_terms(plan.protocol.terms(), plan.aggregation)
     parts = _list_stages(plan)
     fixed_point_sums = (
-        plan.protocol.sums and plan.aggregation.hides and not any(isinstance(stage, Mechanism) for stage in parts)
+        plan.protocol.sums and plan.aggregation.is_secure and not any(isinstance(stage, Mechanism) for stage in parts)
     )
     claims = list_claims(plan, population, sizes)
     disclosures = _list_disclosures(plan)
@@ -407,7 +407,7 @@ def _list_disclosures(plan: Plan) -> tuple[Disclosure, ...]:
             message=kind.__name__,
             discloses=disclosed(kind, plan),
             models=models_in(kind, plan),
-            several=role.several,
+            several=role.multi_party,
             tag=kind.tag,
             small=not any(
                 container.__name__ in str(hint) for container in (Tensor, Params) for hint in _get_field_types(kind)
@@ -455,7 +455,7 @@ def _describe_guarantee(plan: Plan, terms: Terms, parts: Sequence[Any], populati
     if plan.protocol.promise:
         return plan.protocol.promise
 
-    secure = bool(parts) and plan.aggregation.hides
+    secure = bool(parts) and plan.aggregation.is_secure
     releases = [stage.guarantee() for stage in parts if isinstance(stage, Mechanism)]
     if "learner" not in plan.protocol.uses and not releases:
         view = "each role sees only the messages listed for it, and can infer what the threat model describes"
@@ -505,7 +505,7 @@ def _qualify_claims(claims: Sequence[DPClaim]) -> Iterator[str]:
 
 
 def _describe_aggregator_view(plan: Plan, parts: Sequence[Any]) -> str:
-    secure = bool(parts) and plan.aggregation.hides
+    secure = bool(parts) and plan.aggregation.is_secure
     view = plan.protocol.exposes or (
         "no party sees a single update" if secure else "the aggregating party sees every update and is trusted"
     )
@@ -523,7 +523,7 @@ def _describe_visibility(plan: Plan, parts: Sequence[Any], claims: Sequence[DPCl
         return ""
 
     central = any(claim.mechanism.startswith(("central", "DP-FTRL")) for claim in claims)
-    if plan.aggregation.hides or plan.protocol.exposes:
+    if plan.aggregation.is_secure or plan.protocol.exposes:
         return _describe_aggregator_view(plan, parts) + "; the aggregating party is trusted to add the noise" * central
     if claims and not central:
         return "the aggregating party sees every update, after its sender has added the noise"

@@ -9,11 +9,12 @@ from tempfile import TemporaryDirectory
 from typing import Any, TypeAlias, final
 
 from hansa.aggregation import clip, secure_sum
-from hansa.analytics import Analysis, Answer, Query, RowNoise
+from hansa.analytics import Analysis, Answer, Query, RecordLevelDP
 from hansa.artifacts import model_file
 from hansa.artifacts.plan_text import override_code
 from hansa.config.aliases import accepts_spellings_of
 from hansa.config.settings import shown
+from hansa.config.spellings import get_former_class_name
 from hansa.config.toml import inline
 from hansa.core.escaping import printable
 from hansa.core.protocol import Aggregation
@@ -200,7 +201,7 @@ class Federation:
         data: str,
         *,
         aggregation: Aggregation[Any, Any] | None = None,
-        record_level_dp: RowNoise | None = None,
+        record_level_dp: RecordLevelDP | None = None,
         min_rows: int = 5,
         timeout: float | None = None,
         progress: bool | None = None,
@@ -223,7 +224,11 @@ class Federation:
             raise ConfigError(f"ask needs a query such as Statistics(columns=...), not {shown(query)}; submit a plan")
 
         protocol = Analysis(query=query, record_level_dp=record_level_dp, min_rows=min_rows)
-        plan = Plan(protocol, aggregation=aggregation or clip(1.0) | secure_sum(), name=type(query).__name__.lower())
+        plan = Plan(
+            protocol,
+            aggregation=aggregation or clip(1.0) | secure_sum(),
+            name=get_former_class_name(type(query)).lower(),
+        )
         try:
             job = self.submit(plan, data, **options)
         except ConfigError as error:

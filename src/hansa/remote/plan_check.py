@@ -109,11 +109,13 @@ def _assign_seats(plan: Plan | None, request: Submit, nodes: Mapping[str, NodeEn
     for name, role in plan.protocol.roles(plan.learner, plan.aggregation).items():
         placement = request.roles.get(name, RolePlacement())
         hosts = list(dict.fromkeys(placement.nodes))
-        if role.several and not hosts:
+        if role.multi_party and not hosts:
             hosts = unassigned
             unassigned = []
         data = placement.data or request.data
-        seats += [_Seat(nodes[host], name, data, bool(placement.data)) for host in hosts if role.owns and host in nodes]
+        seats += [
+            _Seat(nodes[host], name, data, bool(placement.data)) for host in hosts if role.owns_data and host in nodes
+        ]
 
     return seats
 

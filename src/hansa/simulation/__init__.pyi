@@ -14,7 +14,7 @@ from hansa.simulation.engine.network import Crash as Crash
 from hansa.simulation.engine.network import Device as Device
 from hansa.simulation.engine.network import Devices as Devices
 from hansa.simulation.engine.network import FaultPlan as FaultPlan
-from hansa.simulation.engine.network import Partition as Partition
+from hansa.simulation.engine.network import NetworkPartition as NetworkPartition
 from hansa.simulation.engine.scheduler import Failure as Failure
 from hansa.simulation.replay import replay as replay
 from hansa.simulation.run import Run as Run
@@ -35,3 +35,6 @@ audit_leak = _audit_leak
 audit_membership = _audit_membership
 audit_property = _audit_property
 audit_run = _audit_run
+
+# Names of 0.3.0
+Partition = NetworkPartition

@@ -220,19 +220,19 @@ class Corruption(ClientStage[Update, Update]):
     adversary: Adversary
     momentum: SupportsMomentum | None = None
 
-    needs = "a corrupt party poisons its raw update, so this stage must come first"
+    ordering_hint = "a corrupt party poisons its raw update, so this stage must come first"
     effect = "lets corrupt parties poison their updates"
 
     @property
-    def remembers(self) -> bool:
+    def is_stateful(self) -> bool:
         """Whether clients keep state between rounds."""
         return self.momentum is not None
 
-    def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Update, StageState]:
-        new_state = dict(memory)
-        name = turn.draws.party.name
-        round = turn.occasion.round
-        params = turn.occasion.params
+    def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
+        new_state = dict(state)
+        name = context.draws.party.name
+        round = context.occasion.round
+        params = context.occasion.params
         root = Key.root(self.adversary.plan.seed).child("attack")
         size = count_attacked_coordinates(value, params)
 
@@ -241,7 +241,7 @@ class Corruption(ClientStage[Update, Update]):
             name in parties and not is_active and type(attack).poisoned is not Attack.poisoned
             for attack, parties, is_active in zip(self.attacks, self.parties, active, strict=True)
         ):
-            value = self._retrain(value, turn, active, memory, new_state)
+            value = self._retrain(value, context, active, state, new_state)
 
         for index, (attack, parties) in enumerate(zip(self.attacks, self.parties, strict=True)):
             if name not in parties or not active[index]:
@@ -252,7 +252,7 @@ class Corruption(ClientStage[Update, Update]):
             common = root.child("common", index)
             cohort = self.adversary.cohort
             corrupt = estimate_corrupt_per_round(cohort, len(parties), len(self.adversary.data))
-            honest = cache(partial(self._compute_honest_updates, known_parties, turn, str(index), memory, new_state))
+            honest = cache(partial(self._compute_honest_updates, known_parties, context, str(index), state, new_state))
             insight = Insight(
                 own=local_delta[:size].astype(np.float64),
                 known=honest,
@@ -265,8 +265,8 @@ class Corruption(ClientStage[Update, Update]):
                 common=common,
                 learner=self.adversary.plan.learner,
                 examples=partial(self.adversary.examples, name),
-                trained=partial(self.adversary.update, name, turn.occasion),
-                model=get_whole_model(turn.occasion),
+                trained=partial(self.adversary.update, name, context.occasion),
+                model=get_whole_model(context.occasion),
             )
             delta = np.concatenate([attack.forged(insight), local_delta[size:]]).astype(local_delta.dtype)
             value = Update(Tensor(delta), value.weight, value.scalars)
@@ -276,13 +276,13 @@ class Corruption(ClientStage[Update, Update]):
     def _retrain(
         self,
         value: Update,
-        turn: StageContext,
+        context: StageContext,
         active: Sequence[bool],
-        memory: StageState,
+        state: StageState,
         new_state: dict[str, Tensor],
     ) -> Update:
         """Recompute a party's update with only the data poisoning of the ``active`` attacks applied."""
-        name = turn.draws.party.name
+        name = context.draws.party.name
         data = self.adversary.data
         local_delta = value.delta.array
         active_attacks = [
@@ -291,9 +291,9 @@ class Corruption(ClientStage[Update, Update]):
         ]
         poison = Key.root(self.adversary.plan.seed).child("poison")
         examples = _poison_examples(active_attacks, data, poison, data.names.index(name), self.adversary.examples(name))
-        delta = self.adversary.update(name, turn.occasion, examples)
+        delta = self.adversary.update(name, context.occasion, examples)
         if self.momentum is not None:
-            delta = self.momentum.apply_momentum(memory["own"].array if "own" in memory else None, delta)
+            delta = self.momentum.apply_momentum(state["own"].array if "own" in state else None, delta)
             new_state["own"] = Tensor(delta)
 
         return Update(
@@ -303,12 +303,12 @@ class Corruption(ClientStage[Update, Update]):
         )
 
     def _compute_honest_updates(
-        self, parties: frozenset[str], turn: StageContext, slot: str, memory: StageState, new_state: dict[str, Tensor]
+        self, parties: frozenset[str], context: StageContext, slot: str, state: StageState, new_state: dict[str, Tensor]
     ) -> Array:
         """Return this round's honest updates, shape (parties, sent), and store their momentum in ``new_state``."""
-        updates = self.adversary.updates(parties, turn)
+        updates = self.adversary.updates(parties, context)
         if self.momentum is not None:
-            updates = self.momentum.apply_momentum(memory[slot].array if slot in memory else None, updates)
+            updates = self.momentum.apply_momentum(state[slot].array if slot in state else None, updates)
             new_state[slot] = Tensor(updates)
         return updates
 

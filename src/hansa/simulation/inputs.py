@@ -175,7 +175,7 @@ def resolve_initial_params(plan: Plan, inputs: Mapping[str, Earlier], fresh: Par
         ConfigError: an input holds no model that matches this plan.
     """
     roles = plan.protocol.roles(plan.learner, plan.aggregation).items()
-    server = next((name for name, role in roles if role.starts and not role.several and role.result is Params), "")
+    server = next((name for name, role in roles if role.starts and not role.multi_party and role.result is Params), "")
     states = {
         name: state
         for name, earlier in inputs.items()
@@ -190,7 +190,7 @@ def distribute_model(plan: Plan, model: InitialModel, role_data: Mapping[str, Fe
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     starting_roles = [name for name, role in roles.items() if role.starts]
     parties = [
-        party for name in starting_roles for party in (role_data[name].names if roles[name].several else (name,))
+        party for name in starting_roles for party in (role_data[name].names if roles[name].multi_party else (name,))
     ]
     return SavedStates(dict.fromkeys(parties, model))
 

@@ -96,9 +96,9 @@ def build_federation(
         PlanError: a data owner's name collides with the name of a single-party role.
     """
     rosters: dict[str, Sequence[str]] = {
-        name: _names(data[name]) if role.several else [name] for name, role in roles.items()
+        name: _names(data[name]) if role.multi_party else [name] for name, role in roles.items()
     }
-    single_roles = [name for name, role in roles.items() if not role.several]
+    single_roles = [name for name, role in roles.items() if not role.multi_party]
     collisions = [name for name in single_roles for role, names in rosters.items() if role != name and name in names]
     if collisions:
         raise PlanError([f"party name {collisions[0]!r} is reserved for one of the protocol's roles; rename the party"])
@@ -142,7 +142,7 @@ def assign_to_roles(
     Raises:
         PlanError: data is missing for a role that owns data, or given for one that does not.
     """
-    owners = [name for name, role in roles.items() if role.owns]
+    owners = [name for name, role in roles.items() if role.owns_data]
     if isinstance(data, Mapping):
         role_data = {name: _to_federated(part, name) for name, part in data.items()}
     else:
@@ -156,7 +156,7 @@ def assign_to_roles(
     errors += [
         f"role '{name}' is a single party, but its data has {len(role_data[name])} parties"
         for name in owners
-        if name in role_data and not roles[name].several and len(role_data[name]) != 1
+        if name in role_data and not roles[name].multi_party and len(role_data[name]) != 1
     ]
     if errors:
         raise PlanError(errors)

@@ -209,7 +209,9 @@ class Session:
 
         _check_names(settings, parties.rosters, roles)
         if network is not None and not _is_sampling_secret(self.plan, len(self.data)):
-            network.clocks = {name: RoundClock(0.0) for name, role in roles.items() if role.starts and not role.several}
+            network.clocks = {
+                name: RoundClock(0.0) for name, role in roles.items() if role.starts and not role.multi_party
+            }
 
         return Scheduler(
             roles=roles,
@@ -258,7 +260,7 @@ class Session:
             f"the run in {path} has {difference}; resume with its original settings, or start a new run {model}"
         )
         run = self.plan, self.data, self.settings
-        scheduler.runtime.former_secure_sums = self.origin == "0.2.0" and self.plan.aggregation.hides
+        scheduler.runtime.former_secure_sums = self.origin == "0.2.0" and self.plan.aggregation.is_secure
         checkpoint.restore(
             scheduler,
             frame,
@@ -290,7 +292,7 @@ class Session:
 
     def _begin(self, first_round: int) -> None:
         assert self.scheduler is not None
-        owners = [self.scheduler.rosters[name] for name, role in self.scheduler.roles.items() if role.owns]
+        owners = [self.scheduler.rosters[name] for name, role in self.scheduler.roles.items() if role.owns_data]
         parties = sum(map(len, owners))
         sizes = tuple(self.data.sizes.tolist()) if self.folder is not None or self.plan.hides_rows else ()
         fingerprints = fingerprint_data(self.plan, self.role_data.values())

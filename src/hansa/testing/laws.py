@@ -41,7 +41,7 @@ from hansa.core.update import Update
 from hansa.data import FederatedData
 from hansa.errors import DeadlineExpired, HansaError, MissingExtra, PartyFailed, QuorumNotReached
 from hansa.plan import Plan
-from hansa.simulation.engine.network import Device, Devices, FaultPlan, Partition
+from hansa.simulation.engine.network import Device, Devices, FaultPlan, NetworkPartition
 from hansa.simulation.run import Run
 from hansa.simulation.simulate import simulate
 from hansa.testing.contents import arrays, numbers, results
@@ -52,16 +52,16 @@ __all__ = [
     "MISSED",
     "TOLERANCE",
     "discloses_only",
-    "fails_with_named_error",
     "equals_oracle",
+    "fails_with_named_error",
     "never_deadlocks",
     "outcome",
     "resumes_identically",
     "runs_over_a_network",
+    "survives_dropouts",
+    "survives_network_partitions",
     "survives_replay",
     "survives_state_loss",
-    "survives_network_partitions",
-    "survives_dropouts",
 ]
 
 Data: TypeAlias = FederatedData | Mapping[str, FederatedData]
@@ -167,7 +167,7 @@ def survives_dropouts(
         index = candidates.index(entry.sender)
         for count in (most, most + 1):
             dropped = [candidates[(index + step) % len(candidates)] for step in range(count)]
-            dropouts = FaultPlan(partitions=tuple(Partition((name,), entry.time, math.inf) for name in dropped))
+            dropouts = FaultPlan(partitions=tuple(NetworkPartition((name,), entry.time, math.inf) for name in dropped))
             run = _simulate(plan, data, faults=dropouts, **settings)
             if run.error is None:
                 right(run)
@@ -556,7 +556,7 @@ def _rosters(plan: Plan, data: Data) -> dict[str, Sequence[str]]:
     """Return the parties' names by role."""
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     populations = data if isinstance(data, Mapping) else dict.fromkeys(roles, data)
-    return {name: list(populations[name].names) if role.several else [name] for name, role in roles.items()}
+    return {name: list(populations[name].names) if role.multi_party else [name] for name, role in roles.items()}
 
 
 def _list_dropout_candidates(rosters: Mapping[str, Sequence[str]]) -> list[str]:

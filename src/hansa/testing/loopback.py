@@ -92,12 +92,12 @@ def run(
         TimeoutError: the run took longer than :data:`TIMEOUT` seconds.
     """
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
-    role_data = data if isinstance(data, Mapping) else {name: data for name, role in roles.items() if role.owns}
+    role_data = data if isinstance(data, Mapping) else {name: data for name, role in roles.items() if role.owns_data}
     kinds = [role.result for role in roles.values() if role.result is not None and issubclass(role.result, Message)]
 
     # A single-party role gives the party its name, so the node needs a different one.
     machines = {
-        (party if roles[name].several else f"{name}-node"): (name, index)
+        (party if roles[name].multi_party else f"{name}-node"): (name, index)
         for name, population in role_data.items()
         for index, party in enumerate(population.names)
     }
@@ -110,7 +110,7 @@ def run(
     placements |= {
         name: api.RolePlacement((next(machine for machine in reversed(machines) if machine != server),))
         for name, role in roles.items()
-        if any(not roles[other].owns for other in role.apart)
+        if any(not roles[other].owns_data for other in role.separate_from)
     }
 
     async def run_federation() -> dict[str, Params | Message]:

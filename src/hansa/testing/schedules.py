@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from hansa.errors import MissingExtra
-from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, Partition
+from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
 
 try:
     from hypothesis import HealthCheck, given, settings
@@ -41,7 +41,7 @@ def faults(parties: Sequence[str], seconds: float = 30.0) -> SearchStrategy[Faul
     delays = st.floats(0.0, seconds)
     times = st.floats(0.0, 2 * seconds)
     partitions = st.builds(
-        lambda group, ends: Partition(tuple(sorted(group)), min(ends), max(ends)),
+        lambda group, ends: NetworkPartition(tuple(sorted(group)), min(ends), max(ends)),
         st.sets(names, min_size=min(1, len(parties))),
         st.tuples(times, times),
     )

@@ -140,7 +140,7 @@ class LeastSquares:
         start = get_initial_values(models)[1].reshape(-1)
         x = data.x
         y = data.y
-        frozen = make_frozen_mask(params.layout, work.trains)
+        frozen = make_frozen_mask(params.layout, work.trainable)
 
         w = start.copy()
         velocity = np.zeros_like(start)
@@ -150,8 +150,8 @@ class LeastSquares:
             losses.append(0.5 * float(np.mean(residual**2)))
             gradient = x[rows].T @ residual / len(rows) + work.proximal * (w - start)
             gradient = gradient + self.optimizer.weight_decay * w
-            if work.linear is not None:
-                gradient = gradient + work.linear
+            if work.gradient_correction is not None:
+                gradient = gradient + work.gradient_correction
 
             velocity = self.optimizer.momentum * velocity + gradient
             direction = gradient + self.optimizer.momentum * velocity if self.optimizer.nesterov else velocity

@@ -55,12 +55,12 @@ def _summary(described: dict[str, Any]) -> PlanSummary:
     named = None if old["named"] is None else tuple(old["named"])
     terms = Terms(
         rounds=described["rounds"],
-        wait=old["deadline"],
+        timeout=old["deadline"],
         cohort=old["drawn"],
         quorum=old["quorum"],
-        drawing="all" if old["drawn"] is None or named is not None else "other",
+        sampling="all" if old["drawn"] is None or named is not None else "other",
         named=named,
-        needs=described["needed"],
+        min_parties=described["needed"],
         setting=described["setting"],
     )
 

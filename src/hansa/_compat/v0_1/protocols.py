@@ -30,14 +30,14 @@ def adapt_protocol(module: ModuleType) -> None:
     _default_terms.__doc__ = protocol.terms.__doc__
     protocol.terms = _default_terms
     abc.update_abstractmethods(protocol)
-    add_method(protocol, "needed_parties", _needed_parties, "terms().needs and terms().setting")
+    add_method(protocol, "needed_parties", _needed_parties, "terms().min_parties and terms().setting")
     inherited = protocol.needed_parties
 
     def adapt_subclass(kind: Any) -> None:
         if inspect.isfunction(kind.roles) and not kind.roles.__module__.startswith("hansa."):
             kind.roles = _filling_senders(kind.roles, module.OWNER)
         if kind.needed_parties is not inherited and kind.terms.__module__.startswith("hansa."):
-            warn_deprecated(f"{kind.__name__}.needed_parties", "terms(), with Terms(needs=, setting=)")
+            warn_deprecated(f"{kind.__name__}.needed_parties", "terms(), with Terms(min_parties=, setting=)")
             kind.terms = _with_needs(kind.terms)
 
     on_subclass(protocol, adapt_subclass)
@@ -59,7 +59,7 @@ def _adapt_role(role: Any) -> None:
             kwargs = {**given, "receives": _FromAnyRole.fromkeys(receives, ())}
 
         if "many" in kwargs:
-            warn_deprecated("Role(many=)", "several= and owns=")
+            warn_deprecated("Role(many=)", "multi_party= and owns_data=")
             kwargs["several"] = kwargs["owns"] = kwargs.pop("many")
 
         current(self, *args, **kwargs)
@@ -140,7 +140,7 @@ def _needed_parties(self: Any) -> tuple[int, str]:
     if method is _default_terms:
         return 1, ""
     terms = method(self)
-    return terms.needs, terms.setting
+    return terms.min_parties, terms.setting
 
 
 def _with_needs(terms: Function) -> Function:
@@ -150,7 +150,7 @@ def _with_needs(terms: Function) -> Function:
     @wraps(plain)
     def with_needs(self: Any) -> Any:
         needs, setting = self.needed_parties()
-        return resolve("msgspec.structs:replace")(plain(self), needs=needs, setting=setting)
+        return resolve("msgspec.structs:replace")(plain(self), min_parties=needs, setting=setting)
 
     vars(with_needs)["without_needs"] = plain
     return with_needs

@@ -212,9 +212,13 @@ def _accept_order(kind: Any, order: list[str], markers: Mapping[str, type | str]
 
 def on_subclass(base: Any, adapt: Callable[[Any], object]) -> None:
     """Call ``adapt`` with every later subclass of ``base`` outside Hansa, before ``abc`` and ``dataclass`` read it."""
+    previous = vars(base).get("__init_subclass__")
 
     def hook(cls: Any, /, **options: Any) -> None:
-        super(base, cls).__init_subclass__(**options)
+        if previous is None:
+            super(base, cls).__init_subclass__(**options)
+        else:
+            previous.__func__(cls, **options)
         if not cls.__module__.startswith("hansa."):
             adapt(cls)
 

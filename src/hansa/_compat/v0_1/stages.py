@@ -1,6 +1,6 @@
 """Stages and aggregations as 0.1.0 declared and called them: without a round context or state, and typed by ``flow``.
 
-Each adapted method accepts both call forms and tells them apart by ``memory``, which 0.1.0 did not have. So a user's stage runs in today's pipelines,
+Each adapted method accepts both call forms and tells them apart by ``state``, which 0.1.0 did not have. So a user's stage runs in today's pipelines,
 and today's ``clip`` and ``mean`` run inside a user's stage or protocol.
 """
 
@@ -34,14 +34,16 @@ FORMS: Final[Mapping[Form, str]] = {
 """The description of each form that a value can have in a pipeline."""
 
 _PARAMETERS: Final = {
-    "on_client": (("value", "rng"), ("value", "turn", "memory")),
-    "on_server": (("value", "rng"), ("value", "turn", "memory")),
-    "contribute": (("me", "to", "round", "value"), ("me", "to", "occasion", "value", "memory")),
-    "collect": (("me", "gathering"), ("me", "gathering", "memory")),
+    "on_client": (("value", "rng"), ("value", "context", "state")),
+    "on_server": (("value", "rng"), ("value", "context", "state")),
+    "contribute": (("me", "to", "round", "value"), ("me", "to", "context", "value", "state")),
+    "collect": (("me", "gathering"), ("me", "request", "state")),
 }
 """The former and the current parameters of each method."""
+_KEYWORDS: Final = {"gathering": "request", "memory": "state", "occasion": "context", "turn": "context"}
+"""The current name of each parameter of 0.2.0."""
 _MISSING: Final = object()
-_BUILT_IN: Final = ("Clip", "Averaging")
+_BUILT_IN: Final = ("Clip", "WeightedMean")
 """The stages of 0.1.0. They keep no state and need nothing of the round but its number."""
 
 
@@ -86,26 +88,26 @@ def _takes(method: Function, count: int) -> bool:
 def _in_both_forms(method: Function, current: Sequence[str], call: Function) -> Function:
     @wraps(method)
     def dispatch(self: object, *args: Any, **kwargs: Any) -> Any:
-        if len(args) == len(current) or "memory" in kwargs:
-            return call(method, self, *args, **kwargs)
+        if len(args) == len(current) or "memory" in kwargs or "state" in kwargs:
+            return call(method, self, *args, **{_KEYWORDS.get(name, name): value for name, value in kwargs.items()})
         return method(self, *args, **kwargs)
 
     vars(dispatch)["__signature__"] = _signature(current)
     return dispatch
 
 
-def _transform(method: Function, stage: object, value: Any, turn: Any, memory: Any) -> tuple[Any, Any]:
+def _transform(method: Function, stage: object, value: Any, context: Any, state: Any) -> tuple[Any, Any]:
     # In 0.1.0 all stages of a party shared one key per round; keeping it keeps the results bit for bit.
-    return method(stage, value, turn.draws.party.rng("stage", turn.draws.round)), memory
+    return method(stage, value, context.draws.party.rng("stage", context.draws.round)), state
 
 
-async def _contribute(method: Function, stage: object, me: Any, to: str, occasion: Any, value: Any, memory: Any) -> Any:
-    await method(stage, me, to, occasion.round, value)
-    return memory
+async def _contribute(method: Function, stage: object, me: Any, to: str, context: Any, value: Any, state: Any) -> Any:
+    await method(stage, me, to, context.round, value)
+    return state
 
 
-def _collect(method: Function, stage: object, me: Any, gathering: Any, memory: Any) -> Any:
-    return method(stage, me, gathering)
+def _collect(method: Function, stage: object, me: Any, request: Any, state: Any) -> Any:
+    return method(stage, me, request)
 
 
 def _adapt_client_stage(kind: Any) -> None:
@@ -120,7 +122,7 @@ def _adapt_client_stage(kind: Any) -> None:
 
 
 def _accept_former_call(kind: Any, name: str, former_call: Function) -> None:
-    """Make a built-in method pass calls without ``memory`` to ``former_call``."""
+    """Make a built-in method pass calls without ``state`` to ``former_call``."""
     method = getattr(kind, name)
     former, current = _PARAMETERS[name]
 
@@ -138,34 +140,60 @@ def _accept_former_call(kind: Any, name: str, former_call: Function) -> None:
 
 
 def _dispatcher(name: str, method: Function, call_former: Function) -> Function:
-    # These run once per client and round. With explicit parameters CPython inlines both calls; *args would not allow that.
-    def transform(self: Any, value: Any, turn: Any = _MISSING, memory: Any = _MISSING, *, rng: Any = _MISSING) -> Any:
-        if memory is not _MISSING:
-            return method(self, value, turn, memory)
-        return call_former(self, value, turn if rng is _MISSING else rng)
+    # The first two run once per client and round. With explicit parameters CPython inlines both calls; *args would not allow that.
+    # They take the keywords of every release themselves, which saves the call of the wrapper that hansa.core.renames adds.
+    unwrapped: Function = vars(method)["__wrapped__"]
+
+    def transform(
+        self: Any,
+        value: Any,
+        context: Any = _MISSING,
+        state: Any = _MISSING,
+        *,
+        turn: Any = _MISSING,
+        memory: Any = _MISSING,
+        rng: Any = _MISSING,
+    ) -> Any:
+        context = context if turn is _MISSING else turn
+        state = state if memory is _MISSING else memory
+        if state is not _MISSING:
+            return unwrapped(self, value, context, state)
+        return call_former(self, value, context if rng is _MISSING else rng)
 
     def contribute(
         self: Any,
         me: Any,
         to: str,
-        occasion: Any = _MISSING,
+        context: Any = _MISSING,
         value: Any = _MISSING,
-        memory: Any = _MISSING,
+        state: Any = _MISSING,
         *,
+        occasion: Any = _MISSING,
+        memory: Any = _MISSING,
         round: Any = _MISSING,
     ) -> Any:
-        if memory is not _MISSING:
-            return method(self, me, to, occasion, value, memory)
-        return call_former(self, me, to, occasion if round is _MISSING else round, value)
+        context = context if occasion is _MISSING else occasion
+        state = state if memory is _MISSING else memory
+        if state is not _MISSING:
+            return unwrapped(self, me, to, context, value, state)
+        return call_former(self, me, to, context if round is _MISSING else round, value)
 
-    def collect(self: Any, me: Any, gathering: Any, memory: Any = _MISSING) -> Any:
-        if memory is _MISSING:
-            return call_former(self, me, gathering)
-        return method(self, me, gathering, memory)
+    def collect(
+        self: Any,
+        me: Any,
+        request: Any = _MISSING,
+        state: Any = _MISSING,
+        *,
+        gathering: Any = _MISSING,
+        memory: Any = _MISSING,
+    ) -> Any:
+        request = request if gathering is _MISSING else gathering
+        state = state if memory is _MISSING else memory
+        if state is not _MISSING:
+            return method(self, me, request, state)
+        return call_former(self, me, request)
 
-    if name == "contribute":
-        return contribute
-    return collect if name == "collect" else transform
+    return {"contribute": contribute, "collect": collect}.get(name, transform)
 
 
 @cache
@@ -184,7 +212,7 @@ def _require_stateless(pipeline: object) -> list[Any]:
         if not _is_stateless(part):
             raise ConfigError(
                 f"'{type(part).__name__}' needs the round's context and its own state, which a call in the form of"
-                " 0.1.0 lacks; pass the RoundContext and memory, or use clip and mean"
+                " 0.1.0 lacks; pass the RoundContext and the state, or use clip and mean"
             )
 
     return parts
@@ -232,8 +260,8 @@ def adapt_clip(module: ModuleType) -> None:
 
 
 def adapt_mean(module: ModuleType) -> None:
-    """Adapt ``Averaging``."""
-    _accept_former_aggregation_calls(module.Averaging)
+    """Adapt ``WeightedMean``."""
+    _accept_former_aggregation_calls(module.WeightedMean)
 
 
 def adapt_pipeline(module: ModuleType) -> None:
@@ -253,7 +281,7 @@ def adapt_pipeline(module: ModuleType) -> None:
 def _allow_asynchronous_server_stages(pipeline: Any) -> None:
     """Run former server stages where contributions belong to several rounds, as in FedBuff; they get the latest round's key."""
     current_collect = pipeline.collect
-    current_simultaneous = pipeline.simultaneous.fget
+    current_simultaneous = pipeline.needs_synchronous_rounds.fget
 
     def has_only_former_server_stages(self: Any) -> bool:
         return _is_former(self.parts[-1]) and all(map(_is_stateless, self.parts))
@@ -265,9 +293,9 @@ def _allow_asynchronous_server_stages(pipeline: Any) -> None:
         return current_collect(self, me, gathering, memory)
 
     pipeline.collect = collect
-    pipeline.simultaneous = property(
+    pipeline.simultaneous = pipeline.needs_synchronous_rounds = property(
         lambda self: current_simultaneous(self) and not has_only_former_server_stages(self),
-        doc=pipeline.simultaneous.__doc__,
+        doc=pipeline.needs_synchronous_rounds.__doc__,
     )
 
 
@@ -339,6 +367,6 @@ def _check_flow(parts: Sequence[Any], names: Sequence[str]) -> None:
         if form not in flow:
             takes = " or ".join(FORMS[accepted] for accepted in flow)  # type: ignore[index]
             raise ConfigError(
-                f"'{name}' cannot follow {giver}: it takes {takes}, but {giver} gives {FORMS[form]}; {part.needs}"
+                f"'{name}' cannot follow {giver}: it takes {takes}, but {giver} gives {FORMS[form]}; {part.ordering_hint}"
             )
         form, giver = flow[form], f"'{name}'"  # type: ignore[assignment]

@@ -107,7 +107,7 @@ METHOD_KEYWORDS: Final = {
 """The parameters that were renamed together with one of the :data:`METHODS`."""
 
 ATTRIBUTES: Final = {
-    "hansa.core.protocol:Role": {"many": "several"},
+    "hansa.core.protocol:Role": {"many": "multi_party"},
     "hansa.deployment.hub.hub:Hub": {"founder": "operator_renewal", "host": "supervisor", "power": "power_loss"},
     "hansa.deployment.node.node:Node": {"host": "supervisor", "power": "power_loss", "works": "runs"},
     "hansa.deployment.process.metrics:Metrics": {"worker_restarts": "workers_lost"},

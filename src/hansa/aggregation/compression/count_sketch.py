@@ -60,7 +60,7 @@ class CountSketch(Projection[V]):
     rows: int = 1
     seed: int = 0
 
-    needs: ClassVar[str] = "it sketches an individual party's update"
+    ordering_hint: ClassVar[str] = "it sketches an individual party's update"
     effect: ClassVar[str] = (
         "each update is sent as a Count Sketch of {fraction:g} times its size; the server applies the top {keep:g} fraction"
         " of the mean's coordinates and accumulates the rest for the next round"
@@ -97,8 +97,8 @@ class CountSketch(Projection[V]):
     def length(self, size: int) -> int:
         return self.rows * math.ceil(share_of(size, self.fraction) / self.rows)
 
-    def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[V, StageState]:
-        vector, statistics = split_update(value, turn, NOTHING)
+    def on_client(self, value: V, context: StageContext, state: StageState) -> tuple[V, StageState]:
+        vector, statistics = split_update(value, context, NOTHING)
         update = unwrap_update(value)
         delta = Tensor(np.concatenate([self._sketch(vector), statistics]))
         result: Any = Update(delta, update.weight, update.scalars)
@@ -108,8 +108,8 @@ class CountSketch(Projection[V]):
 
         return result, NOTHING
 
-    def restore(self, short: Array, size: int, round: int, memory: StageState) -> tuple[Array, StageState]:
-        table = short + memory[_RESIDUAL_KEY].array if _RESIDUAL_KEY in memory else short
+    def restore(self, short: Array, size: int, round: int, state: StageState) -> tuple[Array, StageState]:
+        table = short + state[_RESIDUAL_KEY].array if _RESIDUAL_KEY in state else short
         rows = zip(table.reshape(self.rows, -1), self._iter_hashes(size), strict=True)
         estimates = np.median([row[buckets] * signs for row, (buckets, signs) in rows], axis=0) * math.sqrt(self.rows)
         k = share_of(size, self.keep)

@@ -36,8 +36,8 @@ _RESIDUAL_KEY = "left"
 _STATISTICS_KEY = "statistics"
 
 
-def split_update(value: Single, turn: StageContext, memory: StageState) -> tuple[Array, Array]:
-    """Split an update into its trainable coordinates, plus any residual in ``memory``, and its running statistics.
+def split_update(value: Single, context: StageContext, state: StageState) -> tuple[Array, Array]:
+    """Split an update into its trainable coordinates, plus any residual in ``state``, and its running statistics.
 
     Raises:
         NonFinite: the update contains NaN or infinity.
@@ -46,12 +46,12 @@ def split_update(value: Single, turn: StageContext, memory: StageState) -> tuple
     if not delta.finite():
         raise NonFinite("the update holds NaN or infinity", remedy="lower the learning rate or check the data")
 
-    layout = turn.occasion.params.layout
+    layout = context.occasion.params.layout
     n_trainable = delta.array.size - (layout.size - layout.trained)
     trainable = delta.array[:n_trainable]
     statistics = delta.array[n_trainable:]
 
-    return trainable + memory[_RESIDUAL_KEY].array if _RESIDUAL_KEY in memory else trainable, statistics
+    return trainable + state[_RESIDUAL_KEY].array if _RESIDUAL_KEY in state else trainable, statistics
 
 
 def clip_to_bound(vector: Array, value: Single) -> Array:
@@ -70,15 +70,15 @@ def bound_after(before: float | None, factor: float = 1.0) -> float | None:
     return None if before is None else before * factor * _ROUNDING_SLACK
 
 
-def compute_residual(vector: Array, sent: Array, turn: StageContext) -> StageState:
+def compute_residual(vector: Array, sent: Array, context: StageContext) -> StageState:
     """Return the stage state that holds the residual: ``vector`` minus what the aggregator decodes from ``sent``."""
-    return {_RESIDUAL_KEY: Tensor(vector - cast_to_model_dtype(sent, turn).array)}
+    return {_RESIDUAL_KEY: Tensor(vector - cast_to_model_dtype(sent, context).array)}
 
 
-def build_encoded(value: V, parts: Mapping[str, Tensor], statistics: Array, turn: StageContext) -> Encoded[V]:
+def build_encoded(value: V, parts: Mapping[str, Tensor], statistics: Array, context: StageContext) -> Encoded[V]:
     """Build an encoded update from ``parts``, which encode the trainable coordinates, and the running statistics."""
     update = unwrap_update(value)
-    uncompressed = {_STATISTICS_KEY: cast_to_model_dtype(statistics, turn)} if statistics.size else {}
+    uncompressed = {_STATISTICS_KEY: cast_to_model_dtype(statistics, context)} if statistics.size else {}
     return Encoded({**parts, **uncompressed}, update.weight, update.scalars)
 
 
@@ -132,9 +132,9 @@ def expand_buckets(values: Array, size: int) -> Array:
     return np.repeat(values, BUCKET)[:size]
 
 
-def cast_to_model_dtype(values: Array, turn: StageContext) -> Tensor:
+def cast_to_model_dtype(values: Array, context: StageContext) -> Tensor:
     """Cast values to the dtype in which the model is sent."""
-    return Tensor(values).cast(dtype_of(turn.occasion.params.layout.dtype))
+    return Tensor(values).cast(dtype_of(context.occasion.params.layout.dtype))
 
 
 def unwrap_update(value: Single) -> Update:

@@ -53,9 +53,9 @@ class PowerSGD(Codec[V, Encoded[V]]):
 
     rank: int = 2
 
-    needs: ClassVar[str] = "it factorizes the weight matrices of an individual party's update"
+    ordering_hint: ClassVar[str] = "it factorizes the weight matrices of an individual party's update"
     effect: ClassVar[str] = "each weight matrix's update is sent as a rank-{rank} approximation, with error feedback"
-    remembers: ClassVar[bool] = True
+    is_stateful: ClassVar[bool] = True
     shaped: ClassVar[bool] = True
 
     biased: ClassVar[bool] = True
@@ -69,33 +69,36 @@ class PowerSGD(Codec[V, Encoded[V]]):
         """Return the L2 bound on the output, given that on the input."""
         return bound_after(before)
 
-    def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[Encoded[V], StageState]:
-        vector, statistics = split_update(value, turn, memory)
+    def on_client(self, value: V, context: StageContext, state: StageState) -> tuple[Encoded[V], StageState]:
+        vector, statistics = split_update(value, context, state)
         clipped = clip_to_bound(vector, value)
 
-        matrices, rest = _find_matrices(turn.occasion.params.layout, vector.size, self.rank)
-        if "q" in memory:
-            q_init = memory["q"].array
+        matrices, rest = _find_matrices(context.occasion.params.layout, vector.size, self.rank)
+        if "q" in state:
+            q_init = state["q"].array
         else:
             count = self.rank * sum(columns for _, _, columns in matrices)
-            q_init = turn.draws.public.generator().standard_normal(count).astype(vector.dtype)
+            q_init = context.draws.public.generator().standard_normal(count).astype(vector.dtype)
 
         factors: list[tuple[Array, Array]] = []
         for (span, rows, columns), q_start in zip(
             matrices, _split_factors(q_init, matrices, 2, self.rank), strict=True
         ):
             matrix = clipped[span].reshape(rows, columns)
-            left = cast_to_model_dtype(np.linalg.qr(matrix @ q_start)[0], turn).array
-            factors.append((left.ravel(), cast_to_model_dtype(matrix.T @ left, turn).array.ravel()))
+            left = cast_to_model_dtype(np.linalg.qr(matrix @ q_start)[0], context).array
+            factors.append((left.ravel(), cast_to_model_dtype(matrix.T @ left, context).array.ravel()))
 
         p = np.concatenate([vector[:0], *(left for left, _ in factors)])
         q = np.concatenate([vector[:0], *(right for _, right in factors)])
         parts = {
-            name: cast_to_model_dtype(array, turn) for name, array in (("p", p), ("q", q), ("rest", clipped[rest]))
+            name: cast_to_model_dtype(array, context) for name, array in (("p", p), ("q", q), ("rest", clipped[rest]))
         }
         sent = self._reconstruct(p, q, parts["rest"].array, matrices, rest)
 
-        return build_encoded(value, parts, statistics, turn), {**compute_residual(vector, sent, turn), "q": Tensor(q)}
+        return build_encoded(value, parts, statistics, context), {
+            **compute_residual(vector, sent, context),
+            "q": Tensor(q),
+        }
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
         if expected.layout is None:

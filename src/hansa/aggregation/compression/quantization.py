@@ -55,7 +55,7 @@ class Quantize(Codec[V, Encoded[V]]):
     bits: int = 8
     rotate: bool = False
 
-    needs: ClassVar[str] = "it quantizes an individual party's update"
+    ordering_hint: ClassVar[str] = "it quantizes an individual party's update"
     effect: ClassVar[str] = (
         "each coordinate is quantized to {bits} bits with stochastic rounding, which may push the norm above a clip bound"
     )
@@ -80,15 +80,15 @@ class Quantize(Codec[V, Encoded[V]]):
         # Each coordinate's error is below one step, which is 2 / steps times the largest magnitude in its bucket.
         return bound_after(before, 1 + 2 / self.steps * math.sqrt(BUCKET))
 
-    def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[Encoded[V], StageState]:
-        trained, statistics = split_update(value, turn, NOTHING)
+    def on_client(self, value: V, context: StageContext, state: StageState) -> tuple[Encoded[V], StageState]:
+        trained, statistics = split_update(value, context, NOTHING)
         if self.rotate:
-            trained = hadamard.rotate(trained, _derive_rotation_key(turn.occasion.round))
+            trained = hadamard.rotate(trained, _derive_rotation_key(context.occasion.round))
 
         max_abs = np.maximum.reduceat(np.abs(trained), np.arange(0, trained.size, BUCKET)).astype(np.float32)
-        codes = self._round_stochastically(trained, max_abs, turn.draws.public.generator())
+        codes = self._round_stochastically(trained, max_abs, context.draws.public.generator())
         parts = {"codes": Tensor(pack_codes(codes, self.bits)), "scales": Tensor(max_abs)}
-        return build_encoded(value, parts, statistics, turn), NOTHING
+        return build_encoded(value, parts, statistics, context), NOTHING
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
         size = expected.trained

@@ -47,7 +47,7 @@ class RandomK(Projection[V]):
     error_feedback: bool = False
     seed: int = 0
 
-    needs: ClassVar[str] = "it sparsifies an individual party's update"
+    ordering_hint: ClassVar[str] = "it sparsifies an individual party's update"
     effect: ClassVar[str] = (
         "only a random fraction {fraction:g} of the coordinates is sent, the same for every party and redrawn each round;"
         " without error feedback they are rescaled, so a clip bound grows by a factor of 1 / share"
@@ -59,7 +59,7 @@ class RandomK(Projection[V]):
             raise ConfigError(f"random_k: fraction must be above 0 and at most 1, not {self.fraction}")
 
     @property
-    def remembers(self) -> bool:
+    def is_stateful(self) -> bool:
         """Whether clients keep state between rounds."""
         return self.error_feedback
 
@@ -72,9 +72,9 @@ class RandomK(Projection[V]):
     def length(self, size: int) -> int:
         return share_of(size, self.fraction)
 
-    def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[V, StageState]:
-        vector, statistics = split_update(value, turn, memory)
-        indices, segment_lengths = self._sample_indices(vector.size, turn.occasion.round)
+    def on_client(self, value: V, context: StageContext, state: StageState) -> tuple[V, StageState]:
+        vector, statistics = split_update(value, context, state)
+        indices, segment_lengths = self._sample_indices(vector.size, context.occasion.round)
         values = vector[indices] if self.error_feedback else vector[indices] * segment_lengths.astype(vector.dtype)
         update = unwrap_update(value)
 
@@ -89,9 +89,9 @@ class RandomK(Projection[V]):
 
         sent = np.zeros_like(vector)
         sent[indices] = unwrap_update(result).delta.array[: indices.size]
-        return result, compute_residual(vector, sent, turn)
+        return result, compute_residual(vector, sent, context)
 
-    def restore(self, short: Array, size: int, round: int, memory: StageState) -> tuple[Array, StageState]:
+    def restore(self, short: Array, size: int, round: int, state: StageState) -> tuple[Array, StageState]:
         vector = np.zeros(size, short.dtype)
         vector[self._sample_indices(size, round)[0]] = short
         return vector, NOTHING

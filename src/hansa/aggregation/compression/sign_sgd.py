@@ -48,9 +48,9 @@ THREAT_MODEL: Final = ThreatModel(
 class SignSGD(Codec[V, Encoded[V]]):
     """Scaled signSGD with error feedback. See :func:`signsgd`."""
 
-    needs: ClassVar[str] = "it takes the signs of an individual party's update"
+    ordering_hint: ClassVar[str] = "it takes the signs of an individual party's update"
     effect: ClassVar[str] = "only the sign of each coordinate and a scale per bucket are sent, with error feedback"
-    remembers: ClassVar[bool] = True
+    is_stateful: ClassVar[bool] = True
 
     biased: ClassVar[bool] = True
 
@@ -58,16 +58,16 @@ class SignSGD(Codec[V, Encoded[V]]):
         """Return the L2 bound on the output, given that on the input."""
         return bound_after(before)
 
-    def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[Encoded[V], StageState]:
-        vector, statistics = split_update(value, turn, memory)
+    def on_client(self, value: V, context: StageContext, state: StageState) -> tuple[Encoded[V], StageState]:
+        vector, statistics = split_update(value, context, state)
         starts = np.arange(0, vector.size, BUCKET)
         sums = np.add.reduceat(np.abs(clip_to_bound(vector, value)), starts)
         means = (sums / np.minimum(BUCKET, vector.size - starts)).astype(np.float32)
         negative = np.signbit(vector)
         parts = {"signs": Tensor(np.packbits(negative)), "scales": Tensor(means)}
 
-        return build_encoded(value, parts, statistics, turn), compute_residual(
-            vector, _scale_signs(negative, means), turn
+        return build_encoded(value, parts, statistics, context), compute_residual(
+            vector, _scale_signs(negative, means), context
         )
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:

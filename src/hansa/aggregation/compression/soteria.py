@@ -46,7 +46,7 @@ class Soteria(ClientStage[Update, Update]):
     fraction: float = 0.2
     layer: str = ""
 
-    needs: ClassVar[str] = "it prunes a tensor of a party's raw update, so it must come before all other stages"
+    ordering_hint: ClassVar[str] = "it prunes a tensor of a party's raw update, so it must come before all other stages"
     effect: ClassVar[str] = (
         "each party zeroes the {fraction:.0%} of one dense layer's columns with the largest norms;"
         " this gives no formal guarantee"
@@ -64,9 +64,9 @@ class Soteria(ClientStage[Update, Update]):
         """The layer groups that the stage reads from the layout."""
         return ("transposed",) if self.layer else ("first_dense", "transposed")
 
-    def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Update, StageState]:
-        trainable, statistics = split_update(value, turn, {})
-        layout = turn.occasion.params.layout
+    def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
+        trainable, statistics = split_update(value, context, {})
+        layout = context.occasion.params.layout
         pruned = np.concatenate([trainable, statistics])
         name = self.layer or find_first_dense_layer(layout)
         columns = layout.views(pruned)[name]
@@ -80,7 +80,7 @@ class Soteria(ClientStage[Update, Update]):
 
         squared_norms = np.square(columns, dtype=np.float64).sum(0)
         columns[:, np.argsort(-squared_norms, kind="stable")[: share_of(len(squared_norms), self.fraction)]] = 0
-        return Update(Tensor(pruned).cast(value.delta.dtype), value.weight, value.scalars), memory
+        return Update(Tensor(pruned).cast(value.delta.dtype), value.weight, value.scalars), state
 
 
 def find_first_dense_layer(layout: Layout) -> str:

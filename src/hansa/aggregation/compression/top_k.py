@@ -51,11 +51,11 @@ class TopK(Codec[V, Encoded[V]]):
 
     fraction: float
 
-    needs: ClassVar[str] = "it sparsifies an individual party's update"
+    ordering_hint: ClassVar[str] = "it sparsifies an individual party's update"
     effect: ClassVar[str] = (
         "only the top {fraction:g} fraction of coordinates by magnitude is sent, with error feedback"
     )
-    remembers: ClassVar[bool] = True
+    is_stateful: ClassVar[bool] = True
 
     @property
     def sparsifies(self) -> bool:
@@ -71,8 +71,8 @@ class TopK(Codec[V, Encoded[V]]):
         """Return the L2 bound on the output, given that on the input."""
         return bound_after(before)
 
-    def on_client(self, value: V, turn: StageContext, memory: StageState) -> tuple[Encoded[V], StageState]:
-        vector, statistics = split_update(value, turn, memory)
+    def on_client(self, value: V, context: StageContext, state: StageState) -> tuple[Encoded[V], StageState]:
+        vector, statistics = split_update(value, context, state)
         clipped = clip_to_bound(vector, value)
         k = share_of(vector.size, self.fraction)
         indices = np.sort(np.argpartition(np.abs(clipped), vector.size - k)[vector.size - k :])
@@ -81,10 +81,10 @@ class TopK(Codec[V, Encoded[V]]):
         parts = {
             "counts": Tensor(np.bincount(indices // _SEGMENT, minlength=-(-vector.size // _SEGMENT)).astype("<u4")),
             "places": Tensor((indices % _SEGMENT).astype("<u2")),
-            "values": cast_to_model_dtype(sent[indices], turn),
+            "values": cast_to_model_dtype(sent[indices], context),
         }
 
-        return build_encoded(value, parts, statistics, turn), compute_residual(vector, sent, turn)
+        return build_encoded(value, parts, statistics, context), compute_residual(vector, sent, context)
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
         size = expected.trained

@@ -43,7 +43,7 @@ class Zstd(Packing[V]):
 
     level: int = 3
 
-    needs: ClassVar[str] = "raw floats barely compress; put 'quantize' or another codec first"
+    ordering_hint: ClassVar[str] = "raw floats barely compress; put 'quantize' or another codec first"
     effect: ClassVar[str] = "the encoded update is compressed losslessly with Zstandard"
 
     def __post_init__(self) -> None:
@@ -52,7 +52,7 @@ class Zstd(Packing[V]):
             raise ConfigError(f"zstd: level must be from 1 to 22, not {self.level}")
         _import_zstandard()
 
-    def on_client(self, value: Encoded[V], turn: StageContext, memory: StageState) -> tuple[Encoded[V], StageState]:
+    def on_client(self, value: Encoded[V], context: StageContext, state: StageState) -> tuple[Encoded[V], StageState]:
         packed = _import_zstandard().ZstdCompressor(level=self.level).compress(encode(Parts(dict(value.parts))))
         return Encoded({"zstd": Tensor(np.frombuffer(packed, np.uint8))}, value.weight, value.scalars), NOTHING
 

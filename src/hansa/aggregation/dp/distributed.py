@@ -60,7 +60,7 @@ class DistributedNoise(Codec[Bounded, Discretized]):
 
     noise_multiplier: float
 
-    needs: ClassVar[str] = "noise is calibrated to the clip norm, so clip first"
+    ordering_hint: ClassVar[str] = "noise is calibrated to the clip norm, so clip first"
     effect: ClassVar[str] = (
         "distributed DP: each client adds a share of noise of {noise_multiplier:g} times the clip norm, so the sum"
         " carries the full noise before it is unmasked"
@@ -82,10 +82,10 @@ class DistributedNoise(Codec[Bounded, Discretized]):
         """Return the L2 bound on the output, given that on the input."""
         return before
 
-    def on_client(self, value: Bounded, turn: StageContext, memory: StageState) -> tuple[Discretized, StageState]:
-        require_bounded(self.called, turn.occasion)
+    def on_client(self, value: Bounded, context: StageContext, state: StageState) -> tuple[Discretized, StageState]:
+        require_bounded(self.called, context.occasion)
         delta = value.update.delta.array
-        secret = turn.draws.secret
+        secret = context.draws.secret
         if not np.isfinite(delta).all():
             raise NonFinite("the update contains NaN or infinity", remedy="lower the learning rate or check the data")
 
@@ -93,7 +93,7 @@ class DistributedNoise(Codec[Bounded, Discretized]):
         codes, sensitivity = round_conditionally(
             delta.astype(np.float64) * (levels / value.bound), levels, subkey(secret, "rounding")
         )
-        std = self.noise_multiplier * sensitivity / math.sqrt(turn.honest)
+        std = self.noise_multiplier * sensitivity / math.sqrt(context.honest)
         if std > _MAX_STD:
             raise ConfigError(
                 f"{self.called}: noise_multiplier = {self.noise_multiplier:g} makes each client's noise share too large"
@@ -101,7 +101,7 @@ class DistributedNoise(Codec[Bounded, Discretized]):
             )
 
         codes += self.share(subkey(secret, "noise"), delta.size, std**2)
-        return Discretized(Tensor(codes.astype(np.int32))), memory
+        return Discretized(Tensor(codes.astype(np.int32))), state
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
         return Tensor(parts["sum"].array / np.float64(self._count_levels(expected.size)))
@@ -124,9 +124,9 @@ class Skellam(DistributedNoise):
 
     called: ClassVar[str] = "skellam"
 
-    def guarantee(self) -> events.Skellam:
+    def guarantee(self) -> events.SkellamEvent:
         """Return the privacy event of one release, before amplification by sampling."""
-        return events.Skellam(self.noise_multiplier, self._min_levels, rdp_only=self.rdp_only)
+        return events.SkellamEvent(self.noise_multiplier, self._min_levels, rdp_only=self.rdp_only)
 
     def share(self, key: bytes, size: int, variance: float) -> npt.NDArray[np.int64]:
         return discrete_sampling.skellam(key, size, variance)
@@ -139,9 +139,9 @@ class DiscreteGaussian(DistributedNoise):
 
     called: ClassVar[str] = "discrete_gaussian"
 
-    def guarantee(self) -> events.DiscreteGaussian:
+    def guarantee(self) -> events.DiscreteGaussianEvent:
         """Return the privacy event of one release, before amplification by sampling."""
-        return events.DiscreteGaussian(self.noise_multiplier, self._min_levels)
+        return events.DiscreteGaussianEvent(self.noise_multiplier, self._min_levels)
 
     def share(self, key: bytes, size: int, variance: float) -> npt.NDArray[np.int64]:
         if variance < discrete_sampling.MIN_SUMMABLE_VARIANCE:

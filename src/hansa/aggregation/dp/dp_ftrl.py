@@ -47,7 +47,7 @@ class DPFTRL(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
     noise_multiplier: float
     correlation: Correlation
 
-    needs: ClassVar[str] = "noise is calibrated to the clip norm, so clip before the aggregation"
+    ordering_hint: ClassVar[str] = "noise is calibrated to the clip norm, so clip before the aggregation"
     effect: ClassVar[str] = (
         "DP-FTRL: the server adds Gaussian noise of {noise_multiplier:g} times the clip norm to the sum; most of it"
         " cancels in later rounds, by {correlation}"
@@ -61,36 +61,36 @@ class DPFTRL(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
         return events.Correlated(self.noise_multiplier, self.correlation)
 
     def check(self, terms: Terms) -> None:
-        if terms.drawing != "turns":
+        if terms.sampling != "turns":
             raise ConfigError(
                 "dp_ftrl: DP-FTRL needs a minimum separation between a client's participations;"
                 " set sampling = 'round_robin' with over_selection = 1, or use 'gaussian'"
             )
 
     def on_server(
-        self, value: Mean[Bounded] | Mean[Encoded[Bounded]], turn: StageContext, memory: StageState
+        self, value: Mean[Bounded] | Mean[Encoded[Bounded]], context: StageContext, state: StageState
     ) -> tuple[Noised, StageState]:
-        require_bounded("dp_ftrl", turn.occasion)
+        require_bounded("dp_ftrl", context.occasion)
         if value.bound is None or value.share is None:
             raise ConfigError("dp_ftrl: this protocol does not declare its expected cohort size")
 
-        state = {name: tensor.array for name, tensor in memory.items()}
-        last_round = int(state.pop(_ROUND, np.zeros(1))[0])
+        new_state = {name: tensor.array for name, tensor in state.items()}
+        last_round = int(new_state.pop(_ROUND, np.zeros(1))[0])
         noise = np.zeros(value.delta.size)
-        secret = turn.draws.secret
+        secret = context.draws.secret
         normals = (normal(subkey(secret, "draw", index), noise.size) for index in count())
 
         # A round without an aggregate still advances the correlation; its noise is added to the next aggregate.
-        for round in range(last_round + 1, turn.occasion.round + 1):
-            round_noise, state = self.correlation.step(normals, round, state)
+        for round in range(last_round + 1, context.occasion.round + 1):
+            round_noise, new_state = self.correlation.step(normals, round, new_state)
             noise += round_noise
 
         # The state holds noise in units of the clip norm, so the clip norm may change between rounds.
         delta = add_noise_on_grid(value.delta, self.noise_multiplier * value.bound * value.share, noise)
-        next_state = {name: Tensor(array) for name, array in state.items()}
+        next_state = {name: Tensor(array) for name, array in new_state.items()}
 
         return Noised(replace(value, delta=delta, scalars={})), next_state | {
-            _ROUND: Tensor(np.array([turn.occasion.round]))
+            _ROUND: Tensor(np.array([context.occasion.round]))
         }
 
 

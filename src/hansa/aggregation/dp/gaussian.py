@@ -39,25 +39,25 @@ class Gaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
 
     noise_multiplier: float
 
-    needs: ClassVar[str] = "noise is calibrated to the clip norm, so clip before the aggregation"
+    ordering_hint: ClassVar[str] = "noise is calibrated to the clip norm, so clip before the aggregation"
     effect: ClassVar[str] = "the server adds Gaussian noise of {noise_multiplier:g} times the clip norm to the sum"
 
     def __post_init__(self) -> None:
         check_multiplier("gaussian", self.noise_multiplier)
 
-    def guarantee(self) -> events.Gaussian:
+    def guarantee(self) -> events.GaussianEvent:
         """Return the privacy event of one release, before amplification by sampling."""
-        return events.Gaussian(self.noise_multiplier)
+        return events.GaussianEvent(self.noise_multiplier)
 
     def on_server(
-        self, value: Mean[Bounded] | Mean[Encoded[Bounded]], turn: StageContext, memory: StageState
+        self, value: Mean[Bounded] | Mean[Encoded[Bounded]], context: StageContext, state: StageState
     ) -> tuple[Noised, StageState]:
-        require_bounded("gaussian", turn.occasion)
+        require_bounded("gaussian", context.occasion)
         if value.bound is None or value.share is None:
             raise ConfigError("gaussian: this protocol does not declare its expected cohort size")
 
         std = self.noise_multiplier * value.bound * value.share
-        delta = add_gaussian_noise(value.delta, std, turn.draws.secret)
+        delta = add_gaussian_noise(value.delta, std, context.draws.secret)
         return Noised(replace(value, delta=delta, scalars={})), NOTHING
 
 
@@ -91,14 +91,14 @@ def check_multiplier(name: str, noise_multiplier: float) -> None:
         raise ConfigError(f"{name}: noise_multiplier must be a positive number, not {noise_multiplier}")
 
 
-def require_bounded(name: str, occasion: RoundContext) -> None:
+def require_bounded(name: str, context: RoundContext) -> None:
     """Check that clipping bounds the sensitivity of every coordinate of an update.
 
     Raises:
         ConfigError: the update includes running statistics, which are not clipped.
     """
-    layout = occasion.params.layout
-    if layout.trained < layout.size and not occasion.still:
+    layout = context.params.layout
+    if layout.trained < layout.size and not context.still:
         raise ConfigError(
             f"{name}: clipping does not bound the model's running statistics, so noise cannot protect them; use layers"
             " without them, such as GroupNorm, or keep them local, as FedBN does"

@@ -37,7 +37,7 @@ class LocalMechanism(ClientStage[Bounded, Randomized]):
         called: the stage's name in errors.
     """
 
-    needs: ClassVar[str] = "noise is calibrated to the clip norm, so clip first"
+    ordering_hint: ClassVar[str] = "noise is calibrated to the clip norm, so clip first"
     called: ClassVar[str]
 
     @abstractmethod
@@ -50,22 +50,22 @@ class LocalMechanism(ClientStage[Bounded, Randomized]):
             key: a secret 32-byte seed, used for this vector only.
         """
 
-    def on_client(self, value: Bounded, turn: StageContext, memory: StageState) -> tuple[Randomized, StageState]:
-        require_bounded(self.called, turn.occasion)
-        layout = turn.occasion.params.layout
+    def on_client(self, value: Bounded, context: StageContext, state: StageState) -> tuple[Randomized, StageState]:
+        require_bounded(self.called, context.occasion)
+        layout = context.occasion.params.layout
 
         values = value.update.delta.array
         n_statistics = layout.size - layout.trained
         if n_statistics:  # running statistics stay local; their delta is 0
             delta = np.append(
-                self.randomized(values[:-n_statistics], value.bound, turn.draws.secret),
+                self.randomized(values[:-n_statistics], value.bound, context.draws.secret),
                 np.zeros(n_statistics, values.dtype),
             )
         else:
-            delta = self.randomized(values, value.bound, turn.draws.secret)
+            delta = self.randomized(values, value.bound, context.draws.secret)
 
         # Drop the example count and the loss: the noise does not cover them.
-        return Randomized(Update(Tensor(delta), 1.0, {})), memory
+        return Randomized(Update(Tensor(delta), 1.0, {})), state
 
 
 def check_epsilon(name: str, epsilon: float) -> None:
@@ -91,9 +91,9 @@ class LocalGaussian(LocalMechanism):
     def __post_init__(self) -> None:
         check_multiplier(self.called, self.noise_multiplier)
 
-    def guarantee(self) -> events.Local:
+    def guarantee(self) -> events.LocalDPEvent:
         """Return the privacy event of one client's contribution."""
-        return events.Local(events.Gaussian(self.noise_multiplier))
+        return events.LocalDPEvent(events.GaussianEvent(self.noise_multiplier))
 
     def randomized(self, values: Array, bound: float, key: bytes) -> Array:
         """Return an unbiased, locally differentially private estimate of the values."""

@@ -44,9 +44,9 @@ class PrivUnit(LocalMechanism):
     def __post_init__(self) -> None:
         check_epsilon(self.called, self.epsilon)
 
-    def guarantee(self) -> events.Local:
+    def guarantee(self) -> events.LocalDPEvent:
         """Return the privacy event of one client's contribution."""
-        return events.Local(events.Pure(self.epsilon))
+        return events.LocalDPEvent(events.PureDPEvent(self.epsilon))
 
     def randomized(self, values: Array, bound: float, key: bytes) -> Array:
         """Return an unbiased, locally differentially private estimate of the values."""

@@ -1,7 +1,7 @@
 """Record-level differential privacy: each party applies the Gaussian mechanism to its own sums, accounted in zCDP.
 
 T releases with L2 sensitivity D and noise of standard deviation sigma satisfy rho-zCDP with rho = T D^2 / (2 sigma^2),
-which implies (rho + 2 sqrt(rho log(1 / delta)), delta)-DP. :class:`RowNoise` solves this for sigma.
+which implies (rho + 2 sqrt(rho log(1 / delta)), delta)-DP. :class:`RecordLevelDP` solves this for sigma.
 
 Source: Bun and Steinke, "Concentrated Differential Privacy: Simplifications, Extensions, and Lower Bounds", TCC 2016.
 """
@@ -27,13 +27,13 @@ _MAX_EPSILON: Final = 10.0
 
 @final
 @dataclass(frozen=True)
-class RowNoise:
+class RecordLevelDP:
     """Record-level DP for each party's rows against all other parties, including the server.
 
     *Guarantee*: all sums that a party sends in a run are jointly (``epsilon``, ``delta``)-differentially private under
     adding or removing one of its rows. This relies on no other party: each adds the full noise itself.
 
-    >>> round(RowNoise(epsilon=1.0, delta=1e-6).deviation(reach=1.0, rounds=2), 1)
+    >>> round(RecordLevelDP(epsilon=1.0, delta=1e-6).deviation(reach=1.0, rounds=2), 1)
     7.6
 
     Args:
@@ -48,8 +48,8 @@ class RowNoise:
         coerce_fields(self)
         if importlib.util.find_spec("cryptography") is None:
             raise MissingExtra("record_level_dp", "privacy")
-        validation.positive("RowNoise.epsilon", self.epsilon)
-        validation.in_unit("RowNoise.delta", self.delta, zero=False, one=False)
+        validation.positive("RecordLevelDP.epsilon", self.epsilon)
+        validation.in_unit("RecordLevelDP.delta", self.delta, zero=False, one=False)
 
     @property
     def suffices(self) -> bool:

@@ -12,7 +12,7 @@ from hansa.aggregation.robust.preaggregation.screening import Screen as Screen
 from hansa.aggregation.robust.preaggregation.screening import screen as screen
 from hansa.aggregation.robust.preaggregation.worker_momentum import WorkerMomentum as WorkerMomentum
 from hansa.aggregation.robust.preaggregation.worker_momentum import worker_momentum as worker_momentum
-from hansa.aggregation.robust.round_context import Comparison as Comparison
+from hansa.aggregation.robust.round_context import RuleContext as RuleContext
 from hansa.aggregation.robust.rule import Combined as Combined
 from hansa.aggregation.robust.rule import Rule as Rule
 from hansa.aggregation.robust.rules.bulyan import Bulyan as Bulyan
@@ -51,3 +51,6 @@ from hansa.aggregation.robust.vectors import Vectors as Vectors
 
 # Names of 0.2.0
 fl_trust = fltrust
+
+# Names of 0.3.0
+Comparison = RuleContext

@@ -7,18 +7,21 @@ from collections.abc import Sequence
 from typing import ClassVar, Final
 
 from hansa.aggregation.robust.mixing import M
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.vectors import Vectors
 from hansa.core.codes import Code
 from hansa.core.pipeline import ClientStage, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import StageState, Verdict
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import FILTER
 from hansa.core.tensor import Array
 from hansa.core.update import Mixed
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.aggregation.robust.rule")
 
 
+@keep_former_names(FILTER)
 class Filter(ClientStage[M, Mixed]):
     """Base class of filters, which accept or exclude each update based on the current round and their own state.
 
@@ -27,26 +30,26 @@ class Filter(ClientStage[M, Mixed]):
             projection, which may change from round to round.
     """
 
-    needs: ClassVar[str] = "the aggregator excludes individual updates, so a robust rule must follow"
+    ordering_hint: ClassVar[str] = "the aggregator excludes individual updates, so a robust rule must follow"
     spans_rounds: ClassVar[bool] = False
 
     @abstractmethod
-    def flaws(self, vectors: Vectors, given: Comparison) -> Sequence[str]:
+    def flaws(self, vectors: Vectors, context: RuleContext) -> Sequence[str]:
         """Return the reason for excluding each update, or an empty string to accept it."""
 
-    def find_exclusions(self, vectors: Vectors, given: Comparison) -> Sequence[Code | str]:
+    def find_exclusions(self, vectors: Vectors, context: RuleContext) -> Sequence[Code | str]:
         """Return what :meth:`flaws` does, but with a code in place of each reason that has one."""
-        return self.flaws(vectors, given)
+        return self.flaws(vectors, context)
 
     @abstractmethod
-    def learn(self, given: Comparison, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
+    def learn(self, context: RuleContext, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
         """Return the filter's state for the next round.
 
         Args:
-            given: the round context that was passed to :meth:`flaws`.
+            context: the round context that was passed to :meth:`flaws`.
             verdicts: the verdict on each contributor.
             aggregate: the trainable coordinates of the round's aggregate.
         """
 
-    def on_client(self, value: M, turn: StageContext, memory: StageState) -> tuple[Mixed, StageState]:
-        return value if isinstance(value, Mixed) else Mixed(value), memory
+    def on_client(self, value: M, context: StageContext, state: StageState) -> tuple[Mixed, StageState]:
+        return value if isinstance(value, Mixed) else Mixed(value), state

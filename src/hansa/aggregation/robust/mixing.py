@@ -20,7 +20,7 @@ M = TypeVar("M", Update, Bounded, Randomized, Encoded[Update], Encoded[Bounded],
 class Mixing(ClientStage[M, Mixed]):
     """Base class of linear pre-aggregation stages. The pipeline must end in a robust rule."""
 
-    needs: ClassVar[str] = "the aggregator mixes individual updates just before a robust rule compares them"
+    ordering_hint: ClassVar[str] = "the aggregator mixes individual updates just before a robust rule compares them"
 
     @abstractmethod
     def coefficients(self, vectors: Vectors, key: Key) -> Floats:
@@ -35,5 +35,5 @@ class Mixing(ClientStage[M, Mixed]):
         """Return the number of output vectors for ``vectors`` inputs."""
         return vectors
 
-    def on_client(self, value: M, turn: StageContext, memory: StageState) -> tuple[Mixed, StageState]:
-        return value if isinstance(value, Mixed) else Mixed(value), memory
+    def on_client(self, value: M, context: StageContext, state: StageState) -> tuple[Mixed, StageState]:
+        return value if isinstance(value, Mixed) else Mixed(value), state

@@ -6,16 +6,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from hansa.core.protocol import StageState
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import RULE_CONTEXT
 from hansa.core.rng import Key
 
 
+@keep_former_names(RULE_CONTEXT)
 @dataclass(frozen=True)
-class Comparison:
+class RuleContext:
     """The round context of a robust rule or filter.
 
     Args:
         parties: the contributors, in the order of their updates.
-        faulty: f, the number of contributors that may be Byzantine.
+        n_byzantine: f, the number of contributors that may be Byzantine.
         key: per-round randomness that only the aggregator knows.
         memory: the stage's state from the previous round.
         round: the round number.
@@ -23,7 +26,7 @@ class Comparison:
     """
 
     parties: Sequence[str]
-    faulty: int
+    n_byzantine: int
     key: Key
     memory: StageState
     round: int = 1

@@ -20,7 +20,7 @@ from hansa.aggregation.contributions import Coded, Contribution, collect_contrib
 from hansa.aggregation.robust.byzantine_count import AUTO, Byzantine, check_byzantine, resolve_byzantine
 from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import Mixing
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config.settings import coerce_fields
 from hansa.core.codes import Code, encode_code
@@ -40,6 +40,8 @@ from hansa.core.protocol import (
     Verdict,
     Withdraw,
 )
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import RULE
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
@@ -80,6 +82,7 @@ class Combined:
     memory: StageState = field(default_factory=dict)
 
 
+@keep_former_names(RULE)
 class Rule(Stage, Aggregation[U, Mean[Update]]):
     """Base class of robust rules: clients send their updates in the clear, and a pure function aggregates them.
 
@@ -88,18 +91,18 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
     median.
     """
 
-    needs: ClassVar[str] = "a robust rule compares individual updates"
+    ordering_hint: ClassVar[str] = "a robust rule compares individual updates"
 
     @abstractmethod
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         """Aggregate one round's updates. Must be a pure function."""
 
-    def faulty(self, contributions: int) -> int:
+    def count_byzantine(self, contributions: int) -> int:
         """Return f for a round with ``contributions`` updates, or 0 if the rule has no ``byzantine`` setting."""
         return 0
 
-    def least(self, faulty: int) -> int:
-        """Return the minimum number of vectors that the rule needs to tolerate ``faulty`` Byzantine ones."""
+    def count_min_updates(self, n_byzantine: int) -> int:
+        """Return the minimum number of vectors that the rule needs to tolerate ``n_byzantine`` Byzantine ones."""
         return 1
 
     @property
@@ -146,7 +149,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
                 )
 
         cohort = terms.cohort if terms.named is None else len(terms.named)
-        if cohort is None or terms.drawing in ("poisson", "any"):
+        if cohort is None or terms.sampling in ("poisson", "any"):
             return  # the cohort size varies, so collect() checks it in every round
 
         quorum = share_of(cohort, terms.quorum)
@@ -161,55 +164,57 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             raise ConfigError(f"{self._explain_shortfall(cohort, mixing)}; increase the cohort or lower 'byzantine'")
         raise ConfigError(f"{problem}; set the protocol's quorum to {math.ceil(100 * min_count / cohort) / 100:g}")
 
-    def _explain_shortfall(self, contributions: int, mixing: Sequence[Mixing[Any]], faulty: int | None = None) -> str:
+    def _explain_shortfall(
+        self, contributions: int, mixing: Sequence[Mixing[Any]], n_byzantine: int | None = None
+    ) -> str:
         """Return an error message if ``contributions`` updates are too few for the rule, else an empty string."""
-        faulty = self.faulty(contributions) if faulty is None else faulty
+        n_byzantine = self.count_byzantine(contributions) if n_byzantine is None else n_byzantine
         vectors = contributions
         for stage in mixing:
             vectors = stage.count(vectors)
 
-        min_vectors = self.least(faulty)
+        min_vectors = self.count_min_updates(n_byzantine)
         if vectors >= min_vectors:
             return ""
 
         after_mixing = f", of which mixing leaves {vectors}" if vectors < contributions else ""
         return (
-            f"{type(self).__name__} needs {min_vectors} updates to tolerate {faulty} Byzantine, but a round may have"
+            f"{type(self).__name__} needs {min_vectors} updates to tolerate {n_byzantine} Byzantine, but a round may have"
             f" {contributions}{after_mixing}"
         )
 
-    async def contribute(self, me: Party, to: str, occasion: RoundContext, value: U, memory: StageState) -> StageState:
-        await send_contribution(me, to, occasion, value.value if isinstance(value, Mixed) else value)
+    async def contribute(self, me: Party, to: str, context: RoundContext, value: U, state: StageState) -> StageState:
+        await send_contribution(me, to, context, value.value if isinstance(value, Mixed) else value)
         return NOTHING
 
-    async def collect(self, me: Party, gathering: CollectRequest, memory: StageState) -> Collected[Mean[Update]]:
+    async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[Update]]:
         buffer = _UpdateBuffer()
-        mixing = _get_mixing_stages(gathering.before)
-        round = max(gathering.invited.values())
-        arrived = await collect_contributions(me, gathering, "uniform", buffer)
-        names = [name for name in gathering.invited if name in buffer.arrays]
+        mixing = _get_mixing_stages(request.before)
+        round = max(request.invited.values())
+        arrived = await collect_contributions(me, request, "uniform", buffer)
+        names = [name for name in request.invited if name in buffer.arrays]
         problem = self._explain_shortfall(len(names), mixing)
         if problem:
             remedy = "invite more parties, raise the deadline, or lower 'byzantine'"
             raise QuorumNotReached(problem, party=me.name, round=round, remedy=remedy)
 
-        vectors = Vectors([buffer.arrays[name] for name in names], gathering.size - gathering.statistics)
+        vectors = Vectors([buffer.arrays[name] for name in names], request.size - request.statistics)
         key = Key.of_secret(me.secret("robust", round))
-        context = Comparison(
+        context = RuleContext(
             parties=names,
-            faulty=self.faulty(len(names)),
+            n_byzantine=self.count_byzantine(len(names)),
             key=key,
-            memory=memory,
+            memory=state,
             round=round,
-            released=await _receive_releases(me, gathering.before),
+            released=await _receive_releases(me, request.before),
         )
 
         # A bound method runs in this process, so the updates are not copied to a worker.
-        combined, verdicts = await me.compute(self._filter_and_combine, vectors, context, gathering.before)
+        combined, verdicts = await me.compute(self._filter_and_combine, vectors, context, request.before)
         scalars = medians([buffer.scalars[name] for name in names])
         mean: Mean[Update] = Mean(combined.delta, float(len(names)), len(names), scalars)
         verdict_by_party = dict(zip(names, verdicts, strict=True))
-        notes, assumed = self._note_auto_assumption(memory, gathering.before, len(names))
+        notes, assumed = self._note_auto_assumption(state, request.before, len(names))
         notes = {
             name: f"excluded because {verdict.reason}" for name, verdict in verdict_by_party.items() if verdict.reason
         } | notes
@@ -224,21 +229,21 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         )
 
     def _note_auto_assumption(
-        self, memory: StageState, before: Sequence[Any], contributions: int
+        self, state: StageState, before: Sequence[Any], contributions: int
     ) -> tuple[dict[str, str], StageState]:
         """Return a note on the f that ``"auto"`` assumes, if it has changed, and the state that records it."""
         if not any(getattr(stage, "byzantine", None) == AUTO for stage in (*before, self)):
             return {}, NOTHING
 
         assumed = Tensor(np.array([resolve_byzantine(AUTO, contributions)], np.int64))
-        if _ASSUMED_KEY in memory and np.array_equal(memory[_ASSUMED_KEY].array, assumed.array):
+        if _ASSUMED_KEY in state and np.array_equal(state[_ASSUMED_KEY].array, assumed.array):
             return {}, {_ASSUMED_KEY: assumed}
 
         note = f"'auto' assumes that {assumed.array[0]} of {contributions} contributors may be Byzantine"
         return {"byzantine": note}, {_ASSUMED_KEY: assumed}
 
     def _filter_and_combine(
-        self, vectors: Vectors, context: Comparison, before: Sequence[Any]
+        self, vectors: Vectors, context: RuleContext, before: Sequence[Any]
     ) -> tuple[Combined, Sequence[Verdict]]:
         """Apply the filters, aggregate the accepted updates, and return the result with a verdict on every update."""
         filters = [stage for stage in before if isinstance(stage, Filter)]
@@ -258,7 +263,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         )
 
         reasons: list[Code | str] = [next(filter(None, candidates), "") for candidates in flaws]
-        if self._explain_shortfall(reasons.count(""), mixing, context.faulty):
+        if self._explain_shortfall(reasons.count(""), mixing, context.n_byzantine):
             # Byzantine clients can make honest ones look like outliers, so all f of them may be among the survivors.
             # If too few survive for the rule to tolerate f, skip filtering in this round.
             reasons = [""] * len(reasons)
@@ -268,13 +273,13 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             for is_excluded in (False, True)
         )
         rule_context = replace(contexts[-1], parties=[context.parties[index] for index in accepted])
-        combined, accepted_distances, used = self._mix_and_combine(vectors.chosen(accepted), rule_context, mixing)
+        combined, accepted_distances, used = self._mix_and_combine(vectors.select(accepted), rule_context, mixing)
         distances = np.empty(len(reasons))
         contributed = np.zeros(len(reasons), bool)
         distances[accepted] = accepted_distances
         contributed[accepted] = used
         if excluded:
-            distances[excluded] = vectors.chosen(excluded).distances_to(combined.delta)
+            distances[excluded] = vectors.select(excluded).distances_to(combined.delta)
 
         verdicts = _make_verdicts(distances, contributed, float(np.median(accepted_distances)), reasons)
         memory = prefix_stage_state(len(filters), combined.memory)
@@ -286,18 +291,18 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         return replace(combined, memory=memory), verdicts
 
     def judged(
-        self, vectors: Vectors, given: Comparison, mixing: Sequence[Mixing[Any]]
+        self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]]
     ) -> tuple[Combined, Sequence[Verdict]]:
         """Mix and aggregate the updates, and return the result with a verdict on each. A pure function."""
-        combined, distances, used = self._mix_and_combine(vectors, given, mixing)
+        combined, distances, used = self._mix_and_combine(vectors, context, mixing)
         return combined, _make_verdicts(distances, used, float(np.median(distances)), [""] * len(distances))
 
     def _mix_and_combine(
-        self, vectors: Vectors, context: Comparison, mixing: Sequence[Mixing[Any]]
+        self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]]
     ) -> tuple[Combined, Floats, npt.NDArray[np.bool_]]:
         """Return the aggregate, each update's distance to it, and a mask of the updates that contribute to it."""
         for number, stage in enumerate(mixing):
-            vectors = vectors.mixed(stage.coefficients(vectors, context.key.child("mixing", number)))
+            vectors = vectors.mix(stage.coefficients(vectors, context.key.child("mixing", number)))
 
         combined = self.combine(vectors, context)
         if vectors.trained < vectors.size:
@@ -328,12 +333,12 @@ class Tolerant(Rule[U]):
         coerce_fields(self)
         check_byzantine(self.called, self.byzantine)
 
-    def faulty(self, contributions: int) -> int:
+    def count_byzantine(self, contributions: int) -> int:
         return resolve_byzantine(self.byzantine, contributions)
 
-    def least(self, faulty: int) -> int:
+    def count_min_updates(self, n_byzantine: int) -> int:
         """Return the minimum number of updates that the rule needs."""
-        return 2 * faulty + 1
+        return 2 * n_byzantine + 1
 
 
 def _make_verdicts(

@@ -13,6 +13,8 @@ from typing import Any, Final, TypeAlias, final
 import numpy as np
 import numpy.typing as npt
 
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import VECTORS
 from hansa.core.tensor import Array, Tensor
 
 Floats: TypeAlias = npt.NDArray[np.float64]
@@ -28,6 +30,7 @@ _MAX_SQUARED_NORM_RATIO: Final = 1e4
 
 
 @final
+@keep_former_names(VECTORS)
 class Vectors:
     """A set of ``count`` vectors: either arrays, or lazy linear combinations of the vectors of ``origin``.
 
@@ -49,7 +52,7 @@ class Vectors:
         self.origin = self
         self.mixing: Floats | None = None
 
-    def mixed(self, mixing: Floats) -> Vectors:
+    def mix(self, mixing: Floats) -> Vectors:
         """Return ``mixing @ self`` without materializing it.
 
         Args:
@@ -61,11 +64,11 @@ class Vectors:
         result.mixing = mixing if self.mixing is None else mixing @ self.mixing
         return result
 
-    def chosen(self, places: Sequence[int]) -> Vectors:
+    def select(self, places: Sequence[int]) -> Vectors:
         """Return the vectors at the indices ``places``."""
         if self.mixing is None:
             return Vectors([self.arrays[index] for index in places], self.trained)
-        return self.mixed(np.eye(self.count)[places])
+        return self.mix(np.eye(self.count)[places])
 
     def products(self, point: Array) -> Floats:
         """Return the inner product of each vector and ``point``, shape (count,)."""
@@ -74,7 +77,7 @@ class Vectors:
             products += block @ point[start : start + block.shape[1]]
         return products if self.mixing is None else self.mixing @ products
 
-    def at(self, places: npt.NDArray[np.int64]) -> Array:
+    def coordinates(self, places: npt.NDArray[np.int64]) -> Array:
         """Return the coordinates ``places`` of every vector, shape (count, len(places))."""
         columns = np.stack([array[places] for array in self.arrays])
         return columns if self.mixing is None else self.mixing @ columns

@@ -43,8 +43,8 @@ def split_roster(me: Party, groups: int, roster: list[str]) -> list[list[str]]:
     return [part for part in parts if part]
 
 
-def per_group(occasion: RoundContext, groups: int) -> RoundContext:
-    """Return ``occasion`` with the planned size of one group as its cohort."""
+def per_group(context: RoundContext, groups: int) -> RoundContext:
+    """Return ``context`` with the planned size of one group as its cohort."""
     if groups == 1:
-        return occasion
-    return replace(occasion, cohort=-(-occasion.cohort // groups))
+        return context
+    return replace(context, cohort=-(-context.cohort // groups))

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final, final
 
 from msgspec.structs import replace
 
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import Tolerant, medians
 from hansa.aggregation.robust.vectors import Vectors
 from hansa.aggregation.secure.groups import per_group, split_role, split_roster
@@ -63,7 +63,9 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     max_colluding_fraction: float = 0.2
     bits: int = 32
 
-    needs: ClassVar[str] = "the server cannot check an update that it does not see, so each must be clipped first"
+    ordering_hint: ClassVar[str] = (
+        "the server cannot check an update that it does not see, so each must be clipped first"
+    )
     effect: ClassVar[str] = (
         "secure aggregation within {groups} fixed groups: the server learns the mean of each group, of at least {min_group_size}"
         " clients, and no individual update, even if {max_colluding_fraction:.0%} of the planned group size, cohort / groups (at least one"
@@ -82,10 +84,12 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
                 f"secure_groups: min_group_size must be at least {MIN_CLIENTS}, not {self.min_group_size}: a smaller group reveals"
                 " individual updates"
             )
-        if self.groups < 1 or self.groups < (min_groups := self.rule.least(self.rule.faulty(self.groups))):
+        if self.groups < 1 or self.groups < (
+            min_groups := self.rule.count_min_updates(self.rule.count_byzantine(self.groups))
+        ):
             raise ConfigError(
                 f"secure_groups: {self.rule.called} needs {min_groups} groups to tolerate"
-                f" {self.rule.faulty(self.groups)} Byzantine ones, not {self.groups}; lower its 'byzantine', or raise 'groups'"
+                f" {self.rule.count_byzantine(self.groups)} Byzantine ones, not {self.groups}; lower its 'byzantine', or raise 'groups'"
             )
 
         try:
@@ -108,12 +112,12 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         return self._secagg.answers
 
     @property
-    def hides(self) -> bool:
+    def is_secure(self) -> bool:
         """Whether this is secure aggregation."""
         return True
 
     @property
-    def simultaneous(self) -> bool:
+    def needs_synchronous_rounds(self) -> bool:
         """Whether all updates must come from one synchronous round."""
         return True
 
@@ -130,9 +134,9 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         """Return the minimum number of honest clients among ``contributions``."""
         return self._secagg.honest(self.min_group_size)
 
-    def count_honest(self, occasion: RoundContext) -> int:
+    def count_honest(self, context: RoundContext) -> int:
         """Return the minimum number of honest clients in this round's sum."""
-        return self._secagg.count_honest(replace(per_group(occasion, self.groups), quorum=self.min_group_size))
+        return self._secagg.count_honest(replace(per_group(context, self.groups), quorum=self.min_group_size))
 
     @property
     def group_size(self) -> int:
@@ -170,14 +174,14 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         return self._secagg.describe_rounding(cohort, before)
 
     async def contribute(
-        self, me: Party, to: str, occasion: RoundContext, value: Bounded, memory: StageState
+        self, me: Party, to: str, context: RoundContext, value: Bounded, state: StageState
     ) -> StageState:
         local_group = next(group for group in split_role(me, me.name, self.groups) if me.name in group)
         with suppress(ExcusedFromRound):
             await self._secagg.join(
                 me,
-                ClientInbox(me, to, occasion),
-                per_group(occasion, self.groups),
+                ClientInbox(me, to, context),
+                per_group(context, self.groups),
                 value,
                 self.min_group_size,
                 local_group,
@@ -185,10 +189,10 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
         return NOTHING
 
-    async def collect(self, me: Party, gathering: CollectRequest, memory: StageState) -> Collected[Mean[Update]]:
-        if gathering.statistics and gathering.occasion is not None and not gathering.occasion.still:
+    async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[Update]]:
+        if request.statistics and request.occasion is not None and not request.occasion.still:
             raise ConfigError("secure_groups: clipping does not bound the model's running statistics; keep them local")
-        return await self._secagg.collected(me, gathering, self._aggregate_groups, grouped=True)
+        return await self._secagg.collected(me, request, self._aggregate_groups, grouped=True)
 
     async def _aggregate_groups(self, steps: ServerRound) -> Collected[Mean[Update]]:
         """Run SecAgg's server in each group, then apply the robust rule to the group means."""
@@ -214,16 +218,16 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
             means[tuple(names)] = mean
 
-        faulty = self.rule.faulty(len(means))
+        faulty = self.rule.count_byzantine(len(means))
         members = [name for names in means for name in names]
-        if len(means) < max(1, min_groups := self.rule.least(faulty)):
+        if len(means) < max(1, min_groups := self.rule.count_min_updates(faulty)):
             reason = (
                 f"{self.rule.called} needs {min_groups} groups to tolerate {faulty} Byzantine ones; {len(means)} remain"
             )
             raise QuorumNotReached(reason, party=me.name, round=round, remedy="raise the deadline, or lower 'groups'")
 
         steps.require(members, gathering.quorum)
-        context = Comparison(
+        context = RuleContext(
             [str(number) for number in range(len(means))], faulty, Key.of_secret(me.secret("robust", round)), NOTHING
         )
         vectors = Vectors([mean.delta for mean in means.values()])

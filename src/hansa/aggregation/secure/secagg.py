@@ -171,9 +171,9 @@ class SecureSum(SecureSumBase[S]):
         min_size = 9 * occasion.quorum // (10 * groups)
         await self.join(me, answers, per_group(occasion, groups), value, min_size, group)
 
-    async def collect(self, me: Party, gathering: CollectRequest, memory: StageState) -> Collected[Mean[S]]:
-        grouped = gathering.occasion is not None and _count_groups(gathering.occasion.cohort) > 1
-        return await self.collected(me, gathering, self.sum_up, grouped=grouped)
+    async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[S]]:
+        grouped = request.occasion is not None and _count_groups(request.occasion.cohort) > 1
+        return await self.collected(me, request, self.sum_up, grouped=grouped)
 
     async def join(
         self,

@@ -99,7 +99,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
     weights: Literal["uniform", "examples"] = "uniform"
     max_weight: float | None = None
 
-    needs: ClassVar[str] = (
+    ordering_hint: ClassVar[str] = (
         "the server cannot check an update that it does not see, so each must be clipped first, and only the output of"
         " a linear compressor such as 'random_k' can be summed"
     )
@@ -126,7 +126,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             raise ConfigError(f"{self.called}: max_weight must be a positive number, not {self.max_weight}")
 
     @property
-    def hides(self) -> bool:
+    def is_secure(self) -> bool:
         """Whether this is secure aggregation."""
         return True
 
@@ -136,7 +136,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         return self.weights == "uniform"
 
     @property
-    def simultaneous(self) -> bool:
+    def needs_synchronous_rounds(self) -> bool:
         """Whether all updates must come from one synchronous round."""
         return True
 
@@ -158,9 +158,9 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         """Return the minimum number of honest clients among ``contributions``."""
         return count_honest(contributions, contributions, self.max_colluding_fraction)
 
-    def count_honest(self, occasion: RoundContext) -> int:
+    def count_honest(self, context: RoundContext) -> int:
         """Return the minimum number of honest clients in this round's sum."""
-        return count_honest(occasion.quorum, occasion.cohort, self.max_colluding_fraction)
+        return count_honest(context.quorum, context.cohort, self.max_colluding_fraction)
 
     def min_summands(self, occasion: RoundContext) -> int:
         """Return the minimum size of a sum that a client joins: the quorum, and enough for two honest updates."""
@@ -224,13 +224,13 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
     async def sum_up(self, steps: ServerRound) -> Collected[Mean[S]]:
         """Run the server's side of one round."""
 
-    async def contribute(self, me: Party, to: str, occasion: RoundContext, value: S, memory: StageState) -> StageState:
+    async def contribute(self, me: Party, to: str, context: RoundContext, value: S, state: StageState) -> StageState:
         with suppress(ExcusedFromRound):
-            await self.take_part(me, ClientInbox(me, to, occasion), occasion, value)
+            await self.take_part(me, ClientInbox(me, to, context), context, value)
         return NOTHING
 
-    async def collect(self, me: Party, gathering: CollectRequest, memory: StageState) -> Collected[Mean[S]]:
-        return await self.collected(me, gathering, self.sum_up)
+    async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[S]]:
+        return await self.collected(me, request, self.sum_up)
 
     async def collected(
         self,
@@ -402,7 +402,7 @@ class ClientInbox:
 
 def check_roster(
     me: Party,
-    occasion: RoundContext,
+    context: RoundContext,
     label: str,
     names: Sequence[str],
     signatures: Sequence[bytes],
@@ -415,7 +415,7 @@ def check_roster(
 
     Args:
         me: the client.
-        occasion: the round context, which each signature covers.
+        context: the round context, which each signature covers.
         label: the signatures' domain separation label.
         names, signatures: the clients, and each one's signature on its keys.
         keys: one column per key type, with one key per client.
@@ -428,7 +428,7 @@ def check_roster(
     """
 
     def reject(reason: str) -> NoReturn:
-        raise RunError(f"key roster rejected: {reason}", party=me.name, round=occasion.round)
+        raise RunError(f"key roster rejected: {reason}", party=me.name, round=context.round)
 
     count = len(names)
     role_members = next(role for role in me.roster.values() if me.name in role)
@@ -447,7 +447,7 @@ def check_roster(
         if group is not None and name not in group:
             reject(f"'{name}' belongs to another group")
         try:
-            me.verify(name, label, occasion.binding() + b"".join(client_keys), signature)
+            me.verify(name, label, context.binding() + b"".join(client_keys), signature)
         except IdentityError:
             reject(f"'{name}' did not sign these keys for this round and model; {VERSION_HINT}")
 

@@ -28,10 +28,10 @@ MAX_TABLE_SIZE: Final = 4096
 """Larger buffers of two or more dimensions are taken to be constant tables, as each summed element costs 72 bytes."""
 
 
-def get_summed_layout(occasion: RoundContext) -> Layout | None:
+def get_summed_layout(context: RoundContext) -> Layout | None:
     """Return the model's layout if its buffers are aggregated in this round; None if it has none or they stay local."""
-    layout = occasion.params.layout
-    return layout if layout.trained < layout.size and not occasion.still else None
+    layout = context.params.layout
+    return layout if layout.trained < layout.size and not context.still else None
 
 
 def locate_statistics(layout: Layout | None) -> Array:

@@ -169,10 +169,10 @@ class TwoServerSum(SecureSumBase[S]):
         min_size = max(contributions, MIN_CLIENTS)
         return min_size - count_corrupt(min_size, self.max_colluding_fraction)
 
-    def count_honest(self, occasion: RoundContext) -> int:
+    def count_honest(self, context: RoundContext) -> int:
         """Return the minimum number of honest clients in this round's sum."""
-        min_size = self.min_summands(occasion)
-        return min_size - count_corrupt(max(min_size, occasion.cohort), self.max_colluding_fraction)
+        min_size = self.min_summands(context)
+        return min_size - count_corrupt(max(min_size, context.cohort), self.max_colluding_fraction)
 
     def roles(self, protocol: Mapping[str, Role], contributor: str, collector: str) -> Mapping[str, Role]:
         senders = (contributor, SECOND)
@@ -185,13 +185,15 @@ class TwoServerSum(SecureSumBase[S]):
         return {
             **protocol,
             collector: replace(protocol[collector], receives={**protocol[collector].receives, **server_receives}),
-            contributor: replace(protocol[contributor], vouched=(*protocol[contributor].vouched, SECOND)),
+            contributor: replace(
+                protocol[contributor], verifies_signatures_of=(*protocol[contributor].verifies_signatures_of, SECOND)
+            ),
             SECOND: Role(
                 partial(self.add_masks, contributor),
                 dict.fromkeys((Opening, MaskQuery, Excused), (collector,)),
                 invitations=(Opening,),
-                vouched=(contributor,),
-                apart=(collector,),
+                verifies_signatures_of=(contributor,),
+                separate_from=(collector,),
                 saves=Answered,
             ),
         }

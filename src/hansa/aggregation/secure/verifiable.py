@@ -221,7 +221,7 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
     weights: Literal["uniform", "examples"] = field(default="uniform", init=False, repr=False)
     max_weight: float | None = field(default=None, init=False, repr=False)
 
-    needs: ClassVar[str] = (
+    ordering_hint: ClassVar[str] = (
         "each client proves that its update is within the clip norm, so a clip must come first, with no noise or"
         " encoding after it"
     )

@@ -115,7 +115,7 @@ class ExactSum:
         await self.aggregation.contribute(me, to, self._make_context(me), update, NOTHING)
 
     async def collect(
-        self, me: Party, parties: Sequence[str], memory: StageState
+        self, me: Party, parties: Sequence[str], state: StageState
     ) -> tuple[Array, list[str], StageState]:
         """Return the sum, its contributors, and the pipeline's state for the next round."""
         dtype = "float64" if self._integer_pipeline is None else "int64"
@@ -129,7 +129,7 @@ class ExactSum:
             occasion=self._make_context(me),
             cohort=len(parties),
         )
-        collected = await (self._integer_pipeline or self.aggregation).collect(me, request, memory)
+        collected = await (self._integer_pipeline or self.aggregation).collect(me, request, state)
         contributors = set(collected.contributors)
 
         return self._recover_sum(collected.value), [name for name in parties if name in contributors], collected.memory
@@ -138,7 +138,7 @@ class ExactSum:
     def _integer_pipeline(self) -> Pipeline | None:
         """The plan's pipeline without its clipping, if that leaves a SecAgg that can sum the values as ``int64``."""
         pipeline = self.aggregation
-        if not (self.integers and isinstance(pipeline, Pipeline) and pipeline.hides):
+        if not (self.integers and isinstance(pipeline, Pipeline) and pipeline.is_secure):
             return None
 
         from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
@@ -160,7 +160,7 @@ class ExactSum:
 
     @cached_property
     def _is_exact_and_secure(self) -> bool:
-        return self.aggregation.hides and not is_noisy(self.aggregation)
+        return self.aggregation.is_secure and not is_noisy(self.aggregation)
 
     @property
     def _length(self) -> int:

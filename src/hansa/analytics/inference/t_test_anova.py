@@ -20,14 +20,16 @@ from hansa.analytics.inference.wide_sums import MOMENTS_SHAPE, decode_moments, e
 from hansa.analytics.p_values import import_scipy_stats
 from hansa.analytics.query import Answer, State, Sums
 from hansa.analytics.table import Table
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 
 
 @final
+@accepts_former_spellings
 @dataclass(frozen=True)
-class Comparison(FactorQuery):
+class GroupComparison(FactorQuery):
     """A column's count, mean and standard deviation by group, with Welch's t-test for two groups or ANOVA for more.
 
     Weights count as frequencies. A group with fewer than ``min_rows`` rows is excluded, and the answer says so.
@@ -46,7 +48,7 @@ class Comparison(FactorQuery):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        object.__setattr__(self, "groups", normalize_labels("Comparison: groups", self.groups, 2))
+        object.__setattr__(self, "groups", normalize_labels("GroupComparison: groups", self.groups, 2))
 
     @property
     def rounds(self) -> int:
@@ -73,7 +75,7 @@ class Comparison(FactorQuery):
         remarks = list(design.remarks)
         if len(levels) < 2:
             raise RunError(
-                f"Comparison: a group has too few rows, and only one is left. {' '.join(remarks)}".rstrip(" .")
+                f"GroupComparison: a group has too few rows, and only one is left. {' '.join(remarks)}".rstrip(" .")
             )
 
         count, mean, squares, shifted_mean = decode_moments(total["moments"])

@@ -170,7 +170,7 @@ def _build_model(learner: Learner, params: Params) -> DifferentiableModel:
             f"the gradients of {type(learner).__name__} cannot be matched; use Linear, Softmax, MLP or Torch"
         )
 
-    module = learner.restored(params).double()
+    module = learner.to_native(params).double()
     for layer in module.modules():
         if isinstance(layer, torch.nn.modules.batchnorm._BatchNorm):
             layer.train()

@@ -22,7 +22,7 @@ from hansa.errors import AuditError, ConfigError
 from hansa.plan import Plan
 
 if TYPE_CHECKING:
-    from hansa.privacy import Finding
+    from hansa.privacy import AuditResult
 
 PlanFile = Annotated[Path, typer.Argument(metavar="PLAN", help="The plan file (TOML).")]
 Image = Annotated[
@@ -47,7 +47,7 @@ def audit_dp_mechanism(file: PlanFile, json: Json = False) -> None:
             _print_finding("one party's local training", audit_examples(plan.learner, load_data(plan).example), json)
         return
 
-    draws = 200 if plan.aggregation.hides else 1000  # a draw with secure aggregation takes much longer
+    draws = 200 if plan.aggregation.is_secure else 1000  # a draw with secure aggregation takes much longer
     with _exit_if_refuted():
         _print_finding("two rounds of all parties", audit_mechanism(plan.aggregation, draws=draws), json)
 
@@ -126,12 +126,12 @@ def _reconstruct(plan: Plan, out: Path | None, json: bool, *, malicious: bool) -
         emit(
             {
                 "recovered": leak.recovered,
-                "examples": len(leak.blind),
+                "examples": len(leak.baseline_psnr),
                 "updates": leak.updates,
-                "together": leak.together,
+                "together": leak.group_size,
                 "attacks": {attack: int(leak.shows(attack).sum()) for attack in leak.psnr},
                 "labels": leak.labels,
-                "unseen": list(leak.unseen),
+                "unseen": list(leak.limitations),
             }
         )
     else:
@@ -194,8 +194,13 @@ def run_attacks(file: PlanFile, json: Json = False) -> None:
     backdoors = [("backdoor", ["clean", *defences])]
     for outcome in audit_attacks(plan, load_data(plan), defences=defences):
         outcomes.append(asdict(outcome))
-        if outcome.untaught is not None:
-            backdoors.append((outcome.attack, list(map(_format_score, (outcome.untaught, *outcome.opened.values())))))
+        if outcome.baseline_success_rate is not None:
+            backdoors.append(
+                (
+                    outcome.attack,
+                    list(map(_format_score, (outcome.baseline_success_rate, *outcome.attack_success_rate.values()))),
+                )
+            )
         if not json:  # each row takes several trainings, so it is printed at once
             if len(outcomes) == 1:
                 show(_format_rows([(outcome.metric, list(defences))], defences))
@@ -246,13 +251,13 @@ def _exit_if_refuted() -> Iterator[None]:
         raise typer.Exit(1) from None
 
 
-def _print_finding(scope: str, finding: Finding, json: bool) -> None:
+def _print_finding(scope: str, finding: AuditResult, json: bool) -> None:
     if json:
         emit(_finding_to_json(finding))
     else:
         show("\n".join([f"{scope}: {finding}", *(f"not seen: {caveat}" for caveat in finding.unseen)]))
 
 
-def _finding_to_json(finding: Finding) -> dict[str, Any]:
+def _finding_to_json(finding: AuditResult) -> dict[str, Any]:
     claim = finding.claim
     return {"epsilon": finding.epsilon, "claimed": claim.epsilon, "delta": claim.delta, "unseen": list(finding.unseen)}

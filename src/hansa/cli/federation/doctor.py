@@ -29,7 +29,7 @@ def doctor(
     from hansa.deployment import client, doctor
     from hansa.deployment.wire import api
 
-    reported: list[doctor.Finding] = []
+    reported: list[doctor.Diagnostic] = []
     if run.endswith(".toml"):
         findings = doctor.examine_plan(Path(run))
     elif run:

@@ -176,9 +176,13 @@ def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
 def _test(suspect: Path, predictions: Array | None, name: str, mark: WatermarkKey) -> Detection:
     if isinstance(mark, Watermark):
         matches = mark.matches(model_file.load_tensors(resolve_model_file(suspect)))
-        p_value = watermark.false_claim(matches)
+        p_value = watermark.watermark_p_value(matches)
         return Detection(
-            key=name, matches=matches, total=watermark.BITS, p_value=p_value, detected=p_value <= watermark.FALSE_CLAIM
+            key=name,
+            matches=matches,
+            total=watermark.BITS,
+            p_value=p_value,
+            detected=p_value <= watermark.P_VALUE_THRESHOLD,
         )
 
     assert predictions is not None
@@ -190,7 +194,7 @@ def _test(suspect: Path, predictions: Array | None, name: str, mark: WatermarkKe
         matches=matches,
         total=trigger_set.QUESTIONS,
         p_value=p_value,
-        detected=p_value <= trigger_set.FALSE_CLAIM,
+        detected=p_value <= trigger_set.P_VALUE_THRESHOLD,
     )
 
 

@@ -24,7 +24,7 @@ Floats: TypeAlias = npt.NDArray[np.float64]
 
 @final
 @dataclass(frozen=True)
-class Gaussian:
+class GaussianEvent:
     """The Gaussian mechanism, with a standard deviation of ``multiplier`` times the contribution bound."""
 
     multiplier: float
@@ -46,7 +46,7 @@ class Laplace:
 
 @final
 @dataclass(frozen=True)
-class Skellam:
+class SkellamEvent:
     """The Skellam mechanism on integers.
 
     Args:
@@ -117,7 +117,7 @@ class Correlated:
 
 @final
 @dataclass(frozen=True)
-class DiscreteGaussian:
+class DiscreteGaussianEvent:
     """The discrete Gaussian mechanism on integers.
 
     Args:
@@ -134,7 +134,7 @@ class DiscreteGaussian:
 
 @final
 @dataclass(frozen=True)
-class Pure:
+class PureDPEvent:
     """Any (epsilon, 0)-DP mechanism: the data changes an output's probability by a factor of at most exp(epsilon)."""
 
     epsilon: float
@@ -145,10 +145,10 @@ class Pure:
 
 @final
 @dataclass(frozen=True)
-class Local:
+class LocalDPEvent:
     """Local DP: a mechanism on one party's own contribution, with no amplification by client sampling."""
 
-    event: Gaussian | Laplace | Pure
+    event: GaussianEvent | Laplace | PureDPEvent
 
     def __str__(self) -> str:
         return f"{self.event}, on each party's own contribution"
@@ -156,7 +156,7 @@ class Local:
 
 @final
 @dataclass(frozen=True)
-class NoisySteps:
+class DPSGDEvent:
     """DP-SGD in a party's local training, which gives example-level but not client-level DP.
 
     Args:
@@ -212,14 +212,14 @@ class SelfComposed:
 
 
 Event: TypeAlias = (
-    Gaussian
+    GaussianEvent
     | Laplace
-    | Skellam
-    | DiscreteGaussian
-    | Pure
+    | SkellamEvent
+    | DiscreteGaussianEvent
+    | PureDPEvent
     | Correlated
-    | Local
-    | NoisySteps
+    | LocalDPEvent
+    | DPSGDEvent
     | PoissonSampled
     | SampledWithoutReplacement
     | SelfComposed

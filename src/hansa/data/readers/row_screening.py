@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.tensor import Array
-from hansa.data.codebook import Code
+from hansa.data.codebook import CodebookEntry
 from hansa.data.raw import skips_features
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DateCells, take_cells
@@ -109,7 +109,7 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
 def _screen_cells(table: RawTable, options: TableOptions, screen: _Screen) -> RawTable:
     """Blank the invalid cells of a table for a query, which handles missing values per column and keeps the rows."""
     columns: dict[str, Sequence[str]] = {}
-    categories_only = {name: Code(code.categories) for name, code in options.codebook.items()}
+    categories_only = {name: CodebookEntry(code.categories) for name, code in options.codebook.items()}
     lenient_options = replace(options, missing="drop", codebook=categories_only)
     for name, cells in table.columns.items():
         columns[name] = cells
@@ -211,7 +211,7 @@ def _select_valid_rows(
 def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, screen: _Screen) -> Mask:
     """Return the mask of the cells that the reader would reject, or that would change the column's encoding."""
     value_format = options.spelling
-    code = options.codebook.get(name, Code())
+    code = options.codebook.get(name, CodebookEntry())
     is_target = name == options.target
     has_classes = is_target and options.threshold is None and options.task != "regression"
     accepts_missing = options.missing == "drop" or (options.missing == "mean" and not is_target)
@@ -262,7 +262,7 @@ def _select_valid_categories(
 
     # The reader matches cells only to a codebook, and not to the classes of the binding.
     match: Callable[[str], str | None]
-    if options.codebook.get(name, Code()).categories:
+    if options.codebook.get(name, CodebookEntry()).categories:
         match = column_types.build_matcher(declared, value_format)
     else:
         match = partial(column_types.canonicalize, value_format=value_format)

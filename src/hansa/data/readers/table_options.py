@@ -8,7 +8,7 @@ from typing import final
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.spellings import renames_of
-from hansa.data.codebook import Code
+from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.value_format import ValueFormat
 from hansa.data.train_test_split import get_split_column
 
@@ -50,7 +50,7 @@ class TableOptions:
     task: str = "auto"
     standardize: str = "none"
     spelling: ValueFormat = field(default_factory=ValueFormat)
-    codebook: Mapping[str, Code] = field(default_factory=dict)
+    codebook: Mapping[str, CodebookEntry] = field(default_factory=dict)
     split_by: str = "random"
     weight: str = ""
     ids: tuple[str, ...] = ()

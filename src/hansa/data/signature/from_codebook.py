@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from hansa.config import schema
 from hansa.data import codebook as codebooks
-from hansa.data.codebook import Code
+from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.encoding.columns import identify_encoding
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.signature.affine import list_columns
@@ -73,7 +73,7 @@ def reconstruct_from_columns(
 
     for categories, drop_first in _ENCODINGS:
         options = TableOptions("", categories=categories, drop_first=drop_first)
-        agreed = {name: entries.get(name, Code()) for name in columns}
+        agreed = {name: entries.get(name, CodebookEntry()) for name in columns}
         codes = [identify_encoding(entries.get(name), code.categories, options) for name, code in agreed.items()]
         recipe = _build_recipe(agreed, options)
         features = [feature for column in list_columns(recipe) for feature in column.features]
@@ -104,7 +104,7 @@ def _list_orders(candidates: Sequence[Sequence[str]]) -> Iterator[list[str]]:
             pending.append(iter(candidates[len(chosen)]))
 
 
-def _build_recipe(codebook: Mapping[str, Code], options: TableOptions) -> dict[str, Any]:
+def _build_recipe(codebook: Mapping[str, CodebookEntry], options: TableOptions) -> dict[str, Any]:
     """Return a recipe that imputes only if the codebook has a value for each numeric column; the hub knows no other."""
     imputes = all(code.categories or code.fill is not None for code in codebook.values())
     reading = replace(options, missing="mean" if imputes else "error", codebook=codebook)

@@ -184,9 +184,9 @@ def require_enough(plan: Described, request: Submit, parties: Sequence[str]) -> 
     # The plan counts all data owners. That includes those of single-party roles, such as a guest, who always take part.
     min_parties = request.least or n_invited
     single_owners = [role for role in plan.roles.values() if role.owns and not role.many]
-    if min_parties + len(single_owners) < terms.needs:
+    if min_parties + len(single_owners) < terms.min_parties:
         raise ConfigError.from_code(
-            TooFewParties(needed=terms.needs, invited=n_invited, min_parties=min_parties, setting=terms.setting)
+            TooFewParties(needed=terms.min_parties, invited=n_invited, min_parties=min_parties, setting=terms.setting)
         )
 
 

@@ -255,7 +255,7 @@ class Running:
         """Start a timeout for the run if none of its nodes is connected."""
         if (run, ANY_MACHINE) not in self._reconnect_timers and not self._has_live_node(run):
             # Wait at least as long as the plan's own timeouts.
-            seconds = max(LOST_AFTER, self._run_events.get(run).described.summary.terms.wait or 0.0)
+            seconds = max(LOST_AFTER, self._run_events.get(run).described.summary.terms.timeout or 0.0)
             self._reconnect_timers[run, ANY_MACHINE] = asyncio.get_running_loop().call_later(
                 seconds, self._on_all_offline, run, seconds
             )
@@ -271,7 +271,7 @@ class Running:
 
             # Parties that wait for this one have the plan's timeout, which may be longer.
             is_awaited = causes.needs_everyone(plan) or not any(self._starts(run, party) for party in parties)
-            seconds = max(LOST_AFTER, plan.summary.terms.wait or 0.0) if is_awaited else LOST_AFTER
+            seconds = max(LOST_AFTER, plan.summary.terms.timeout or 0.0) if is_awaited else LOST_AFTER
             self._reconnect_timers[run, node] = asyncio.get_running_loop().call_later(
                 seconds, self._on_reconnect_timeout, run, node, seconds
             )

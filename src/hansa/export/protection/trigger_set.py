@@ -28,8 +28,8 @@ from hansa.errors import ConfigError
 
 QUESTIONS: Final = 100
 """Number of inputs in a trigger set."""
-FALSE_CLAIM: Final = 1e-20
-"""The p-value threshold for detection. A forger would have to query a model with about 1 / FALSE_CLAIM trigger sets."""
+P_VALUE_THRESHOLD: Final = 1e-20
+"""The p-value threshold for detection. A forger would have to query a model with about 1 / P_VALUE_THRESHOLD trigger sets."""
 
 
 class Teachable(Learner, SupportsPredict, Protocol):
@@ -99,7 +99,7 @@ class TriggerSet:
         """
         params = overfit(learner, params, self.examples, Key.of_secret(self.secret))
         matches = self.right(learner.predict(params, self.questions).argmax(1))
-        if unlikely(matches, self.classes) > FALSE_CLAIM:
+        if unlikely(matches, self.classes) > P_VALUE_THRESHOLD:
             raise ConfigError(f"the model memorized only {matches} of {QUESTIONS} trigger labels; use a larger model")
         return params
 

@@ -29,7 +29,7 @@ from hansa.errors import ConfigError
 
 BITS: Final = 256
 """Number of bits in a watermark."""
-FALSE_CLAIM: Final = 1e-40
+P_VALUE_THRESHOLD: Final = 1e-40
 """The p-value threshold for detection, low enough that a forger cannot reach it by brute-forcing secrets."""
 _MARGIN: Final = 2.0
 """The embedding margin of each projection, in standard deviations over the choice of secret."""
@@ -43,14 +43,14 @@ class Watermark:
     """A watermark key and the tensors that it marks.
 
     *Guarantees*: in weights that are independent of the secret, each bit matches independently with probability at most
-    1/2. :func:`false_claim` therefore bounds the false-positive probability for any such model.
+    1/2. :func:`watermark_p_value` therefore bounds the false-positive probability for any such model.
 
     The mark is removed by permuting hidden units, by distillation, or by three colluding recipients who average their
     copies. An attacker can also add a second mark; the owner's model lacks that mark, which shows that it came first.
 
     >>> model = Params.of({"weight": np.random.default_rng(0).normal(size=(200, 100))})
     >>> mark = Watermark.over(model, secret=bytes(32))  # in practice: secrets.token_bytes(32)
-    >>> mark.matches(mark.embed(model).tensors()), false_claim(256) < 1e-76
+    >>> mark.matches(mark.embed(model).tensors()), watermark_p_value(256) < 1e-76
     (256, True)
 
     Args:
@@ -142,10 +142,10 @@ class Watermark:
             yield name, key_bytes[:, 0], 1.0 - 2.0 * (key_bytes[:, 1] & 1), scale
 
 
-def false_claim(matches: int) -> float:
+def watermark_p_value(matches: int) -> float:
     """Return the p-value of ``matches`` matching bits: P[X >= matches] for X ~ Binomial(256, 1/2).
 
-    >>> false_claim(0), false_claim(128) > 0.5, false_claim(231) < 1e-40
+    >>> watermark_p_value(0), watermark_p_value(128) > 0.5, watermark_p_value(231) < 1e-40
     (1.0, True, True)
     """
     return math.ldexp(sum(math.comb(BITS, k) for k in range(matches, BITS + 1)), -BITS)

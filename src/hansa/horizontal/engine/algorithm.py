@@ -18,6 +18,9 @@ from hansa.core.learner import LocalWork, Metrics
 from hansa.core.model.layers import LayerGroup
 from hansa.core.params import Layout, Params
 from hansa.core.protocol import Collected
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.structs import RenamedStruct
+from hansa.core.renames.table import ALGORITHM, CLIENT_ROUND
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor, all_finite
 from hansa.core.update import Mean, Noised, Update
@@ -30,17 +33,17 @@ Slots = Mapping[str, Array]
 _NO_EXAMPLES: Final = Examples(np.zeros((0, 0)), np.zeros(0, np.int64))
 
 
-class ClientRound(msgspec.Struct, frozen=True, gc=False):
+class ClientRound(msgspec.Struct, metaclass=RenamedStruct, former_names=CLIENT_ROUND, frozen=True, gc=False):
     """A client's inputs to one round.
 
     Args:
         round: the round number.
         params: the received global model.
-        shared: the server state broadcast with the model.
-        own: the client's state from its previous round; initially empty.
-        losses: the mean training losses of the models that :attr:`Algorithm.judges` returns.
+        server_state: the server state broadcast with the model.
+        client_state: the client's state from its previous round; initially empty.
+        losses: the mean training losses of the models that :attr:`Algorithm.models_to_score` returns.
         data: the client's training examples.
-        changes: the model updates of this round's named passes, by :attr:`Pass.name`.
+        pass_updates: the model updates of this round's named passes, by :attr:`Pass.name`.
         draw: derives :attr:`rng` lazily, since few algorithms need it.
         party: the client's name.
         gradient: the mean gradient of the sent pass, 0 in personal layers, if it set ``LocalWork.reports_gradient``.
@@ -48,11 +51,11 @@ class ClientRound(msgspec.Struct, frozen=True, gc=False):
 
     round: int
     params: Params
-    shared: Slots
-    own: Slots
+    server_state: Slots
+    client_state: Slots
     losses: Sequence[float] = ()
     data: Examples = _NO_EXAMPLES
-    changes: Slots = {}
+    pass_updates: Slots = {}
     draw: Callable[[], Key] = partial(Key.root, 0)
     party: str = ""
     gradient: Array | None = None
@@ -67,11 +70,11 @@ class Pass(msgspec.Struct, frozen=True, gc=False):
     """One local training pass in a client's round.
 
     Args:
-        work: the local work. It starts from ``work.start``, or else from the global model with the client's personal
+        work: the local work. It starts from ``work.initial_params``, or else from the global model with the client's personal
             layers.
         follows: whether to start from the result of the previous pass instead.
         sends: whether this pass produces the update that is sent; true for exactly one pass per round.
-        name: the key of its update in :attr:`ClientRound.changes`; empty if that is not needed.
+        name: the key of its update in :attr:`ClientRound.pass_updates`; empty if that is not needed.
         fit: overrides :attr:`Algorithm.fit` for this pass.
     """
 
@@ -87,7 +90,7 @@ def _default_work(local: ClientRound) -> LocalWork:
 
 
 def _default_report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-    return update, local.own
+    return update, local.client_state
 
 
 def _no_layers(layout: Layout) -> frozenset[str]:
@@ -102,55 +105,56 @@ def _no_metrics(slots: Slots) -> Metrics:
     return {}
 
 
+@keep_former_names(ALGORITHM)
 @dataclass(frozen=True)
 class Algorithm:
     """The hooks that specialize the synchronous round of :mod:`hansa.horizontal.engine.server` to one algorithm.
 
     Args:
-        step: the server step. Maps (model, slots, mean update, round, participation fraction) to the next flat model
+        server_step: the server step. Maps (model, slots, mean update, round, participation fraction) to the next flat model
             and slots.
-        slots: returns the initial server state.
-        shared: the names of the slots that are broadcast with the model.
+        init_server_state: returns the initial server state.
+        broadcast_state: the names of the slots that are broadcast with the model.
         work: returns a client's local work.
         report: maps a client's update to the update that it sends and the state that it stores.
-        scalars: the names of the scalars sent with the update whose means ``step`` needs; secure aggregation sums them
+        scalars: the names of the scalars sent with the update whose means ``server_step`` needs; secure aggregation sums them
             too. They must be non-negative, and an aggregator that sees individual values rejects negative ones.
         metrics: returns the metrics that a run reports about the server state.
-        width: how many vectors of the trainable parameters' size a client sends (two in SCAFFOLD). The running
+        vectors_per_update: how many vectors of the trainable parameters' size a client sends (two in SCAFFOLD). The running
             statistics are appended once.
-        confirmed: whether a client commits its new state only if the server aggregated its contribution. This keeps
+        commit_on_ack: whether a client commits its new state only if the server aggregated its contribution. This keeps
             server and client state consistent when a contribution is lost or late.
         passes: returns the training passes of a client's round; None means a single pass of ``work``.
-        layers: returns the names of the personal tensors, which stay on each client.
-        still: returns the names of the tensors that are frozen in every round.
+        personal_layers: returns the names of the personal tensors, which stay on each client.
+        frozen_layers: returns the names of the tensors that are frozen in every round.
         personal: returns a client's personalized model, shape (size,), from the global model and the client's state;
-            None means the global model with the client's personal layers. With ``judges`` it must not need client
+            None means the global model with the client's personal layers. With ``models_to_score`` it must not need client
             state.
         fit: overrides :meth:`hansa.core.learner.Learner.fit`.
-        judges: returns the models, each of shape (size,), whose losses a client computes before it trains.
-        apart: whether some coordinates may be updated by a single client, so that secure aggregation would reveal them.
+        models_to_score: returns the models, each of shape (size,), whose losses a client computes before it trains.
+        has_single_client_coordinates: whether some coordinates may be updated by a single client, so that secure aggregation would reveal them.
         tune: returns the fine-tuning of the personalized model before a client evaluates it. It has no round number,
             because a per-round schedule may have decayed the learning rate to 0 by then.
         groups: the layer groups that the hooks read from the layout, which the learner declares before round 1.
         nested: whether clients train in an edge's rounds, whose numbers differ from those of the evaluations.
     """
 
-    step: Callable[[Params, Slots, Mean[Any], int, float], tuple[Array, Slots]]
-    slots: Callable[[Params], Slots] = _no_slots
-    shared: Sequence[str] = ()
+    server_step: Callable[[Params, Slots, Mean[Any], int, float], tuple[Array, Slots]]
+    init_server_state: Callable[[Params], Slots] = _no_slots
+    broadcast_state: Sequence[str] = ()
     work: Callable[[ClientRound], LocalWork] = _default_work
     report: Callable[[ClientRound, Update], tuple[Update, Slots]] = _default_report
     scalars: Sequence[str] = ()
     metrics: Callable[[Slots], Metrics] = _no_metrics
-    width: int = 1
-    confirmed: bool = False
+    vectors_per_update: int = 1
+    commit_on_ack: bool = False
     passes: Callable[[ClientRound], Sequence[Pass]] | None = None
-    layers: Callable[[Layout], frozenset[str]] = _no_layers
-    still: Callable[[Layout], frozenset[str]] = _no_layers
+    personal_layers: Callable[[Layout], frozenset[str]] = _no_layers
+    frozen_layers: Callable[[Layout], frozenset[str]] = _no_layers
     personal: Callable[[ClientRound], Array] | None = None
     fit: Callable[[Params, Examples, LocalWork, Key], Update] | None = None
-    judges: Callable[[ClientRound], Sequence[Array]] | None = None
-    apart: bool = False
+    models_to_score: Callable[[ClientRound], Sequence[Array]] | None = None
+    has_single_client_coordinates: bool = False
     tune: Callable[[ClientRound], LocalWork] | None = None
     groups: tuple[LayerGroup, ...] = field(default=(), kw_only=True)
     nested: bool = field(default=False, kw_only=True)
@@ -158,13 +162,13 @@ class Algorithm:
     @property
     def may_personalize(self) -> bool:
         """Whether clients have personalized models for some layout."""
-        return self.personal is not None or self.layers is not _no_layers
+        return self.personal is not None or self.personal_layers is not _no_layers
 
     @property
     def trains_plainly(self) -> bool:
         """Whether a client sends the result of one call to the learner's ``fit``, and has no state or personal layers."""
-        has_hooks = self.passes is not None or self.fit is not None or self.judges is not None
-        return not has_hooks and self.report is _default_report and self.layers is _no_layers
+        has_hooks = self.passes is not None or self.fit is not None or self.models_to_score is not None
+        return not has_hooks and self.report is _default_report and self.personal_layers is _no_layers
 
     @property
     def has_default_work(self) -> bool:
@@ -173,7 +177,7 @@ class Algorithm:
 
     def personalizes(self, layout: Layout) -> bool:
         """Return whether each client has a personalized model."""
-        return self.personal is not None or bool(self.layers(layout))
+        return self.personal is not None or bool(self.personal_layers(layout))
 
 
 def unwrap_mean(collected: Collected[Any]) -> Mean[Any]:
@@ -211,7 +215,7 @@ def moved(params: Params, mean: Mean[Any]) -> Array:
 
 
 def pack_vectors(delta: Array, *others: Array) -> Tensor:
-    """Pack a model update and extra vectors into the one tensor that a client sends if :attr:`Algorithm.width` > 1.
+    """Pack a model update and extra vectors into the one tensor that a client sends if :attr:`Algorithm.vectors_per_update` > 1.
 
     >>> pack_vectors(np.array([1.0, 2.0, 9.0]), np.array([3.0, 4.0])).array.tolist()  # 9 is a running statistic
     [1.0, 2.0, 3.0, 4.0, 9.0]
@@ -231,7 +235,9 @@ def add_to_trainable(vector: Array, change: Array) -> Array:
     return total
 
 
-def fedavg_step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+def fedavg_step(
+    params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+) -> tuple[Array, Slots]:
     """Take FedAvg's server step: add the mean update to the global model."""
     return moved(params, mean), slots
 

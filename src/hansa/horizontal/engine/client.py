@@ -21,7 +21,7 @@ from hansa.aggregation.contributions import Contribution, make_contribution
 from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.robust.rule import Rule
 from hansa.aggregation.statistics.exact_sum import is_noisy
-from hansa.aggregation.weighted_mean import Averaging
+from hansa.aggregation.weighted_mean import WeightedMean
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message
@@ -45,7 +45,7 @@ from hansa.core.update import Update, sanitize_update
 from hansa.errors import MessageRefused, PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
-from hansa.horizontal.engine.local_baselines import Comparison, evaluate_baselines
+from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines
 from hansa.horizontal.engine.local_tensors import omit_local_tensors, reduce_update
 from hansa.horizontal.engine.local_training import (
     assemble_model,
@@ -65,7 +65,7 @@ class TrainTask(Message, frozen=True):
     """The invitation to a round: the global model and the algorithm's broadcast state.
 
     ``counted`` is the last round whose aggregate included the receiver's contribution, or 0. It is set only for
-    algorithms with :attr:`Algorithm.confirmed` and for stateful aggregations. ``seconds`` is the time left in the
+    algorithms with :attr:`Algorithm.commit_on_ack` and for stateful aggregations. ``seconds`` is the time left in the
     round, ``quorum`` the minimum number of contributions, and ``told`` holds the hints from the aggregator's stages.
     """
 
@@ -123,7 +123,7 @@ def make_client_role(
     aggregation: Aggregation[Any, Any],
     allowance: Allowance | None = None,
     broadcast: Codec[Any, Any] | None = None,
-    comparison: Comparison | None = None,
+    comparison: PersonalizationBaselines | None = None,
     origin: Origin | None = None,
 ) -> Role:
     """Return the client role, which trains and evaluates on request.
@@ -148,7 +148,7 @@ def make_client_role(
         epochs = tunes or "local" in comparison.baselines
         require_work(
             learner,
-            "Comparison",
+            "PersonalizationBaselines",
             remedy=remedy,
             epochs=epochs,
             learning_rate=tunes and comparison.finetune_lr_scale != 1,
@@ -162,7 +162,9 @@ def make_client_role(
         if server_state is None:
             return None
 
-        shared = _to_arrays({name: server_state.slots[name] for name in algorithm.shared if name in server_state.slots})
+        shared = _to_arrays(
+            {name: server_state.slots[name] for name in algorithm.broadcast_state if name in server_state.slots}
+        )
         model = assemble_model(
             algorithm, learner, ClientRound(state.round, server_state.params, shared, _to_arrays(state.slots))
         )
@@ -177,24 +179,26 @@ def make_client_role(
         _Client(algorithm, learner, aggregation, allowance, broadcast, comparison, origin),
         sent_by("server", kinds=(*invitations, *aggregation.answers)),
         invitations=invitations,
-        several=True,
-        owns=True,
-        vouched=("client",) if aggregation.signed else (),
+        multi_party=True,
+        owns_data=True,
+        verifies_signatures_of=("client",) if aggregation.signed else (),
         saves=PartyState,
         personal=personal if algorithm.may_personalize or getattr(learner, "keeps_statistics", False) else None,
         tuned=None if algorithm.tune is None else fine_tune_global,
     )
 
 
-def _check_dp_sgd_coverage(algorithm: Algorithm, comparison: Comparison | None) -> None:
+def _check_dp_sgd_coverage(algorithm: Algorithm, comparison: PersonalizationBaselines | None) -> None:
     """Check that a client's training data influences its messages only through DP-SGD."""
     problem = ""
-    if algorithm.judges is not None:
+    if algorithm.models_to_score is not None:
         problem = "this algorithm uses the loss on the parties' training examples without noise; use FedAvg"
     elif comparison is not None and "prior" in comparison.baselines:
-        problem = "Comparison: 'prior' counts the parties' labels without noise; remove it from models"
+        problem = "PersonalizationBaselines: 'prior' counts the parties' labels without noise; remove it from models"
     elif comparison is not None and "neighbours" in comparison.baselines:
-        problem = "Comparison: 'neighbours' uses the parties' examples without noise; remove it from models"
+        problem = (
+            "PersonalizationBaselines: 'neighbours' uses the parties' examples without noise; remove it from models"
+        )
 
     if problem:
         raise PlanError([f"{problem}, or remove 'private'"])
@@ -226,7 +230,7 @@ def make_round_context(
     still = _keeps_statistics(algorithm, learner, task.params)
     layout = task.params.layout
     if layout.buffers and not still and aggregation is not None and needs_bounded_buffers(aggregation):
-        require_constant_buffers(me, learner, task.params, algorithm.layers(layout))
+        require_constant_buffers(me, learner, task.params, algorithm.personal_layers(layout))
         still = True
 
     context = RoundContext(task.round, me.agreement, task.params, task.seconds, task.quorum, scalars, hints, still)
@@ -240,7 +244,9 @@ def _list_scalars(algorithm: Algorithm, learner: Learner) -> tuple[str, ...]:
 def _keeps_statistics(algorithm: Algorithm, learner: Learner, params: Params) -> bool:
     """Return whether the model has running statistics and all of them stay on the clients."""
     buffers = params.layout.buffers
-    return bool(buffers) and (has_local_statistics(learner, params) or buffers <= algorithm.layers(params.layout))
+    return bool(buffers) and (
+        has_local_statistics(learner, params) or buffers <= algorithm.personal_layers(params.layout)
+    )
 
 
 def extract_shared_state(context: RoundContext) -> Slots:
@@ -264,7 +270,7 @@ def answers_once(learner: Learner, aggregation: Aggregation[Any, Any]) -> bool:
     A second answer would have fresh secrets. Its DP noise would be a release that no epsilon counts, and its keys for
     secure aggregation would wait for a roster until the deadline, so that the party misses the next round.
     """
-    return aggregation.hides or is_noisy(aggregation) or uses_dp_sgd(learner)
+    return aggregation.is_secure or is_noisy(aggregation) or uses_dp_sgd(learner)
 
 
 @final
@@ -280,7 +286,7 @@ class _Client(CohortProgram):
     aggregation: Aggregation[Any, Any]
     allowance: Allowance | None
     broadcast: Codec[Any, Any] | None
-    comparison: Comparison | None
+    comparison: PersonalizationBaselines | None
     origin: Origin | None
 
     def __call__(self, me: Party) -> Coroutine[Any, Any, None]:
@@ -294,7 +300,7 @@ class _Client(CohortProgram):
     @cached_property
     def confirmed(self) -> bool:
         """Whether new state is committed only if the server aggregated the contribution."""
-        return self.algorithm.confirmed or self.aggregation.remembers
+        return self.algorithm.commit_on_ack or self.aggregation.is_stateful
 
     @cached_property
     def bounds_buffers(self) -> bool:
@@ -309,10 +315,10 @@ class _Client(CohortProgram):
     def _is_plain(self) -> bool:
         core = stages(self.aggregation)[len(self._clips)]
         return (
-            getattr(type(core), "contribute", None) in (Averaging.contribute, Rule.contribute)
+            getattr(type(core), "contribute", None) in (WeightedMean.contribute, Rule.contribute)
             and len(self._clips) <= 1
             and self.algorithm.trains_plainly
-            and not (self.confirmed or self.aggregation.hides or uses_dp_sgd(self.learner))
+            and not (self.confirmed or self.aggregation.is_secure or uses_dp_sgd(self.learner))
             and not has_local_tensors(self.learner)
             and self.broadcast is None
             and self.origin is None
@@ -452,8 +458,8 @@ async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tupl
     with conceal_failure(client.aggregation, me):
         return await train(client.algorithm, client.learner, me, local)
     layout = local.params.layout
-    zeros = np.zeros(layout.trained * (client.algorithm.width - 1) + layout.size, local.params.flat.dtype)
-    return Update(Tensor(zeros), 1.0, {}), local.own
+    zeros = np.zeros(layout.trained * (client.algorithm.vectors_per_update - 1) + layout.size, local.params.flat.dtype)
+    return Update(Tensor(zeros), 1.0, {}), local.client_state
 
 
 def _load_initial_state(me: Party) -> PartyState:
@@ -479,7 +485,12 @@ def _check_budget(saved: PartyState, round: int, allowance: Allowance) -> None:
 
 
 async def evaluate(
-    algorithm: Algorithm, learner: Learner, comparison: Comparison | None, me: Party, server: str, task: EvaluateTask
+    algorithm: Algorithm,
+    learner: Learner,
+    comparison: PersonalizationBaselines | None,
+    me: Party,
+    server: str,
+    task: EvaluateTask,
 ) -> None:
     """Answer a request to evaluate a model on this client's test examples."""
     slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})

@@ -44,7 +44,7 @@ class Best(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @final
 @dataclass(frozen=True)
-class Stop:
+class EarlyStopping:
     """An early stopping rule.
 
     Args:
@@ -62,11 +62,11 @@ class Stop:
     def __post_init__(self) -> None:
         coerce_fields(self)
         if self.patience is not None and self.patience < 1:
-            raise ConfigError(f"Stop: patience must be at least 1, not {self.patience}")
+            raise ConfigError(f"EarlyStopping: patience must be at least 1, not {self.patience}")
         if self.target is not None and not math.isfinite(self.target):
-            raise ConfigError(f"Stop: target must be a number, not {self.target}")
+            raise ConfigError(f"EarlyStopping: target must be a number, not {self.target}")
         if self.mode not in ("auto", "max", "min"):
-            raise ConfigError(f"Stop: mode must be 'auto', 'max' or 'min', not {self.mode!r}")
+            raise ConfigError(f"EarlyStopping: mode must be 'auto', 'max' or 'min', not {self.mode!r}")
 
     @property
     def ends(self) -> bool:
@@ -111,10 +111,14 @@ class Stop:
 
         if self.metric not in reported and not self.metric.startswith("train_"):
             hint = nearest(self.metric, reported) if reported else "it reports no metric"
-            raise ConfigError(f"Stop: this run does not report '{self.metric}', so it would never stop; {why or hint}")
+            raise ConfigError(
+                f"EarlyStopping: this run does not report '{self.metric}', so it would never stop; {why or hint}"
+            )
 
         if self.mode == "auto" and direction(self.metric, known) is None:
-            raise ConfigError(f"Stop: is a larger '{self.metric}' better, or a smaller? Set mode to 'max' or 'min'")
+            raise ConfigError(
+                f"EarlyStopping: is a larger '{self.metric}' better, or a smaller? Set mode to 'max' or 'min'"
+            )
 
     def updated(self, best: Best, round: int, metrics: Mapping[str, float]) -> Best:
         """Return ``best`` updated with this round's metrics."""

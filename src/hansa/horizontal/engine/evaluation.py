@@ -22,8 +22,8 @@ from hansa.core.protocol import GONE, MAX_LISTED_PARTIES, OBSERVER, Progress, Ve
 from hansa.core.tensor import Tensor
 from hansa.core.update import Credit
 from hansa.errors import ConfigError, DeadlineExpired, MessageError, nearest
-from hansa.horizontal.engine.early_stopping import Best, Stop
-from hansa.horizontal.engine.local_baselines import Comparison, compute_win_rates
+from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
+from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, compute_win_rates
 from hansa.horizontal.engine.sampling import Uniform
 from hansa.learners.capabilities import split_count
 from hansa.learners.metric_distribution import distribution
@@ -79,7 +79,7 @@ class Evaluation:
     parties_every: int = 0
     held_out_clients: int = 0
     keep_best: bool = True
-    compare: Comparison | None = None
+    compare: PersonalizationBaselines | None = None
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -146,7 +146,7 @@ class MonitorSettings(Protocol):
         ...
 
     @property
-    def stop(self) -> Stop:
+    def stop(self) -> EarlyStopping:
         """When to end early."""
         ...
 
@@ -276,7 +276,7 @@ async def report(
         best = rule.begun(metrics.keys() | regular, metric_defs)
 
     if rule.ends and rule.metric.startswith("train_") and "train_loss" in metrics and rule.metric not in metrics:
-        raise ConfigError(f"Stop: the parties do not report '{rule.metric}'; {nearest(rule.metric, metrics)}")
+        raise ConfigError(f"EarlyStopping: the parties do not report '{rule.metric}'; {nearest(rule.metric, metrics)}")
 
     new_best = rule.updated(best, round, metrics)
     if settings.evaluation.parties_due(round, last or rule.reached(new_best)):

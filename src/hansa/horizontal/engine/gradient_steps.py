@@ -25,7 +25,7 @@ def require_gradients(learner: Learner, algorithm: str) -> None:
 
 
 def forbid_running_statistics(algorithm: str) -> Callable[[Params], Slots]:
-    """Return an ``Algorithm.slots`` hook that creates no state and rejects a model with running statistics.
+    """Return an ``Algorithm.init_server_state`` hook that creates no state and rejects a model with running statistics.
 
     Gradient steps do not update running statistics, which would keep their initial values.
     """

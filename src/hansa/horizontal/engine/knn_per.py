@@ -38,7 +38,7 @@ def evaluate_knn_per(learner: Learner, params: Params, train: Examples, test: Ex
         is_classification and isinstance(learner, SupportsPredict) and isinstance(learner, SupportsRepresentations)
     ):
         raise ConfigError(
-            "Comparison: 'neighbours' needs a classifier with a representation, MLP or Torch; remove it from models"
+            "PersonalizationBaselines: 'neighbours' needs a classifier with a representation, MLP or Torch; remove it from models"
         )
 
     p_model: Array = softmax(learner.predict(params, train.x))
@@ -54,7 +54,7 @@ def evaluate_knn_per(learner: Learner, params: Params, train: Examples, test: Ex
 
     return {
         "loss": _log_loss(probs, test),
-        "accuracy": float(np.average(probs.argmax(1) == test.y, weights=test.shares())),
+        "accuracy": float(np.average(probs.argmax(1) == test.y, weights=test.normalized_weights())),
     }
 
 
@@ -77,7 +77,7 @@ def _vote(train: Examples, indices: Array, distances: Array, bandwidth: float, c
     """Return the kNN class probabilities, shape (queries, classes), from the neighbours' indices and distances."""
     # The bandwidth is 0 if most examples have duplicates.
     weights = np.exp(-distances / (bandwidth or 1.0))
-    sample_weights = train.shares()
+    sample_weights = train.normalized_weights()
     if sample_weights is not None:
         weights = weights * sample_weights[indices]
 
@@ -100,4 +100,4 @@ def softmax(scores: Array) -> Array:
 
 def _log_loss(probs: Array, examples: Examples) -> float:
     p_true = probs[np.arange(len(examples)), examples.y]
-    return float(np.average(-np.log(np.maximum(p_true, _MIN_PROB)), weights=examples.shares()))
+    return float(np.average(-np.log(np.maximum(p_true, _MIN_PROB)), weights=examples.normalized_weights()))

@@ -38,7 +38,7 @@ _PRIOR_STRENGTHS: Final = (1.0, 10.0, 100.0)
 @final
 @accepts_former_spellings
 @dataclass(frozen=True)
-class Comparison:
+class PersonalizationBaselines:
     """The baseline models that each client evaluates alongside the protocol's model.
 
     - ``common``: the global model.
@@ -51,7 +51,7 @@ class Comparison:
     Their metrics are ``party_common_accuracy`` and so on. ``party_helped`` is the fraction of clients for which the
     protocol's model beats the global model; ``party_tuned_helped`` and so on give the same for each baseline.
 
-    >>> Comparison(("global", "finetuned"), finetune_lr_scale=0.1).finetune_epochs
+    >>> PersonalizationBaselines(("global", "finetuned"), finetune_lr_scale=0.1).finetune_epochs
     1
 
     Args:
@@ -73,11 +73,11 @@ class Comparison:
     def __post_init__(self) -> None:
         coerce_fields(self)
         for name in renames_of(type(self)).standard_value("models", self.models):
-            validation.choice("Comparison.models", name, get_args(StandardBaseline))
+            validation.choice("PersonalizationBaselines.models", name, get_args(StandardBaseline))
 
-        validation.count("Comparison.finetune_epochs", self.finetune_epochs)
-        validation.positive("Comparison.finetune_lr_scale", self.finetune_lr_scale)
-        validation.count("Comparison.local_epochs", self.local_epochs)
+        validation.count("PersonalizationBaselines.finetune_epochs", self.finetune_epochs)
+        validation.positive("PersonalizationBaselines.finetune_lr_scale", self.finetune_lr_scale)
+        validation.count("PersonalizationBaselines.local_epochs", self.local_epochs)
 
     @property
     def baselines(self) -> tuple[Baseline, ...]:
@@ -94,14 +94,14 @@ class Comparison:
         models = renames_of(type(self)).standard_value("models", self.models)
         if partial and (unsupported := [name for name in models if name != "local"]):
             raise ConfigError(
-                f"Comparison: there is no complete global model, so {unsupported[0]!r} cannot be evaluated;"
+                f"PersonalizationBaselines: there is no complete global model, so {unsupported[0]!r} cannot be evaluated;"
                 " use models = ['local'], and compare"
                 " with a run of FedAvg"
             )
 
 
 async def evaluate_baselines(
-    comparison: Comparison, learner: Learner, me: Party, round: int, params: Params
+    comparison: PersonalizationBaselines, learner: Learner, me: Party, round: int, params: Params
 ) -> dict[str, float]:
     """Return each baseline's metrics on the client's test set, prefixed with the baseline's name."""
     metrics: dict[str, float] = {}
@@ -116,7 +116,7 @@ async def evaluate_baselines(
             model = await _apply_label_prior(learner, me, round, params)
         elif name != "common":
             epochs = comparison.finetune_epochs if name == "tuned" else comparison.local_epochs
-            work = LocalWork(epochs=epochs, learning_rate=comparison.finetune_lr_scale if name == "tuned" else 1.0)
+            work = LocalWork(epochs=epochs, lr_scale=comparison.finetune_lr_scale if name == "tuned" else 1.0)
             start = params if name == "tuned" else _init_local_model(learner, me, params)
             update: Update = await me.compute(learner.fit, start, me.data.train, work, me.rng(name, round))
             model = start + update.delta.array
@@ -168,7 +168,7 @@ async def _apply_label_prior(learner: Learner, me: Party, round: int, params: Pa
         ConfigError: the model has no per-class output bias.
     """
     train = me.data.train.drop_zero_weights()
-    classes, end = find_output_bias(learner, params, train, "Comparison: 'prior'")
+    classes, end = find_output_bias(learner, params, train, "PersonalizationBaselines: 'prior'")
     order = me.rng("prior", round).permutation(len(train))
     fit_half, validation_half = (train.subset(half) for half in (order[: len(order) // 2], order[len(order) // 2 :]))
     losses = {0.0: float((await me.compute(learner.evaluate, params, validation_half))["loss"])}
@@ -185,7 +185,7 @@ async def _apply_label_prior(learner: Learner, me: Party, round: int, params: Pa
 def estimate_log_prior(examples: Examples, classes: int, weight: float) -> Array:
     """Return ``log(classes * prior)``, with the label prior smoothed by ``weight`` uniform pseudo-examples."""
     size = max(classes, 2)
-    counts = np.bincount(examples.y, examples.shares(), size) + weight / size
+    counts = np.bincount(examples.y, examples.normalized_weights(), size) + weight / size
     return to_output_offsets(np.log(counts * size / counts.sum()), classes)
 
 
@@ -203,7 +203,7 @@ def _init_local_model(learner: Learner, me: Party, params: Params) -> Params:
     fresh = learner.init(me.rng("local-init"), example)
     if fresh.layout != params.layout:
         raise ConfigError(
-            "Comparison: the learner cannot initialize a model with the global model's layout;"
+            "PersonalizationBaselines: the learner cannot initialize a model with the global model's layout;"
             " remove 'local' from models"
         )
 

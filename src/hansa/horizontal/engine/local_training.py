@@ -46,9 +46,11 @@ def add_local_tensors(algorithm: Algorithm, learner: Learner) -> Algorithm:
     """
     if not has_local_tensors(learner):
         return algorithm
-    if algorithm.apart:
+    if algorithm.has_single_client_coordinates:
         raise PlanError(["clustered models cannot have local tensors; remove 'local' from the learner's roles"])
-    return dataclasses.replace(algorithm, layers=lambda layout: algorithm.layers(layout) | list_local(learner, layout))
+    return dataclasses.replace(
+        algorithm, personal_layers=lambda layout: algorithm.personal_layers(layout) | list_local(learner, layout)
+    )
 
 
 def _insert_local(algorithm: Algorithm, learner: Learner, local: ClientRound) -> ClientRound:
@@ -62,9 +64,9 @@ def _insert_local(algorithm: Algorithm, learner: Learner, local: ClientRound) ->
     if not names:
         return local
 
-    mask = make_personal_mask(layout, algorithm.layers(layout), has_local_statistics(learner, params))
+    mask = make_personal_mask(layout, algorithm.personal_layers(layout), has_local_statistics(learner, params))
     assert mask is not None, "the algorithm's layers include the local tensors"
-    own = insert_personal(params, local.own, mask)
+    own = insert_personal(params, local.client_state, mask)
     flat = params.flat.copy()
     for name, view in layout.views(flat).items():
         if name in names:
@@ -85,19 +87,21 @@ async def train(
         late: whether the client trains only to personalize. The round number is then dropped, because a per-round
             schedule may have decayed the learning rate to 0.
     """
-    if PERSONAL_KEY in local.own:
+    if PERSONAL_KEY in local.client_state:
         local = _insert_local(algorithm, learner, local)
 
     params = local.params
     key = fit_key(me, learner, local.round)
-    if algorithm.judges is not None:
-        local = await _add_losses(algorithm.judges, learner, me, local)
+    if algorithm.models_to_score is not None:
+        local = await _add_losses(algorithm.models_to_score, learner, me, local)
 
     local_statistics = has_local_statistics(learner, params)
-    mask = make_personal_mask(params.layout, algorithm.layers(params.layout), local_statistics)
+    mask = make_personal_mask(params.layout, algorithm.personal_layers(params.layout), local_statistics)
     received = params.flat
-    if mask is not None and (local_statistics or algorithm.layers(params.layout) - list_local(learner, params.layout)):
-        received = insert_personal(params, local.own, mask).flat
+    if mask is not None and (
+        local_statistics or algorithm.personal_layers(params.layout) - list_local(learner, params.layout)
+    ):
+        received = insert_personal(params, local.client_state, mask).flat
 
     passes = [Pass(algorithm.work(local))] if algorithm.passes is None else algorithm.passes(local)
     changes: dict[str, Array] = {}
@@ -109,16 +113,16 @@ async def train(
     for index, local_pass in enumerate(passes):
         if local_pass.follows:
             start = end
-        elif local_pass.work.start is None:
+        elif local_pass.work.initial_params is None:
             start = received
         else:
-            start = local_pass.work.start
+            start = local_pass.work.initial_params
 
         work = replace(
             local_pass.work,
             round=0 if late else local_pass.work.round,
             statistics=local_statistics,
-            start=None if start is params.flat else start,
+            initial_params=None if start is params.flat else start,
         )
         pass_key = key if local_pass.sends else key.child("pass", index)
         data = me.data.train
@@ -150,7 +154,7 @@ async def train(
             changes[local_pass.name] = update.delta.array
 
     assert sent is not None, "one pass sends"
-    sent, state = algorithm.report(replace(local, changes=changes) if changes else local, sent)
+    sent, state = algorithm.report(replace(local, pass_updates=changes) if changes else local, sent)
     return sent, {**state, **personal}
 
 
@@ -168,7 +172,7 @@ def list_cohort_works(
     for name, data in zip(cohort.names, cohort.train, strict=True):
         draw = partial(cohort.derive_key, name, "algorithm", round)
         work = algorithm.work(ClientRound(round, params, shared, {}, data=data, draw=draw, party=name))
-        if work.reports_gradient or work.statistics or work.start is not None:
+        if work.reports_gradient or work.statistics or work.initial_params is not None:
             return None
         works.append(work)
 
@@ -214,25 +218,25 @@ async def personalize(algorithm: Algorithm, learner: Learner, me: Party, local: 
     for its local running statistics to converge, so it estimates them in extra steps.
     """
     params = local.params
-    state = local.own
+    state = local.client_state
     local_statistics = has_local_statistics(learner, local.params)
-    mask = make_personal_mask(params.layout, algorithm.layers(params.layout), local_statistics)
+    mask = make_personal_mask(params.layout, algorithm.personal_layers(params.layout), local_statistics)
     needs_statistics = mask is not None and PERSONAL_KEY not in state and bool(mask[params.layout.trained :].any())
 
-    if algorithm.personal is not None and algorithm.judges is not None:
-        local = await _add_losses(algorithm.judges, learner, me, local)
+    if algorithm.personal is not None and algorithm.models_to_score is not None:
+        local = await _add_losses(algorithm.models_to_score, learner, me, local)
     elif algorithm.personalizes(params.layout) and not state:
         _, state = await train(algorithm, learner, me, local, late=True)
 
-    model = assemble_model(algorithm, learner, replace(local, own=state))
+    model = assemble_model(algorithm, learner, replace(local, client_state=state))
     work = None if algorithm.tune is None else algorithm.tune(local)
     if work is None and needs_statistics and (local_statistics or getattr(learner, "trains_parts", False)):
-        work = LocalWork(steps=STATISTICS_STEPS, learning_rate=0.0)
+        work = LocalWork(steps=STATISTICS_STEPS, lr_scale=0.0)
 
     if work is None:
         return model
 
-    work = replace(work, statistics=True, start=None if model is params else model.flat)
+    work = replace(work, statistics=True, initial_params=None if model is params else model.flat)
     update: Update = await me.compute(learner.fit, params, me.data.train, work, me.rng("tune", local.round))
     return model + update.delta.array
 
@@ -254,9 +258,11 @@ def fine_tune(algorithm: Algorithm, learner: Learner, local: ClientRound, rng: K
 def assemble_model(algorithm: Algorithm, learner: Learner, local: ClientRound) -> Params:
     """Return the global model combined with the client's personal layers and state."""
     params = local.params
-    mask = make_personal_mask(params.layout, algorithm.layers(params.layout), has_local_statistics(learner, params))
+    mask = make_personal_mask(
+        params.layout, algorithm.personal_layers(params.layout), has_local_statistics(learner, params)
+    )
     if mask is not None:
-        params = insert_personal(params, local.own, mask)
+        params = insert_personal(params, local.client_state, mask)
 
     if algorithm.personal is None:
         return params

@@ -108,13 +108,13 @@ def make_origin(
     unbounded = any(isinstance(stage, Mechanism | Rule) for stage in stages(aggregation)) or _quantizes_coarsely(
         aggregation
     )
-    unbounded = unbounded or free or aggregation.group_size is not None or algorithm.step is not fedavg_step
+    unbounded = unbounded or free or aggregation.group_size is not None or algorithm.server_step is not fedavg_step
     return Origin(seed, rounds, aggregation.bound if isinstance(aggregation, Pipeline) and not unbounded else None)
 
 
 def _quantizes_coarsely(aggregation: Aggregation[Any, Any]) -> bool:
     """Return whether secure aggregation quantizes so coarsely that the step can exceed the clip norm."""
-    if not aggregation.hides:
+    if not aggregation.is_secure:
         return False
     from hansa.aggregation.secure.secure_sum_base import SecureSumBase  # lazy: an optional dependency
 

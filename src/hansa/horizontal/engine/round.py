@@ -119,7 +119,7 @@ async def gather(
     if not invited and not secret:
         return None
 
-    shared = {name: state.slots[name] for name in algorithm.shared}
+    shared = {name: state.slots[name] for name in algorithm.broadcast_state}
     model = state.params
     if state.broadcast is not None:
         model = state.broadcast.params
@@ -132,7 +132,7 @@ async def gather(
 
     needs_updates = len(clients) > 1 or protocol.attribution is not None or state.broadcast is not None
     accepts_model = not needs_updates and can_send_model(algorithm, learner, aggregation, model)
-    hints = MODEL_REQUEST if accepts_model else aggregation.tell(state.memory)
+    hints = MODEL_REQUEST if accepts_model else aggregation.get_broadcast_settings(state.memory)
 
     task = TrainTask(
         round=round,
@@ -143,7 +143,7 @@ async def gather(
         quorum=announced_quorum,
         told=dict(hints),
     )
-    if algorithm.confirmed or aggregation.remembers or state.broadcast is not None:
+    if algorithm.commit_on_ack or aggregation.is_stateful or state.broadcast is not None:
         for name in invited:
             await me.send(
                 name, _make_invitation(name, replaced(task, counted=state.counted.get(name, 0)), state.broadcast)
@@ -161,11 +161,11 @@ async def gather(
             deadline=me.now() + protocol.deadline,
             quorum=quorum,
             enough=target,
-            size=layout.trained * (algorithm.width - 1) + layout.size,
+            size=layout.trained * (algorithm.vectors_per_update - 1) + layout.size,
             dtype=layout.dtype,
             statistics=layout.size - layout.trained,
             occasion=context,
-            cohort=protocol.terms().wanted(clients),
+            cohort=protocol.terms().target_contributions(clients),
             seen=updates,
             accepts_model=accepts_model,
         ),
@@ -217,7 +217,7 @@ async def _add_credits(
         ).params
 
     evaluated = None
-    if len(me.data.test) and not algorithm.layers(layout) and not has_local_statistics(learner, state.params):
+    if len(me.data.test) and not algorithm.personal_layers(layout) and not has_local_statistics(learner, state.params):
         evaluated = Evaluator(
             model,
             state.params,
@@ -265,10 +265,10 @@ def apply_step(
         params = state.params.replaced(mean.delta)
         slots = arrays
     else:
-        flat, slots = algorithm.step(state.params, arrays, mean, round, mean.divisor / population)
+        flat, slots = algorithm.server_step(state.params, arrays, mean, round, mean.divisor / population)
         params = finalize_model(state.params, flat, mean.delta, round, server)
 
-    not_aggregated = algorithm.layers(params.layout) | algorithm.still(params.layout)
+    not_aggregated = algorithm.personal_layers(params.layout) | algorithm.frozen_layers(params.layout)
     if not_aggregated:  # restore them, since DP noise is added to every coordinate
         flat = params.flat.copy()
         for name, part in params.layout.views(flat).items():

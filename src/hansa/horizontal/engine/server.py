@@ -45,7 +45,7 @@ from hansa.horizontal.engine.client import (
     compute_stateless_update,
     make_client_role,
 )
-from hansa.horizontal.engine.early_stopping import Best, Stop
+from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import Evaluation, Scores, check_stop, make_best_model_getter, report
 from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, require_group_support, select_head
 from hansa.horizontal.engine.local_training import add_local_tensors
@@ -104,7 +104,7 @@ class Synchronous(Protocol):
     quorum: float = 0.5
     missed_quorum: Literal["stop", "skip"] = "stop"
     evaluation: Evaluation = field(default_factory=Evaluation)
-    stop: Stop = field(default_factory=Stop)
+    stop: EarlyStopping = field(default_factory=EarlyStopping)
     broadcast: Codec[Any, Any] | None = None
     init_seed: int | None = None
     retrain: bool = False
@@ -163,7 +163,7 @@ class Synchronous(Protocol):
         return self.sampling.draw(key, clients, share_of(self.cohort, self.over_selection), round)
 
     def list_personal_layers(self, learner: Learner, layout: Layout) -> frozenset[str]:
-        return frozenset(add_local_tensors(self.algorithm(learner), learner).layers(layout))
+        return frozenset(add_local_tensors(self.algorithm(learner), learner).personal_layers(layout))
 
     def make_local_step(self, learner: Learner) -> LocalStep:
         return partial(compute_stateless_update, add_local_tensors(self.algorithm(learner), learner), learner)
@@ -189,7 +189,7 @@ class Synchronous(Protocol):
             setting = ""
 
         return Terms(
-            rounds, self.deadline, self.cohort, self.quorum, drawing, skips=skips, needs=needs, setting=setting
+            rounds, self.deadline, self.cohort, self.quorum, drawing, skips=skips, min_parties=needs, setting=setting
         )
 
     def within(self, allowance: Allowance | None) -> Synchronous:
@@ -219,7 +219,7 @@ class Synchronous(Protocol):
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         algorithm = add_local_tensors(self.algorithm(learner), learner)
         robust = any(isinstance(stage, Rule) for stage in stages(aggregation)) or aggregation.group_size is not None
-        if algorithm.judges is not None and getattr(learner, "chooses_evaluation_data", False):
+        if algorithm.models_to_score is not None and getattr(learner, "chooses_evaluation_data", False):
             raise ConfigError(
                 f"{type(self).__name__} needs a model's loss on the training data, but {type(learner).__name__} evaluates"
                 " on data of its own choice; use FedAvg, or QFedAvg with client_learning_rate"
@@ -234,7 +234,7 @@ class Synchronous(Protocol):
                 f"{type(self).__name__} divides by the mean of a client scalar, which no proof covers,"
                 " so one client could move the model arbitrarily; end with 'secure_sum', or use FedAvg"
             )
-        if algorithm.apart and aggregation.hides:
+        if algorithm.has_single_client_coordinates and aggregation.is_secure:
             raise ConfigError(
                 f"{type(self).__name__}: secure aggregation would reveal the update of a client that is alone in its"
                 " cluster; end with 'mean', whose aggregator sees all updates, or use Ditto"
@@ -251,7 +251,7 @@ class Synchronous(Protocol):
                     f"{type(self).__name__}: {self.attribution.method!r} needs all parties in the first round;"
                     " remove over_selection and missed_quorum"
                 )
-            if algorithm.scalars or algorithm.apart:
+            if algorithm.scalars or algorithm.has_single_client_coordinates:
                 raise ConfigError(
                     f"attribution: {type(self).__name__} cannot step on the mean of a subset of updates;"
                     " use FedAvg, or remove the attribution"
@@ -323,8 +323,10 @@ async def serve(
             f"{type(protocol).__name__}: a cohort of {protocol.cohort} cannot be drawn from {len(clients)} parties;"
             f" lower cohort to {len(clients)} or less"
         )
-    if terms.needs > len(roster):
-        raise ConfigError(f"privacy: the budget counts on {terms.needs} parties with data, and {len(roster)} take part")
+    if terms.min_parties > len(roster):
+        raise ConfigError(
+            f"privacy: the budget counts on {terms.min_parties} parties with data, and {len(roster)} take part"
+        )
 
     aggregation.admit(clients)
     secret = needs_secret_cohorts(terms, aggregation, len(clients))
@@ -361,7 +363,7 @@ async def serve(
                 notes = {"cohort": "no party was drawn, the model stays"}
             else:
                 collected, notes, outcomes = gathered
-                confirmed = algorithm.confirmed or aggregation.remembers
+                confirmed = algorithm.commit_on_ack or aggregation.is_stateful
                 state = apply_step(
                     algorithm, confirmed, state, collected, round, population=len(clients), server=me.name
                 )
@@ -439,8 +441,8 @@ def _init_state(
     params = get_initial_model(me, learner, me.rng("init") if origin is None else origin.key, me.data.test)
     params = declare_groups(learner, params, me.data.test, [*algorithm.groups, *list_stage_groups(aggregation)])
     require_group_support(me, params.layout)
-    algorithm.still(params.layout)  # a selection that does not fit the model fails here, not at every client
-    slots = {name: Tensor(value) for name, value in algorithm.slots(params).items()}
+    algorithm.frozen_layers(params.layout)  # a selection that does not fit the model fails here, not at every client
+    slots = {name: Tensor(value) for name, value in algorithm.init_server_state(params).items()}
     if protocol.evaluation.stores_best(protocol.rounds, len(me.data.test) > 0):
         require_fits(me, params, 2, "set evaluation.keep_best = false")
 
@@ -459,7 +461,7 @@ async def _finish_round(
     **client_results: Any,
 ) -> RoundState:
     """Evaluate the model after a round, report it with the per-client results, and save the checkpoint."""
-    shared = {name: state.slots[name] for name in algorithm.shared} if algorithm.personal else {}
+    shared = {name: state.slots[name] for name in algorithm.broadcast_state} if algorithm.personal else {}
     best = await report(
         protocol,
         learner,
@@ -470,7 +472,7 @@ async def _finish_round(
         metrics,
         notes,
         last,
-        partial=bool(algorithm.layers(state.params.layout)),
+        partial=bool(algorithm.personal_layers(state.params.layout)),
         shared=shared,
         **client_results,
     )

@@ -17,7 +17,7 @@ from typing import Any, Final
 import numpy as np
 
 from hansa.aggregation.contributions import Contribution
-from hansa.aggregation.weighted_mean import Averaging
+from hansa.aggregation.weighted_mean import WeightedMean
 from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -36,7 +36,7 @@ def can_send_model(algorithm: Algorithm, learner: Learner, aggregation: Aggregat
     return (
         # Not inherited or delegated: a subclass or wrapper may treat the result of `fit` as an update.
         vars(type(learner)).get("can_return_model", False)
-        and isinstance(aggregation, Averaging)
+        and isinstance(aggregation, WeightedMean)
         and algorithm == Algorithm(fedavg_step)
         and not has_local_statistics(learner, params)
     )

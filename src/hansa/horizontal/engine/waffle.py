@@ -32,6 +32,6 @@ async def embed_watermark(algorithm: Algorithm, learner: Learner, me: Party, par
             "retrain: the server has no examples of its own; name a source of them: 'server' of the simulation,"
             " or 'train' of the hub's data"
         )
-    if algorithm.personalizes(params.layout) or algorithm.still(params.layout):
+    if algorithm.personalizes(params.layout) or algorithm.frozen_layers(params.layout):
         raise ConfigError("retrain: not supported with personalized models or frozen layers; use FedAvg")
     return await me.compute(overfit, learner, params, me.data.train, me.rng("retrain", round))

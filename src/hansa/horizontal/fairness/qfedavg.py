@@ -92,14 +92,16 @@ class QFedAvg(Synchronous):
             loss = (local.losses[0] if declared is None else update.scalars["loss"]) + _EPS
             trained = local.params.layout.trained
             square = float(np.square(update.delta.array[:trained], dtype=np.float64).sum())
-            factor = loss**q / float(local.shared["scale"][0])
+            factor = loss**q / float(local.server_state["scale"][0])
             rate = update.scalars["base_rate"] if optimizer is None else get_learning_rate(optimizer, local.round)
             curvature = factor * (1 + q * square / (loss * rate))
             delta = update.delta.scaled(factor, trained) if q else update.delta
 
-            return Update(delta, 1.0, {**update.scalars, "curvature": curvature}), local.own
+            return Update(delta, 1.0, {**update.scalars, "curvature": curvature}), local.client_state
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             curvature = positive(mean, "curvature", round)
             return params.flat + params.flat.dtype.type(1.0 / curvature) * mean.delta, {
                 "scale": slots["scale"] * curvature
@@ -112,5 +114,5 @@ class QFedAvg(Synchronous):
             work=lambda local: LocalWork(local.round, traces_sgd=optimizer is None),
             report=report,
             scalars=("curvature",),
-            judges=(lambda local: (local.params.flat,)) if declared is None else None,
+            models_to_score=(lambda local: (local.params.flat,)) if declared is None else None,
         )

@@ -36,7 +36,7 @@ def make_tilted_average(
         return {"level": np.zeros(1)}
 
     def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-        log_weight = exponent(local) - float(local.shared["level"][0])
+        log_weight = exponent(local) - float(local.server_state["level"][0])
         if not log_weight < _MAX_LOG_WEIGHT:
             raise NonFinite(
                 "client weight overflow:"
@@ -48,11 +48,13 @@ def make_tilted_average(
         delta = update.delta.scaled(factor, local.params.layout.trained)
         return Update(delta, update.weight, {**update.scalars, "tilt": factor}), keep(local) if keep else {}
 
-    def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+    def step(
+        params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+    ) -> tuple[Array, Slots]:
         tilt = positive(mean, "tilt", round)
         level = slots["level"] + math.log(tilt)
         return params.flat + params.flat.dtype.type(1 / tilt) * mean.delta, {"level": level}
 
     return Algorithm(
-        step, slots, ("level",), report=report, scalars=("tilt",), judges=lambda local: (local.params.flat,)
+        step, slots, ("level",), report=report, scalars=("tilt",), models_to_score=lambda local: (local.params.flat,)
     )

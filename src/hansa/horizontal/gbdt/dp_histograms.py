@@ -2,7 +2,7 @@
 
 A row falls into one leaf per tree and one bin per column, where it adds its gradient g, its Hessian h and a count of 1.
 With ``log_loss``, g^2 + h^2 <= 1, so the L2 sensitivity of a client's histograms is at most ``sqrt(2 * columns)`` per
-tree, for any tree. Releases compose as in :class:`~hansa.aggregation.dp.record_level.RowNoise`.
+tree, for any tree. Releases compose as in :class:`~hansa.aggregation.dp.record_level.RecordLevelDP`.
 
 Bin edges come from public ranges, because the quantile search would query every row many more times.
 
@@ -17,7 +17,7 @@ from typing import final
 
 import numpy as np
 
-from hansa.aggregation.dp.record_level import RowNoise
+from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.core.examples import Examples
 from hansa.core.party import Party
 from hansa.core.tensor import Array
@@ -43,7 +43,7 @@ class HistogramNoise:
         ConfigError: the ranges are missing or invalid, or the learner's settings have no bounded sensitivity.
     """
 
-    rows: RowNoise
+    rows: RecordLevelDP
     ranges: tuple[tuple[float, float], ...]
     learner: BoostedTrees
     rounds: int
@@ -51,17 +51,17 @@ class HistogramNoise:
     def __post_init__(self) -> None:
         if not self.ranges or not all(-math.inf < low < high < math.inf for low, high in self.ranges):
             raise ConfigError(
-                "Boosting: record_level_dp needs ranges, a finite (min, max) for each column,"
+                "FederatedGBDT: record_level_dp needs ranges, a finite (min, max) for each column,"
                 " because the quantile search for bin edges is not differentially private"
             )
         if self.learner.numbers:
             raise ConfigError(
-                "Boosting: record_level_dp needs bounded gradients, but a regression loss has unbounded sensitivity;"
+                "FederatedGBDT: record_level_dp needs bounded gradients, but a regression loss has unbounded sensitivity;"
                 " use loss = 'log_loss', or remove record_level_dp"
             )
         if self.learner.subsample < 1:
             raise ConfigError(
-                "Boosting: record_level_dp does not cover row subsampling, where one more row changes which others are"
+                "FederatedGBDT: record_level_dp does not cover row subsampling, where one more row changes which others are"
                 " sampled; remove subsample"
             )
 
@@ -127,7 +127,7 @@ class HistogramNoise:
         """
         if len(self.ranges) not in (1, columns):
             raise ConfigError(
-                f"Boosting.ranges has {len(self.ranges)} pairs, and the data {columns} columns; give one for each,"
+                f"FederatedGBDT.ranges has {len(self.ranges)} pairs, and the data {columns} columns; give one for each,"
                 " or one for all"
             )
 
@@ -155,7 +155,7 @@ def require_unweighted(data: Examples) -> None:
     """
     if data.weights is not None:
         raise ConfigError(
-            "Boosting: record_level_dp needs bounded gradients, but sample weights scale them; remove weight= or record_level_dp"
+            "FederatedGBDT: record_level_dp needs bounded gradients, but sample weights scale them; remove weight= or record_level_dp"
         )
 
 
@@ -167,6 +167,6 @@ def require_histograms_only(bagging: bool, evaluation: Evaluation) -> None:
     """
     if bagging or evaluation.parties_every or evaluation.held_out_clients:
         raise ConfigError(
-            "Boosting: record_level_dp does not protect locally grown trees or client metrics;"
+            "FederatedGBDT: record_level_dp does not protect locally grown trees or client metrics;"
             " remove bagging, cyclic, evaluation.parties_every and evaluation.unseen"
         )

@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Final, final
 import numpy as np
 from msgspec.structs import replace as replaced
 
-from hansa.aggregation.dp.record_level import RowNoise
+from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import is_noisy, require_linear
 from hansa.aggregation.statistics.quantile_search import QuantileSearch
 from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
@@ -40,7 +40,7 @@ from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.errors import ConfigError, QuorumNotReached
-from hansa.horizontal.engine.early_stopping import Best, Stop
+from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import (
     EvaluateTask,
     Evaluation,
@@ -130,7 +130,7 @@ class GroveState(Message, frozen=True):
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
-class Boosting(Protocol):
+class FederatedGBDT(Protocol):
     """Gradient-boosted decision trees (GBDT), grown from gradient histograms aggregated over the clients.
 
     The clients get the kind of model that XGBoost, LightGBM and CatBoost train on the pooled data.
@@ -145,14 +145,14 @@ class Boosting(Protocol):
     - The Cox loss uses the risk sets of all clients, with ties among the times in each of 256 bins. With ``bagging``
       or ``cyclic`` it is stratified by client.
     - With ``record_level_dp``, each client's rows have the record-level DP of
-      :class:`~hansa.aggregation.dp.record_level.RowNoise` against all other parties. With epsilon at most 10, secure
+      :class:`~hansa.aggregation.dp.record_level.RecordLevelDP` against all other parties. With epsilon at most 10, secure
       aggregation is not required. The trees then depend on the noise.
 
     >>> import hansa as hs
     >>> x = np.random.default_rng(0).normal(size=(300, 2)).astype(np.float32)
     >>> data = hs.data.arrays(x, (x.sum(axis=1) > 0).astype(int)).partition(hs.data.IID(), parties=3)
     >>> trees = hs.learners.BoostedTrees(max_depth=3, learning_rate=0.5)
-    >>> plan = hs.Plan(hs.Boosting(rounds=5), trees, hs.clip(1.0) | hs.secure_sum())
+    >>> plan = hs.Plan(hs.FederatedGBDT(rounds=5), trees, hs.clip(1.0) | hs.secure_sum())
     >>> hs.simulate(plan, data).metrics["test_accuracy"] > 0.8
     True
 
@@ -181,31 +181,33 @@ class Boosting(Protocol):
     rounds: int
     bagging: bool = False
     cyclic: bool = False
-    record_level_dp: RowNoise | None = None
+    record_level_dp: RecordLevelDP | None = None
     ranges: tuple[tuple[float, float], ...] = ()
     reveal_histograms: bool = False
     deadline: float = 600.0
     quorum: float = 1.0
     evaluation: Evaluation = field(default_factory=Evaluation)
-    stop: Stop = field(default_factory=Stop)
+    stop: EarlyStopping = field(default_factory=EarlyStopping)
 
     supported_options: ClassVar[tuple[str, ...]] = (*TRAINING_OPTIONS, "test")
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.count("Boosting.rounds", self.rounds)
-        validation.positive("Boosting.deadline", self.deadline)
-        validation.in_unit("Boosting.quorum", self.quorum, zero=False)
+        validation.count("FederatedGBDT.rounds", self.rounds)
+        validation.positive("FederatedGBDT.deadline", self.deadline)
+        validation.in_unit("FederatedGBDT.quorum", self.quorum, zero=False)
         if self.evaluation.compare is not None:
-            raise ConfigError("Boosting: evaluation.compare needs models that a party can train alone; remove it")
+            raise ConfigError("FederatedGBDT: evaluation.compare needs models that a party can train alone; remove it")
         if self.bagging and self.cyclic:
-            raise ConfigError("Boosting: bagging and cyclic are mutually exclusive; set bagging or cyclic")
+            raise ConfigError("FederatedGBDT: bagging and cyclic are mutually exclusive; set bagging or cyclic")
 
         if self.record_level_dp is not None:
             require_histograms_only(self.apart, self.evaluation)
             object.__setattr__(self, "evaluation", replace(self.evaluation, parties=0))
         elif self.ranges:
-            raise ConfigError("Boosting: without record_level_dp the bins are computed from the data; remove ranges")
+            raise ConfigError(
+                "FederatedGBDT: without record_level_dp the bins are computed from the data; remove ranges"
+            )
 
     def terms(self) -> Terms:
         return Terms(self.rounds, self.deadline, None, self.quorum)
@@ -235,7 +237,7 @@ class Boosting(Protocol):
             return 0
         return HistogramNoise(self.record_level_dp, self.ranges, learner.form, self.rounds).answers
 
-    def alone(self) -> Boosting:
+    def alone(self) -> FederatedGBDT:
         """Return the protocol for the centralized baseline, in which one party holds all rows."""
         return replace(self, reveal_histograms=True, quorum=1.0)
 
@@ -244,7 +246,7 @@ class Boosting(Protocol):
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         if not isinstance(learner, GrowsTrees):
-            raise ConfigError(f"Boosting grows trees, and {type(learner).__name__} has none; use 'boosted_trees'")
+            raise ConfigError(f"FederatedGBDT grows trees, and {type(learner).__name__} has none; use 'boosted_trees'")
 
         form = learner.form
         if not (isinstance(learner, BoostedTrees) or self.apart):
@@ -254,10 +256,10 @@ class Boosting(Protocol):
                 " all parties' rows"
             )
 
-        require_linear("Boosting", aggregation)
+        require_linear("FederatedGBDT", aggregation)
         if is_noisy(aggregation):
             raise ConfigError(
-                "Boosting: every row enters the quantile search and every level of every tree, and the aggregation's"
+                "FederatedGBDT: every row enters the quantile search and every level of every tree, and the aggregation's"
                 " privacy budget does not compose these releases; use record_level_dp instead of the aggregation's noise"
             )
 
@@ -267,12 +269,12 @@ class Boosting(Protocol):
             else HistogramNoise(self.record_level_dp, self.ranges, form, self.rounds)
         )
         if not (
-            aggregation.hides
+            aggregation.is_secure
             or self.reveal_histograms
             or (self.record_level_dp is not None and self.record_level_dp.suffices)
         ):
             raise ConfigError(
-                "Boosting: the server would see each party's histograms, which can reveal individual rows; end the"
+                "FederatedGBDT: the server would see each party's histograms, which can reveal individual rows; end the"
                 " aggregation with 'secure_sum', or set reveal_histograms = true if the parties trust the server"
             )
 
@@ -304,9 +306,9 @@ class Boosting(Protocol):
                 client,
                 sent_by("server", kinds=(*requests, *aggregation.answers)),
                 invitations=requests,
-                several=True,
-                owns=True,
-                vouched=("client",) if aggregation.signed else (),
+                multi_party=True,
+                owns_data=True,
+                verifies_signatures_of=("client",) if aggregation.signed else (),
                 saves=RowScores,
             ),
         }
@@ -318,7 +320,7 @@ class Boosting(Protocol):
 class _Server:
     """The server's program."""
 
-    protocol: Boosting
+    protocol: FederatedGBDT
     learner: BoostedTrees
     aggregation: Aggregation[Any, Any]
     noise: HistogramNoise | None
@@ -578,9 +580,9 @@ class _Server:
     def _make_task_fields(self, state: GroveState) -> tuple[int, float, int, int, dict[str, Tensor]]:
         """Return the values of the :class:`SumTask` fields for the next request."""
         quorum = share_of(len(self.me.roster["client"]), self.protocol.quorum)
-        if state.sums and self.aggregation.hides:
+        if state.sums and self.aggregation.is_secure:
             quorum = len(state.parties)
-        hints = dict(self.aggregation.tell(state.stage_memory))
+        hints = dict(self.aggregation.get_broadcast_settings(state.stage_memory))
         return state.sums + 1, self.protocol.deadline, quorum, len(state.parties), hints
 
     async def _aggregate(self, state: GroveState, task: SumTask, size: int) -> tuple[Array | None, GroveState]:

@@ -36,7 +36,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError, QuorumNotReached
 from hansa.horizontal.engine.algorithm import unwrap_mean
 from hansa.horizontal.engine.client import TrainTask, answers_once, make_client_role, make_round_context
-from hansa.horizontal.engine.early_stopping import Best, Stop
+from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, Scores, check_stop, make_best_model_getter
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
 from hansa.horizontal.engine.server import serve
@@ -102,7 +102,7 @@ class Hierarchical(Protocol):
     deadline: float = 600.0
     grouping: Literal["order", "links"] = "order"
     evaluation: Evaluation = field(default_factory=Evaluation)
-    stop: Stop = field(default_factory=Stop)
+    stop: EarlyStopping = field(default_factory=EarlyStopping)
 
     supported_options: ClassVar[tuple[str, ...]] = (*TRAINING_OPTIONS, "test")
 
@@ -250,9 +250,9 @@ class Hierarchical(Protocol):
         leaves = [self.collecting(name, self._min_cohort) for name in self.tree.regions]
         return replaced(
             max((rounds.terms() for rounds in leaves), key=lambda terms: terms.rounds or 0),
-            wait=self._compute_timeout(SERVER),
-            drawing="other",
-            needs=self._min_cohort * len(leaves),
+            timeout=self._compute_timeout(SERVER),
+            sampling="other",
+            min_parties=self._min_cohort * len(leaves),
             setting="",
             reports=self.rounds,
         )
@@ -286,7 +286,9 @@ class Hierarchical(Protocol):
                 notes = describe_regions(self.regions(clients, places), links)
 
             if self._groups_by_latency:
-                root_algorithm = replace(algorithm, slots=lambda _: {_ASSIGNMENT: places}, shared=(_ASSIGNMENT,))
+                root_algorithm = replace(
+                    algorithm, init_server_state=lambda _: {_ASSIGNMENT: places}, broadcast_state=(_ASSIGNMENT,)
+                )
             else:
                 root_algorithm = algorithm
 
@@ -318,7 +320,7 @@ class Hierarchical(Protocol):
         client = make_client_role(
             algorithm, learner, aggregation, allowance=None, broadcast=None, comparison=self.evaluation.compare
         )
-        if self.cohort is None and aggregation.hides:
+        if self.cohort is None and aggregation.is_secure:
             programs = dict[str, Callable[[Party], Coroutine[Any, Any, Any]]]()
             for edge_name, region in tree.regions.items():
                 pipeline = self.bind_region(aggregation, edge_name)
@@ -402,7 +404,7 @@ async def _run_edge(protocol: Hierarchical, learner: Learner, aggregation: Aggre
 
     rounds = protocol.collecting(me.name, len(members))
     repeats = protocol.repeats(me.name)
-    algorithm = replace(rounds.algorithm(learner), shared=tuple(task.shared) if is_inner else ())
+    algorithm = replace(rounds.algorithm(learner), broadcast_state=tuple(task.shared) if is_inner else ())
     state = me.saved if isinstance(me.saved, RoundState) else RoundState(0, task.params, {}, Best())
     if once and state.agreement == me.agreement and state.round >= task.round * repeats:
         return  # a repeated invitation: the clients would not answer these rounds again
@@ -427,7 +429,7 @@ async def _run_edge(protocol: Hierarchical, learner: Learner, aggregation: Aggre
             if gathered is not None:
                 state = apply_step(
                     algorithm,
-                    confirmed=aggregation.remembers,
+                    confirmed=aggregation.is_stateful,
                     state=state,
                     collected=gathered[0],
                     round=round,
@@ -438,7 +440,9 @@ async def _run_edge(protocol: Hierarchical, learner: Learner, aggregation: Aggre
                     _log.warning("%s, round %d: %s", me.name, round, gathered[0].notes["rounding"])
 
                 aggregate = unwrap_mean(gathered[0])
-                weight = rounds.terms().wanted(members) if _weighs_by_cohort(aggregation) else aggregate.weight
+                weight = (
+                    rounds.terms().target_contributions(members) if _weighs_by_cohort(aggregation) else aggregate.weight
+                )
                 weights, scalars = [*weights, weight], dict(aggregate.scalars)
     except Exception as error:
         # Withdraw, so that the parent neither waits nor mistakes a missed quorum for a zero update.

@@ -72,7 +72,7 @@ class FedExLoRA(Synchronous):
         def work(local: ClientRound) -> LocalWork:
             layout = local.params.layout
             return LocalWork(
-                local.round, trains=frozenset(layout.names) - {adapter.w for adapter in find_adapters(layout)}
+                local.round, trainable=frozenset(layout.names) - {adapter.w for adapter in find_adapters(layout)}
             )
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
@@ -83,10 +83,12 @@ class FedExLoRA(Synchronous):
             for adapter in find_adapters(before.layout):
                 views[adapter.w][...] = compute_delta(after, adapter, scale) - compute_delta(before, adapter, scale)
 
-            return Update(Tensor(change), update.weight, update.scalars), local.own
+            return Update(Tensor(change), update.weight, update.scalars), local.client_state
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
-            flat, slots = fedavg_step(params, slots, mean, round, share)
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
+            flat, slots = fedavg_step(params, slots, mean, round, participation_fraction)
             after = params.replaced(flat)
             for adapter in find_adapters(params.layout):
                 after[adapter.w][...] -= compute_delta(after, adapter, scale) - compute_delta(params, adapter, scale)

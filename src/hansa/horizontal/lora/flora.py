@@ -98,7 +98,7 @@ class FLoRA(Synchronous):
         def work(local: ClientRound) -> LocalWork:
             layout = local.params.layout
             trains = frozenset(layout.names) - {adapter.w for adapter in find_adapters(layout)}
-            return LocalWork(local.round, trains=trains, start=reinitialize(local).flat)
+            return LocalWork(local.round, trainable=trains, initial_params=reinitialize(local).flat)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             change = update.delta.array.copy()
@@ -108,9 +108,9 @@ class FLoRA(Synchronous):
                 views[adapter.w][...] = compute_delta(after, adapter, scale)
                 views[adapter.a][...] = views[adapter.b][...] = 0
 
-            return Update(Tensor(change), update.weight, update.scalars), local.own
+            return Update(Tensor(change), update.weight, update.scalars), local.client_state
 
-        return Algorithm(fedavg_step, self._validate, work=work, report=report, still=_list_factors)
+        return Algorithm(fedavg_step, self._validate, work=work, report=report, frozen_layers=_list_factors)
 
     def _validate(self, params: Params) -> Slots:
         """Validate the initial model before any client trains."""

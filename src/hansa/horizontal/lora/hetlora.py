@@ -83,7 +83,7 @@ class HetLoRA(Synchronous):
             return model
 
         def work(local: ClientRound) -> LocalWork:
-            return LocalWork(local.round, start=truncate(local).flat)
+            return LocalWork(local.round, initial_params=truncate(local).flat)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             after = truncate(local) + update.delta.array
@@ -92,9 +92,11 @@ class HetLoRA(Synchronous):
             norm = float(np.sqrt(sum(float(np.square(ba, dtype=np.float64).sum()) for ba in products)))
             change = Tensor(after.flat - local.params.flat).scaled(norm, layout.trained)
 
-            return Update(change, 1.0, {**update.scalars, "norm": norm}), local.own
+            return Update(change, 1.0, {**update.scalars, "norm": norm}), local.client_state
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             return params.flat + params.flat.dtype.type(1.0 / positive(mean, "norm", round)) * mean.delta, slots
 
         def validate(params: Params) -> Slots:  # runs before any client trains

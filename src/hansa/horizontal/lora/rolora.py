@@ -59,10 +59,12 @@ class RoLoRA(Synchronous):
 
         def work(local: ClientRound) -> LocalWork:
             layout = local.params.layout
-            return LocalWork(local.round, trains=frozenset(layout.names) - self._list_frozen(layout, local.round))
+            return LocalWork(local.round, trainable=frozenset(layout.names) - self._list_frozen(layout, local.round))
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
-            flat, slots = fedavg_step(params, slots, mean, round, share)
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
+            flat, slots = fedavg_step(params, slots, mean, round, participation_fraction)
             model = params.replaced(flat)
             for name in self._list_frozen(params.layout, round):
                 model[name][...] = params[name]

@@ -63,21 +63,23 @@ class AdaBest(Synchronous):
             return {"average": params.flat}
 
         def work(local: ClientRound) -> LocalWork:
-            correction = local.own.get("h")
-            return LocalWork(local.round, linear=None if correction is None else -correction)
+            correction = local.client_state.get("h")
+            return LocalWork(local.round, gradient_correction=None if correction is None else -correction)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             delta = update.delta.array
             correction = delta * delta.dtype.type(-self.mu)
-            if "h" in local.own:
+            if "h" in local.client_state:
                 # State restored from an earlier run may carry a later round number.
-                staleness = max(1, local.round - int(local.own["round"][0]))
-                correction += local.own["h"] / delta.dtype.type(staleness)
+                staleness = max(1, local.round - int(local.client_state["round"][0]))
+                correction += local.client_state["h"] / delta.dtype.type(staleness)
 
             return update, {"h": correction, "round": np.array([local.round])}
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             average = params.flat + mean.delta
             return average + params.flat.dtype.type(self.beta) * (average - slots["average"]), {"average": average}
 
-        return Algorithm(step, slots, work=work, report=report, confirmed=True)
+        return Algorithm(step, slots, work=work, report=report, commit_on_ack=True)

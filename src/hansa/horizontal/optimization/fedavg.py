@@ -44,7 +44,9 @@ class FedAvg(Synchronous):
     def algorithm(self, learner: Learner) -> Algorithm:
         rate = self.server_learning_rate
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             return params.flat + params.flat.dtype.type(rate) * mean.delta, slots
 
         return Algorithm(fedavg_step if rate == 1.0 else step)

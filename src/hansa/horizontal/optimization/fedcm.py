@@ -71,11 +71,13 @@ class FedCM(Synchronous):
             return {"direction": np.zeros_like(params.flat)}
 
         def work(local: ClientRound) -> LocalWork:
-            direction = local.shared["direction"]
+            direction = local.server_state["direction"]
             linear = direction * direction.dtype.type(1 / alpha - 1)
-            return LocalWork(local.round, learning_rate=alpha, linear=linear, traces_sgd=optimizer is None)
+            return LocalWork(local.round, lr_scale=alpha, gradient_correction=linear, traces_sgd=optimizer is None)
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             dtype = params.flat.dtype.type
             # A traced displacement is alpha * lr * K.
             unit = 1 / alpha if optimizer is None else get_learning_rate(optimizer, round)

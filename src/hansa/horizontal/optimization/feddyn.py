@@ -71,14 +71,16 @@ class FedDyn(Synchronous):
             delta = update.delta.array
             return Update(update.delta, 1.0, update.scalars), {"h": _get_h_i(local) - delta.dtype.type(alpha) * delta}
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             dtype = params.flat.dtype.type
-            h = slots["h"] - dtype(alpha * share) * mean.delta
+            h = slots["h"] - dtype(alpha * participation_fraction) * mean.delta
             return params.flat + mean.delta - h / dtype(alpha), {"h": h}
 
-        return Algorithm(step, slots, work=work, report=report, confirmed=True)
+        return Algorithm(step, slots, work=work, report=report, commit_on_ack=True)
 
 
 def _get_h_i(local: ClientRound) -> Array:
-    h_i = local.own.get("h")
+    h_i = local.client_state.get("h")
     return np.zeros_like(local.params.flat) if h_i is None else h_i

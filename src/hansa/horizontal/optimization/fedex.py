@@ -144,7 +144,7 @@ class FedEx(Synchronous):
         ]
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
-        if aggregation.hides:
+        if aggregation.is_secure:
             raise ConfigError(
                 "FedEx: secure aggregation would reveal the loss of a client that is the only one to try a setting;"
                 " end with 'mean', or search with hansa tune on simulated parties"
@@ -167,7 +167,7 @@ class FedEx(Synchronous):
 
         def passes(local: ClientRound) -> Sequence[Pass]:
             chosen = settings[sample_setting(local)]
-            work = LocalWork(local.round, chosen.proximal, epochs=chosen.epochs, learning_rate=chosen.learning_rate)
+            work = LocalWork(local.round, chosen.proximal, epochs=chosen.epochs, lr_scale=chosen.learning_rate)
             return (Pass(work, fit=partial(_fit, learner, self.validation_fraction)),)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
@@ -178,9 +178,11 @@ class FedEx(Synchronous):
                 scalars[f"tried {j}"] = float(j == number)
                 scalars[f"ratio {j}"] = ratio * (j == number)
 
-            return Update(update.delta, update.weight, scalars), local.own
+            return Update(update.delta, update.weight, scalars), local.client_state
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             stats = np.array([[mean.scalars[f"{prefix} {j}"] for j in numbers] for prefix in ("tried", "ratio")])
             theta, squares = update_theta(slots["chances"], slots["squares"], stats, self.policy_learning_rate)
             totals = slots["judged"] + stats
@@ -204,7 +206,7 @@ class FedEx(Synchronous):
 
 def sample_setting(local: ClientRound) -> int:
     """Return the index of the configuration that a client samples in this round."""
-    theta = local.shared["chances"]
+    theta = local.server_state["chances"]
     index = np.searchsorted(np.cumsum(theta), local.rng.generator().random() * theta.sum(), side="right")
     return int(min(index, np.flatnonzero(theta)[-1]))
 

@@ -74,9 +74,11 @@ class FedExP(Synchronous):
     def algorithm(self, learner: Learner) -> Algorithm:
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             square = update.delta.norm(local.params.layout.trained) ** 2
-            return Update(update.delta, update.weight, {**update.scalars, "square": square}), local.own
+            return Update(update.delta, update.weight, {**update.scalars, "square": square}), local.client_state
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             denominator = float(np.linalg.norm(mean.delta[: params.layout.trained])) ** 2 + self.epsilon
             square = min(mean.scalars["square"], math.inf if mean.bound is None else mean.bound**2)
             rate = min(max(1.0, square / (2 * denominator)), self.max_server_learning_rate) if denominator else 1.0

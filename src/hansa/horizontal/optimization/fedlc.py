@@ -73,12 +73,13 @@ class FedLC(Synchronous):
 
         def work(local: ClientRound) -> LocalWork:
             classes, end = find_output_bias(learner, local.params, local.data, "FedLC")
-            counts = np.bincount(local.data.y, local.data.shares(), max(classes, 2))
+            counts = np.bincount(local.data.y, local.data.normalized_weights(), max(classes, 2))
             margins = np.where(counts, self.tau * np.maximum(counts, 1) ** -0.25, _MISSING_CLASS_MARGIN)
 
             # Lowering the output biases lowers the logits. The update is taken from this start.
             return LocalWork(
-                local.round, start=shift_logits(local.params, to_output_offsets(-margins, classes), end=end).flat
+                local.round,
+                initial_params=shift_logits(local.params, to_output_offsets(-margins, classes), end=end).flat,
             )
 
         return Algorithm(fedavg_step, work=work)

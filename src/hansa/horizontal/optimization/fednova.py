@@ -90,9 +90,11 @@ class FedNova(Synchronous):
 
             a_norm = displacement / base_rate  # one vanilla SGD step counts as 1
             delta = update.delta.scaled(1.0 / a_norm, local.params.layout.trained)
-            return Update(delta, update.weight, {**update.scalars, "reach": a_norm}), local.own
+            return Update(delta, update.weight, {**update.scalars, "reach": a_norm}), local.client_state
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             factor = params.flat.dtype.type(self.server_learning_rate * positive(mean, "reach", round))
             return params.flat + factor * mean.delta, slots
 

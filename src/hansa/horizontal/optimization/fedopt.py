@@ -143,7 +143,9 @@ def stepping(optimizer: ServerOptimizer) -> Algorithm:
     def slots(params: Params) -> Slots:
         return optimizer.init(params.size, params.flat.dtype.name)
 
-    def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+    def step(
+        params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+    ) -> tuple[Array, Slots]:
         return optimizer.step(params.flat, mean.delta, slots, round)
 
     return Algorithm(step, slots)

@@ -53,5 +53,7 @@ def _work(local: ClientRound) -> LocalWork:
     return LocalWork(round=local.round, steps=1, full_batch=True)
 
 
-def _step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+def _step(
+    params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+) -> tuple[Array, Slots]:
     return moved(params, mean), slots

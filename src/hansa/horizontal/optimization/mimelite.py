@@ -71,25 +71,27 @@ class MimeLite(Synchronous):
             return {"momentum": np.zeros_like(params.flat)}
 
         def passes(local: ClientRound) -> Sequence[Pass]:
-            momentum = local.shared["momentum"]
+            momentum = local.server_state["momentum"]
             linear = momentum * momentum.dtype.type(beta / (1 - beta))
             gradient_step = LocalWork(local.round, steps=1, full_batch=True)
 
             return (
                 Pass(gradient_step, sends=False, name="slope"),
-                Pass(LocalWork(local.round, learning_rate=1 - beta, linear=linear)),
+                Pass(LocalWork(local.round, lr_scale=1 - beta, gradient_correction=linear)),
             )
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            step = local.changes["slope"][: local.params.layout.trained]
+            step = local.pass_updates["slope"][: local.params.layout.trained]
             gradient = step * step.dtype.type(-1 / get_learning_rate(optimizer, local.round))
             return Update(pack_vectors(update.delta.array, gradient), update.weight, update.scalars), {}
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             dtype = params.flat.dtype.type
             trained = params.layout.trained
             gradient = mean.delta[trained : 2 * trained]
             momentum = add_to_trainable(slots["momentum"] * dtype(beta), dtype(1 - beta) * gradient)
             return add_to_trainable(params.flat, mean.delta[:trained]), {"momentum": momentum}
 
-        return Algorithm(step, slots, ("momentum",), passes=passes, report=report, width=2)
+        return Algorithm(step, slots, ("momentum",), passes=passes, report=report, vectors_per_update=2)

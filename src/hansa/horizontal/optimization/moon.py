@@ -20,6 +20,7 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, SupportsRepresentations
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -91,7 +92,7 @@ class MOON(Synchronous):
             )
 
         def passes(local: ClientRound) -> Sequence[Pass]:
-            previous = local.params.replaced(local.own.get(_PREVIOUS_MODEL, local.params.flat))
+            previous = local.params.replaced(local.client_state.get(_PREVIOUS_MODEL, local.params.flat))
             return (Pass(LocalWork(local.round), fit=partial(_fit, self, learner, optimizer, previous)),)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
@@ -119,10 +120,12 @@ def _fit(
         if settings.mu:
             z, z_glob, z_prev = (learner.represent(variant, batch.x) for variant in (model, params, previous))
             grad_z = compute_contrastive_gradient(z, z_glob, z_prev, settings.temperature)
-            shares = batch.shares()
+            shares = batch.normalized_weights()
             if shares is not None:
                 grad_z = grad_z * shares[:, None].astype(grad_z.dtype)
-            gradient = gradient + learner.pulled(model, batch.x, settings.mu / len(batch) * grad_z)
+            gradient = gradient + with_standard_names(learner).representation_vjp(
+                model, batch.x, settings.mu / len(batch) * grad_z
+            )
 
         model = model + -lr * gradient
         steps = steps + 1

@@ -89,7 +89,7 @@ class Scaffold(Synchronous):
             return {"c": np.zeros_like(params.flat)}
 
         def work(local: ClientRound) -> LocalWork:
-            term = objectives.control_variate(local.shared["c"], _get_c_i(local))
+            term = objectives.control_variate(local.server_state["c"], _get_c_i(local))
             return replace(term.work(round=local.round), reports_gradient=optimizer is None)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
@@ -100,23 +100,25 @@ class Scaffold(Synchronous):
                 delta_c = local.gradient[:trained] - _get_c_i(local)[:trained]
             else:
                 k_eta = update.scalars["steps"] * get_learning_rate(optimizer, local.round)
-                delta_c = -local.shared["c"][:trained] - delta[:trained] * delta.dtype.type(1.0 / k_eta)
+                delta_c = -local.server_state["c"][:trained] - delta[:trained] * delta.dtype.type(1.0 / k_eta)
 
             weight = update.weight if weighted else 1.0
             return Update(pack_vectors(delta, delta_c), weight, update.scalars), {
                 "c": add_to_trainable(_get_c_i(local), delta_c)
             }
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             dtype = params.flat.dtype.type
             trained = params.layout.trained
             delta_c = mean.delta[trained : 2 * trained]
             flat = add_to_trainable(params.flat, dtype(server_rate) * mean.delta[:trained])
-            return flat, {"c": add_to_trainable(slots["c"], dtype(share) * delta_c)}
+            return flat, {"c": add_to_trainable(slots["c"], dtype(participation_fraction) * delta_c)}
 
-        return Algorithm(step, slots, ("c",), work, report, width=2, confirmed=True)
+        return Algorithm(step, slots, ("c",), work, report, vectors_per_update=2, commit_on_ack=True)
 
 
 def _get_c_i(local: ClientRound) -> Array:
-    c_i = local.own.get("c")
+    c_i = local.client_state.get("c")
     return np.zeros_like(local.params.flat) if c_i is None else c_i

@@ -73,34 +73,34 @@ class APFL(Synchronous):
             require_sgd(learner, "APFL with adaptive", reason, momentum=True, schedules=("rounds", "epochs", "steps"))
 
         def get_alpha(local: ClientRound) -> float:
-            return float(local.own[_ALPHA][0]) if _ALPHA in local.own else self.alpha
+            return float(local.client_state[_ALPHA][0]) if _ALPHA in local.client_state else self.alpha
 
         def mix(local: ClientRound) -> Array:
             w = local.params.flat
             alpha = get_alpha(local)
             dtype = w.dtype.type
-            return dtype(alpha) * local.own.get(_LOCAL_MODEL, w) + dtype(1 - alpha) * w
+            return dtype(alpha) * local.client_state.get(_LOCAL_MODEL, w) + dtype(1 - alpha) * w
 
         def passes(local: ClientRound) -> Sequence[Pass]:
             # A step of v by rate * share moves u by rate * share^2.
-            mixed = LocalWork(local.round, learning_rate=get_alpha(local) ** 2, start=mix(local))
+            mixed = LocalWork(local.round, lr_scale=get_alpha(local) ** 2, initial_params=mix(local))
             local_passes = [Pass(LocalWork(local.round)), Pass(mixed, sends=False, name=_LOCAL_MODEL)]
             if self.adaptive:
-                step = LocalWork(local.round, steps=1, start=mixed.start)
+                step = LocalWork(local.round, steps=1, initial_params=mixed.initial_params)
                 local_passes.append(Pass(step, sends=False, name=_GRADIENT_STEP))
 
             return local_passes
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            change = local.changes[_LOCAL_MODEL]
+            change = local.pass_updates[_LOCAL_MODEL]
             w = local.params.flat
 
             alpha = get_alpha(local)
-            v = local.own.get(_LOCAL_MODEL, w)
+            v = local.client_state.get(_LOCAL_MODEL, w)
             state = {_LOCAL_MODEL: v + change / change.dtype.type(alpha)}
             if self.adaptive:
                 trained = local.params.layout.trained
-                alpha += float((v - w)[:trained] @ local.changes[_GRADIENT_STEP][:trained])
+                alpha += float((v - w)[:trained] @ local.pass_updates[_GRADIENT_STEP][:trained])
                 state[_ALPHA] = np.array([min(1.0, max(_MIN_ALPHA, alpha))])
 
             return update, state

@@ -63,14 +63,14 @@ class Ditto(Synchronous):
         require_stable_proximal(learner, "Ditto", self.lam)
 
         def passes(local: ClientRound) -> Sequence[Pass]:
-            personal_work = LocalWork(local.round, proximal=self.lam, start=_get_personal_model(local))
+            personal_work = LocalWork(local.round, proximal=self.lam, initial_params=_get_personal_model(local))
             return Pass(LocalWork(local.round)), Pass(personal_work, sends=False, name=_PERSONAL)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            return update, {_PERSONAL: _get_personal_model(local) + local.changes[_PERSONAL]}
+            return update, {_PERSONAL: _get_personal_model(local) + local.pass_updates[_PERSONAL]}
 
         return Algorithm(fedavg_step, passes=passes, report=report, personal=_get_personal_model)
 
 
 def _get_personal_model(local: ClientRound) -> Array:
-    return local.own.get(_PERSONAL, local.params.flat)
+    return local.client_state.get(_PERSONAL, local.params.flat)

@@ -59,15 +59,15 @@ class FedBABU(Synchronous):
 
         def work(local: ClientRound) -> LocalWork:
             layout = local.params.layout
-            return LocalWork(local.round, trains=frozenset(layout.names) - select_head(layout, self.head))
+            return LocalWork(local.round, trainable=frozenset(layout.names) - select_head(layout, self.head))
 
         def tune(local: ClientRound) -> LocalWork:
-            return LocalWork(epochs=self.finetune_epochs, trains=select_head(local.params.layout, self.head))
+            return LocalWork(epochs=self.finetune_epochs, trainable=select_head(local.params.layout, self.head))
 
         return Algorithm(
             fedavg_step,
             work=work,
-            still=lambda layout: select_head(layout, self.head),
+            frozen_layers=lambda layout: select_head(layout, self.head),
             tune=tune,
             groups=() if self.head else ("head",),
         )

@@ -42,4 +42,4 @@ class FedBN(Synchronous):
 
     def algorithm(self, learner: Learner) -> Algorithm:
         require_personalization(learner, "FedBN")
-        return Algorithm(fedavg_step, layers=select_batch_norm, groups=("batch_norm",))
+        return Algorithm(fedavg_step, personal_layers=select_batch_norm, groups=("batch_norm",))

@@ -46,5 +46,7 @@ class FedPer(Synchronous):
     def algorithm(self, learner: Learner) -> Algorithm:
         require_personalization(learner, "FedPer")
         return Algorithm(
-            fedavg_step, layers=lambda layout: select_head(layout, self.head), groups=() if self.head else ("head",)
+            fedavg_step,
+            personal_layers=lambda layout: select_head(layout, self.head),
+            groups=() if self.head else ("head",),
         )

@@ -60,12 +60,12 @@ class FedRep(Synchronous):
         def passes(local: ClientRound) -> Sequence[Pass]:
             head_names = select_head(local.params.layout, self.head)
             body = frozenset(local.params.layout.names) - head_names
-            head_work = LocalWork(local.round, epochs=self.head_epochs, trains=head_names)
-            return Pass(head_work, sends=False), Pass(LocalWork(local.round, trains=body), follows=True)
+            head_work = LocalWork(local.round, epochs=self.head_epochs, trainable=head_names)
+            return Pass(head_work, sends=False), Pass(LocalWork(local.round, trainable=body), follows=True)
 
         return Algorithm(
             fedavg_step,
             passes=passes,
-            layers=lambda layout: select_head(layout, self.head),
+            personal_layers=lambda layout: select_head(layout, self.head),
             groups=() if self.head else ("head",),
         )

@@ -68,10 +68,10 @@ class IFCA(Synchronous):
             return {**refuse_statistics(params), **dict.fromkeys(others, params.flat)}
 
         def models(local: ClientRound) -> list[Array]:
-            return [local.params.flat, *(local.shared[name] for name in others)]
+            return [local.params.flat, *(local.server_state[name] for name in others)]
 
         def work(local: ClientRound) -> LocalWork:
-            return LocalWork(local.round, start=models(local)[_select_cluster(local)])
+            return LocalWork(local.round, initial_params=models(local)[_select_cluster(local)])
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             cluster = _select_cluster(local)
@@ -85,7 +85,9 @@ class IFCA(Synchronous):
                 _LAST_TRAINED: models(local)[cluster] + update.delta.array,
             }
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             cluster_models = [params.flat, *(slots[name] for name in others)]
             for number, (name, change) in enumerate(zip(names, np.split(mean.delta, self.clusters), strict=True)):
                 fraction = mean.scalars[name]
@@ -96,9 +98,9 @@ class IFCA(Synchronous):
 
         def personal(local: ClientRound) -> Array:
             # A node receives only cluster 0's model, so it falls back to the one it last trained.
-            if len(local.shared) == len(others):
+            if len(local.server_state) == len(others):
                 return models(local)[_select_cluster(local)]
-            return local.own[_LAST_TRAINED]
+            return local.client_state[_LAST_TRAINED]
 
         return Algorithm(
             step,
@@ -107,9 +109,9 @@ class IFCA(Synchronous):
             work,
             report,
             scalars=names,
-            width=self.clusters,
-            judges=models,
-            apart=self.clusters > 1,
+            vectors_per_update=self.clusters,
+            models_to_score=models,
+            has_single_client_coordinates=self.clusters > 1,
             personal=personal,
         )
 
@@ -117,6 +119,6 @@ class IFCA(Synchronous):
 def _select_cluster(local: ClientRound) -> int:
     """Return the cluster with the lowest loss, or the client's previous cluster if no losses were computed."""
     if not local.losses:
-        return int(local.own["cluster"][0])
+        return int(local.client_state["cluster"][0])
     minimizers = np.flatnonzero(np.array(local.losses) == min(local.losses))
     return int(local.rng.generator().choice(minimizers))

@@ -48,6 +48,6 @@ class LGFedAvg(Synchronous):
         require_personalization(learner, "LG-FedAvg")
         return Algorithm(
             fedavg_step,
-            layers=lambda layout: frozenset(layout.names) - select_head(layout, self.head),
+            personal_layers=lambda layout: frozenset(layout.names) - select_head(layout, self.head),
             groups=() if self.head else ("head",),
         )

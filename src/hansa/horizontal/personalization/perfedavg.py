@@ -81,7 +81,7 @@ class PerFedAvg(Synchronous):
         require_gradients(learner, "Per-FedAvg")
 
         def tune(local: ClientRound) -> LocalWork:
-            return LocalWork(steps=1, full_batch=True, learning_rate=self.inner_learning_rate / optimizer.learning_rate)
+            return LocalWork(steps=1, full_batch=True, lr_scale=self.inner_learning_rate / optimizer.learning_rate)
 
         return Algorithm(
             fedavg_step,

@@ -18,6 +18,7 @@ from hansa.core.examples import Examples
 from hansa.core.learner import BatchLearner, Learner, LocalWork, fit_sequentially
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key, permutations
 from hansa.core.tensor import Array, Dense, Tensor
 from hansa.core.update import Mean, Update
@@ -95,7 +96,9 @@ class PFedMe(Synchronous):
             steps = self.local_steps * self.inner_steps
             return LocalWork(proximal=self.lam, steps=steps, full_batch=True)
 
-        def step(params: Params, slots: Slots, mean: Mean[Any], round: int, share: float) -> tuple[Array, Slots]:
+        def step(
+            params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
+        ) -> tuple[Array, Slots]:
             return params.flat + params.flat.dtype.type(self.server_learning_rate) * mean.delta, slots
 
         return Algorithm(step, forbid_running_statistics("pFedMe"), fit=_LocalTrainer(self, learner).fit, tune=tune)
@@ -162,9 +165,11 @@ class _LocalTrainer:
             for index, loss in enumerate(losses.tolist())
         ]
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return how many clients to train per call."""
-        return self.learner.chunk(params) if isinstance(self.learner, BatchLearner) else 1
+        return (
+            with_standard_names(self.learner).clients_per_batch(params) if isinstance(self.learner, BatchLearner) else 1
+        )
 
     def _select_fit_many(self) -> Callable[..., Sequence[Update]]:
         """Return a function that trains several models, each from its own starting point."""

@@ -14,6 +14,8 @@ from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.params import Layout, Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.core.update import Update
@@ -32,9 +34,10 @@ _SCORES: Final = ScoreCache()
 
 @final
 @accepts_former_spellings
+@keep_former_names(LEARNER)
 @dataclass(frozen=True)
 class BoostedTrees:
-    """Histogram-based gradient-boosted decision trees, for :class:`hansa.horizontal.Boosting`.
+    """Histogram-based gradient-boosted decision trees, for :class:`hansa.horizontal.FederatedGBDT`.
 
     It fills the role of XGBoost, LightGBM, CatBoost or scikit-learn's ``HistGradientBoostingClassifier``. Trees cannot be
     averaged, so protocols that average models reject it.
@@ -182,13 +185,16 @@ class BoostedTrees:
         else:
             return dict.fromkeys(("loss", *self._resolve_metrics()), float("nan"))
 
-        return {"loss": float(np.average(loss.pointwise(scores, y, weights), weights=data.shares())), **metrics}
+        return {
+            "loss": float(np.average(loss.pointwise(scores, y, weights), weights=data.normalized_weights())),
+            **metrics,
+        }
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the probability of class 1, shape (n,), the probability of each class, or the regression values."""
         return self.trees(params).predict(x)
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale of the outputs, which follows from the loss."""
         return "numbers" if self.numbers else "probabilities"
 

@@ -18,6 +18,8 @@ from hansa.config.settings import coerce_fields, plain_value
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.params import Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.core.update import Update
@@ -76,6 +78,7 @@ class GrowsTrees(Protocol):
         ...
 
 
+@keep_former_names(LEARNER)
 @dataclass(frozen=True)
 class LibraryTrees(GrowsTrees):
     """A learner that grows trees with another library; its :attr:`form` does everything else."""
@@ -154,9 +157,9 @@ class LibraryTrees(GrowsTrees):
         """Return the probability of class 1, shape (n,), the probability of each class, or the regression values."""
         return self.form.predict(params, x)
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale of the outputs."""
-        return self.form.scale(params, x)
+        return self.form.output_type(params, x)
 
 
 def check_params(

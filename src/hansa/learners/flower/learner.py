@@ -25,6 +25,8 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics, fit_sequentially, require_plain
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
 from hansa.core.params import Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.site import Site
 from hansa.core.tensor import Array, Tensor
@@ -41,6 +43,7 @@ OpenState: TypeAlias = Callable[[], Path]
 
 
 @final
+@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class Flower:
     """Train with an unchanged Flower ``ClientApp``: the Message API, or a ``client_fn`` with a ``NumPyClient``.
@@ -221,11 +224,11 @@ class Flower:
         """Return the app's arrays with their roles."""
         return read_signature(params.layout).specs
 
-    def restored(self, params: Params) -> dict[str, Array]:
+    def to_native(self, params: Params) -> dict[str, Array]:
         """Return the app's arrays by name, in its order and dtypes."""
         return unpack_arrays(params)
 
-    def complete(self, params: Params) -> dict[str, Array]:
+    def to_state_dict(self, params: Params) -> dict[str, Array]:
         """Return the app's arrays, integer ones included, for the model file."""
         return unpack_arrays(params)
 
@@ -239,14 +242,14 @@ class Flower:
         Raises:
             RunError: the reply is an error, or its arrays or weight are invalid.
         """
-        statistics_only = work.statistics and work.learning_rate == 0  # for a party that evaluates before it trains
+        statistics_only = work.statistics and work.lr_scale == 0  # for a party that evaluates before it trains
         if not statistics_only:
-            require_plain(replace(work, start=None), "a Flower app", "FedAvg or a server-side algorithm")
+            require_plain(replace(work, initial_params=None), "a Flower app", "FedAvg or a server-side algorithm")
 
         if work.epochs is not None:
             raise ConfigError("the algorithm sets the local epochs, but a Flower app takes them from its own config")
 
-        start = params if work.start is None else params.replaced(work.start)
+        start = params if work.initial_params is None else params.replaced(work.initial_params)
         before = unpack_arrays(start)
         site = data.site
         request = self._make_request("train", params, data, work.round, _draw_seed(rng))
@@ -290,7 +293,7 @@ class Flower:
         """Evaluate each party as :meth:`evaluate` does."""
         return [self.evaluate(params, data) for data in datas]
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return 1, so that one party's failure never makes another party's app repeat its round."""
         return 1
 

@@ -12,13 +12,14 @@ import jax
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, get_initial_values, make_frozen_mask
 from hansa.core.model.layers import LayerGroup
 from hansa.core.params import Params
 from hansa.core.platforms import WINDOWS
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense, Tensor
 from hansa.core.update import Update
@@ -53,7 +54,7 @@ if not WINDOWS:
 
 
 @final
-@accepts_former_spellings
+@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class Jax:
     """Train a Flax module, a Keras model, or any model given as two pure functions.
@@ -144,7 +145,7 @@ class Jax:
 
         return params
 
-    def restored(self, params: Params) -> Any:
+    def to_native(self, params: Params) -> Any:
         """Return a Keras model with these parameters; for others the variables for ``apply``, whose tuples have become lists."""
         return self.resolved_model.restore(unflatten_names(params.tensors()))
 
@@ -231,7 +232,7 @@ class Jax:
         first = 0
         for data in datas:
             rows = slice(first, first + len(data))
-            sample_weights = data.shares()
+            sample_weights = data.normalized_weights()
             metrics = {
                 name: float(np.average(column[rows], weights=sample_weights)) for name, column in per_example.items()
             }
@@ -254,7 +255,7 @@ class Jax:
         """Whether training supports a separate starting point and frozen tensors."""
         return True
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return the number of parties in a call, whose updates fill at most 160 MiB."""
         return max(1, min(_MAX_PARTIES_PER_CALL, _CHUNK_BYTES // max(1, params.flat.nbytes)))
 
@@ -267,7 +268,7 @@ class Jax:
     def _choose_block_size(self, config: TrainConfig, x: Array) -> int:
         return choose_block_size(config, self.batch_size, x.shape[1:], x.dtype)
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return the outputs' scale; with a custom loss, probabilities after a final softmax or sigmoid, else logits."""
         loss = self.resolved_loss
         if loss.kind != "free":
@@ -395,7 +396,7 @@ class Jax:
         steps = bucket_size(table.shape[1], digits=1)
         indices = np.full((parties, steps, table.shape[2]), -1, np.int32)
         indices[: len(datas), : table.shape[1]] = table
-        masks = [make_frozen_mask(layout, work.trains) for work in works]
+        masks = [make_frozen_mask(layout, work.trainable) for work in works]
         frozen = [None if mask is None else np.pad(mask, (0, layout.size - mask.size)) for mask in masks]
 
         return Batch(
@@ -408,7 +409,9 @@ class Jax:
                 list(rate_table(self.optimizer, works, schedules, table.shape[1]).astype(layout.dtype)), parties, steps
             ),
             proximal=pad_and_stack([np.array([work.proximal], layout.dtype) for work in works], parties, 1)[:, 0],
-            linear=_stack_rows([work.linear for work in works], np.zeros(layout.size, layout.dtype), parties),
+            linear=_stack_rows(
+                [work.gradient_correction for work in works], np.zeros(layout.size, layout.dtype), parties
+            ),
             frozen=_stack_rows(frozen, np.zeros(layout.size, np.bool_), parties),
             keys=to_jax_keys([*rngs, *[rngs[0]] * (parties - len(rngs))]) if self._training else None,
         )
@@ -427,7 +430,7 @@ def _pack_examples(config: TrainConfig, datas: Sequence[Examples]) -> tuple[Arra
     layout = config.structure.layout
     size = bucket_size(len(datas)), bucket_size(max(1, *(len(data) for data in datas)), digits=1)
     sample_weights = [
-        np.ones(len(data)) if (party_weights := data.shares()) is None else party_weights for data in datas
+        np.ones(len(data)) if (party_weights := data.normalized_weights()) is None else party_weights for data in datas
     ]
 
     return (

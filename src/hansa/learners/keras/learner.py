@@ -22,6 +22,8 @@ from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
 from hansa.core.params import Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -36,6 +38,7 @@ _EPOCHS: Final = "epochs"
 
 
 @final
+@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class Keras:
     """Train a Keras 3 model with its own ``fit``: its compiled optimizer, loss and metrics, on any backend.
@@ -97,11 +100,11 @@ class Keras:
         """Return the factory's values, with random ones from ``rng``."""
         return self._build(_draw_seed(rng)).read_params()
 
-    def restored(self, params: Params) -> Any:
+    def to_native(self, params: Params) -> Any:
         """Return a new compiled model with these parameters."""
         return self._load(params, fresh=True).model
 
-    def complete(self, params: Params) -> dict[str, Array]:
+    def to_state_dict(self, params: Params) -> dict[str, Array]:
         """Return all weights of the model with these parameters, including the frozen ones."""
         return self._load(params).read_weights()
 
@@ -134,9 +137,9 @@ class Keras:
         if not len(data):
             return Update(Tensor(np.zeros_like(params.flat)), 0.0, {"loss": 0.0, "steps": 0.0})
 
-        start = params if work.start is None else params.replaced(work.start)
+        start = params if work.initial_params is None else params.replaced(work.initial_params)
         seed = _draw_seed(rng)
-        has_terms = bool(work.proximal) or work.linear is not None or work.trains is not None
+        has_terms = bool(work.proximal) or work.gradient_correction is not None or work.trainable is not None
         local = self._load(start, fresh=has_terms)
         from hansa.learners.keras.model import reseed_on_start, seeded
         from hansa.learners.keras.training import Feed, run_fit
@@ -187,7 +190,7 @@ class Keras:
         """Return the model's outputs for features ``x``: shape (n, ...)."""
         return np.asarray(self._load(params).model.predict(x, batch_size=self.batch_size, verbose=0))
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale on which the compiled loss reads the outputs."""
         loss = self._load(params).get_loss()
         name = getattr(loss, "__name__", type(loss).__name__).lower()

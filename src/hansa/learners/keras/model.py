@@ -209,10 +209,10 @@ class LocalModel:
 
         The model is then specific to this training, and must not have been traced before.
         """
-        make_frozen_mask(self.layout, work.trains)
-        linear = {} if work.linear is None else self.layout.views(work.linear)
+        make_frozen_mask(self.layout, work.trainable)
+        linear = {} if work.gradient_correction is None else self.layout.views(work.gradient_correction)
         for name, variable in self._select("trainable").items():
-            if work.trains is not None and name not in work.trains:
+            if work.trainable is not None and name not in work.trainable:
                 variable.constraint = lambda value, kept=start[name]: keras.ops.cast(kept.copy(), value.dtype)
             elif work.proximal or linear:
                 variable.regularizer = _make_penalty(

@@ -95,7 +95,7 @@ def run_fit(
     model: Any, feed: Feed, work: LocalWork, epochs: range, callbacks: Sequence[Any], options: Mapping[str, Any]
 ) -> Progress:
     """Train the model for the epochs with these numbers, unless a callback or ``work.steps`` stops it earlier."""
-    progress = Progress(work.steps, work.learning_rate)
+    progress = Progress(work.steps, work.lr_scale)
     spans = [(epoch, epoch + 1) for epoch in epochs] if feed.is_stream else [(epochs.start, epochs.stop)]
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", _STREAM_ENDED)

@@ -15,7 +15,7 @@ import numpy as np
 
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
-from hansa.core.privacy.events import NoisySteps
+from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense, Tensor
 from hansa.core.update import Update
@@ -29,7 +29,7 @@ ClipAndSum: TypeAlias = Callable[[Network, Array, Array, Array, Array | None, fl
 """Maps (network, parameters, x, y, loss weights, clip norm) to the sum of the clipped per-sample gradients."""
 
 
-def release(privacy: DPSGDConfig | None, examples: int, batch_size: int, epochs: int) -> NoisySteps | None:
+def release(privacy: DPSGDConfig | None, examples: int, batch_size: int, epochs: int) -> DPSGDEvent | None:
     """Return the privacy event of one local training, or None without ``privacy``."""
     if privacy is None:
         return None
@@ -149,8 +149,8 @@ def _train_party(
             part.weight[...] += config.network.l2 * layer.weight
 
         gradient += work.proximal * (flat - start)
-        if work.linear is not None:
-            gradient += work.linear
+        if work.gradient_correction is not None:
+            gradient += work.gradient_correction
 
         rate = learning_rate(config.optimizer, work, step // per_epoch, step)
         optimizer_step.step(config.optimizer, flat[None], gradient[None], state, rate, step)

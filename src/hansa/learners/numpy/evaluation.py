@@ -47,7 +47,7 @@ def evaluate_parties(
 
     columns = np.concatenate(blocks, axis=1)
     if pool.weights is not None:
-        shares = [data.shares() for data in datas]
+        shares = [data.normalized_weights() for data in datas]
         sample_weights = [
             np.ones(len(rows)) if share is None else share for rows, share in zip(pool.rows, shares, strict=True)
         ]

@@ -45,7 +45,7 @@ def pool(name: str, network: Network, datas: Sequence[Examples]) -> Pool:
 
 
 def _loss_weights(network: Network, datas: Sequence[Examples], y: Array, rows: Sequence[Array]) -> list[Array] | None:
-    sample_weights = [data.shares() for data in datas]
+    sample_weights = [data.normalized_weights() for data in datas]
     if network.class_weights is None and all(weights is None for weights in sample_weights):
         return None
 

@@ -10,12 +10,13 @@ from typing import Literal, TypeAlias
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, get_initial_values
 from hansa.core.params import Params
-from hansa.core.privacy.events import NoisySteps
+from hansa.core.privacy.events import DPSGDEvent
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense, Tensor, all_finite
 from hansa.core.update import Update
@@ -37,7 +38,7 @@ _CACHE_BYTES = 1 << 20
 _MAX_PARTIES_PER_CALL = 128
 
 
-@accepts_former_spellings
+@keep_former_names(LEARNER)
 class NetworkLearner(ABC):
     """A dense-network learner. Subclasses are frozen dataclasses that define these fields and the architecture."""
 
@@ -70,7 +71,7 @@ class NetworkLearner(ABC):
         """Train one party."""
         return self.fit_many(params, [data], [work], [rng])[0]
 
-    def release(self, examples: int) -> NoisySteps | None:
+    def privacy_event(self, examples: int) -> DPSGDEvent | None:
         """Return the privacy event of one local training on this many examples, or None without :attr:`private`."""
         return private.release(self.private, examples, self.batch_size, self.epochs)
 
@@ -90,7 +91,7 @@ class NetworkLearner(ABC):
 
         first, flat = get_initial_values(params)
         for work in works:
-            for term, vector in (("linear term", work.linear), ("start", work.start)):
+            for term, vector in (("linear term", work.gradient_correction), ("start", work.initial_params)):
                 if vector is not None and vector.shape != first.flat.shape:
                     raise ConfigError(
                         f"the {term} of LocalWork has shape {vector.shape};"
@@ -150,7 +151,7 @@ class NetworkLearner(ABC):
         """Whether training supports a separate starting point and frozen tensors; DP-SGD does not."""
         return self.private is None
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return the number of parties whose weights and gradients stay in a core's cache."""
         return max(1, min(_MAX_PARTIES_PER_CALL, _CACHE_BYTES // max(params.flat.nbytes, 1)))
 
@@ -158,7 +159,7 @@ class NetworkLearner(ABC):
         """Return regression predictions or class logits, shape (n, outputs)."""
         return outputs(self._name, self.network(params), params, x)[-1]
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return whether the outputs are regression values or logits."""
         return "numbers" if self.network(params).loss == "mse" else "logits"
 

@@ -233,10 +233,10 @@ class MLP(NetworkLearner):
         """Return the last hidden layer's activations, shape (n, width)."""
         return outputs("MLP", self.network(params), params, x)[-2]
 
-    def pulled(self, params: Params, x: Array, slope: Array) -> Array:
-        """Backpropagate ``slope``, a gradient with respect to the output of :meth:`represent`, to the parameters."""
+    def representation_vjp(self, params: Params, x: Array, cotangent: Array) -> Array:
+        """Backpropagate ``cotangent``, a gradient with respect to the output of :meth:`represent`, to the parameters."""
         refuse_private("MLP", self.dp_sgd)
-        return backpropagate_features("MLP", self.network(params), params, x, slope)
+        return backpropagate_features("MLP", self.network(params), params, x, cotangent)
 
 
 def _check_class_weights(name: str, class_weights: ClassWeights, private: DPSGDConfig | None) -> None:

@@ -33,7 +33,7 @@ def train(
     """
     n = len(x)
     start = params.flat
-    frozen = make_frozen_mask(params.layout, work.trains)
+    frozen = make_frozen_mask(params.layout, work.trainable)
     if n == 0:
         return np.zeros_like(start), 0.0, 0
 
@@ -52,8 +52,8 @@ def train(
         factors = None if weights is None else weights[indices]
         losses, grad = value_and_gradient(config.network, params.replaced(flat), x[indices], y[indices], factors)
         grad = grad + work.proximal * (flat - start)
-        if work.linear is not None:
-            grad = grad + work.linear
+        if work.gradient_correction is not None:
+            grad = grad + work.gradient_correction
 
         rate = learning_rate(config.optimizer, work, epoch, index)
         optimizer_step.step(config.optimizer, flat[None], grad.astype(flat.dtype)[None], state, rate, index)

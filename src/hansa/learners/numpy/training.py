@@ -213,9 +213,11 @@ def _steps(config: TrainConfig, work: LocalWork, per_epoch: int) -> int:
 
 def _starts(centre: Array, works: Sequence[LocalWork]) -> Array:
     """Return each party's starting point, shape (parties, size): its work's ``start``, or else its centre."""
-    if all(work.start is None for work in works):
+    if all(work.initial_params is None for work in works):
         return centre
-    rows = [row if work.start is None else work.start for row, work in zip(centre, works, strict=True)]
+    rows = [
+        row if work.initial_params is None else work.initial_params for row, work in zip(centre, works, strict=True)
+    ]
     return np.stack(rows).astype(centre.dtype, copy=False)
 
 
@@ -237,11 +239,11 @@ class _Terms:
         self.proximal = proximal if proximal.any() else None
         self.linear: Array | None = None
 
-        if any(work.linear is not None for work in works):
+        if any(work.gradient_correction is not None for work in works):
             self.linear = np.zeros(centre.shape, centre.dtype)
             for row, work in zip(self.linear, works, strict=True):
-                if work.linear is not None:
-                    row += work.linear
+                if work.gradient_correction is not None:
+                    row += work.gradient_correction
 
         self.scratch = np.empty((0, 0), centre.dtype)
         factors = {work.proximal for work in works}
@@ -265,10 +267,10 @@ class _Terms:
 
 def _frozen_mask(works: Sequence[LocalWork], network: Network, dtype: str) -> npt.NDArray[np.bool_] | None:
     """Return each party's mask of frozen parameters, or None if all are trained."""
-    if all(work.trains is None for work in works):
+    if all(work.trainable is None for work in works):
         return None
     layout = network.layout(dtype)
-    rows = [make_frozen_mask(layout, work.trains) for work in works]
+    rows = [make_frozen_mask(layout, work.trainable) for work in works]
     return np.stack([np.zeros(layout.size, np.bool_) if row is None else row for row in rows])
 
 
@@ -279,7 +281,7 @@ def _rates(
     cache: dict[tuple[int, float, int], float] = {}
     rates = []
     for work, epoch in zip(works, epochs.tolist(), strict=True):
-        key = (work.round, work.learning_rate, epoch)
+        key = (work.round, work.lr_scale, epoch)
         if key not in cache:
             cache[key] = learning_rate(optimizer, work, epoch, index)
         rates.append(cache[key])

@@ -40,6 +40,9 @@ from hansa.core.learner import (
 )
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Layout, Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.interfaces import with_standard_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -50,6 +53,7 @@ from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_met
 
 
 @final
+@keep_former_names(LEARNER)
 @dataclass(frozen=True)
 class Bundled:
     """A model from the plan's code bundle, trained in a process that each node's launcher starts.
@@ -143,7 +147,7 @@ class Bundled:
         Raises:
             ProgramFailed: the launched process failed, or its answer is invalid.
         """
-        if work.linear is not None or work.start is not None or work.trains is not None:
+        if work.gradient_correction is not None or work.initial_params is not None or work.trainable is not None:
             raise ConfigError("the algorithm keeps or corrects parts of the model, which a bundle does not support")
 
         if self.code.bundle is not None:
@@ -175,20 +179,20 @@ class Bundled:
         with self._request("evaluate", {"round": data.site.round or 0}, params, data) as answer:
             return read_metrics(answer)[1]
 
-    def restored(self, params: Params) -> Any:
+    def to_native(self, params: Params) -> Any:
         """Return the wrapped learner's native model, or else the arrays by name."""
         with importing(self.code):
             learner = self.learner
             if isinstance(learner, SupportsNativeModel):
-                return learner.restored(params)
+                return with_standard_names(learner).to_native(params)
             return params.tensors()
 
-    def complete(self, params: Params) -> Mapping[str, Array]:
+    def to_state_dict(self, params: Params) -> Mapping[str, Array]:
         """Return all tensors of the model; without the bundle, only the exchanged ones."""
         if self.code.bundle is None or not isinstance(self.learner, SupportsUnsharedTensors):
             return params.tensors()
         with importing(self.code):
-            return self.learner.complete(params)
+            return with_standard_names(self.learner).to_state_dict(params)
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the wrapped learner's outputs."""
@@ -197,12 +201,12 @@ class Bundled:
         with importing(self.code):
             return self.learner.predict(params, x)
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale of the wrapped learner's outputs."""
         if not isinstance(self.learner, SupportsOutputScale):
             raise ConfigError(f"the learner {type(self.learner).__name__} does not declare the scale of its outputs")
         with importing(self.code):
-            return self.learner.scale(params, x)
+            return with_standard_names(self.learner).output_type(params, x)
 
     @contextmanager
     def _request(self, kind: str, header: Mapping[str, Any], params: Params, data: Examples) -> Iterator[Answer]:

@@ -152,8 +152,8 @@ class Script:
         Raises:
             ProgramFailed: the script failed, or its answer is invalid.
         """
-        params = params if work.start is None else params.replaced(work.start)
-        require_plain(replace(work, start=None, proximal=0.0), "a script", "TorchLoop or Torch")
+        params = params if work.initial_params is None else params.replaced(work.initial_params)
+        require_plain(replace(work, initial_params=None, proximal=0.0), "a script", "TorchLoop or Torch")
         if work.epochs is not None:
             raise ConfigError("the algorithm sets the local epochs, which a script does not support; use Torch")
 

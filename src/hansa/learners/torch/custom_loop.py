@@ -20,6 +20,8 @@ from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, fi
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec
 from hansa.core.params import Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -54,6 +56,7 @@ _RUNNING_STATISTICS = LRUCache()
 
 
 @final
+@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class TorchLoop:
     """Train a ``torch.nn.Module`` with your own training loop.
@@ -168,22 +171,22 @@ class TorchLoop:
         seed = seed_from(rng)
         return read_params(build_module(self._spec, _get_shape(example), seed), seed)
 
-    def restored(self, params: Params) -> nn.Module:
+    def to_native(self, params: Params) -> nn.Module:
         """Return a module with these parameters, in evaluation mode."""
-        return self.plain.restored(params)
+        return self.plain.to_native(params)
 
-    def complete(self, params: Params) -> dict[str, Array]:
+    def to_state_dict(self, params: Params) -> dict[str, Array]:
         """Return the whole ``state_dict`` of the module with these parameters, as arrays."""
-        return self.plain.complete(params)
+        return self.plain.to_state_dict(params)
 
-    def whole(self, params: Params, example: Examples) -> Params:
+    def with_frozen(self, params: Params, example: Examples) -> Params:
         """Return ``params`` followed by the frozen parameters, where one flat vector can hold both.
 
         On lazy data, or with several dtypes, it is ``params`` alone, and :meth:`restored` rebuilds the rest.
         """
         if params.layout.frozen and example.shape:
             with suppress(ConfigError):
-                return self._on_cpu().whole(params, example)
+                return self._on_cpu().with_frozen(params, example)
         return params
 
     def list_tensors(self, params: Params) -> list[TensorSpec]:
@@ -298,7 +301,7 @@ class TorchLoop:
             return self.plain.evaluate_many(params, datas)
         return [self.evaluate(params, data) for data in datas]
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return a small number, since the parties train one by one."""
         return 4
 
@@ -310,9 +313,9 @@ class TorchLoop:
         with torch.no_grad(), self._open(params, data, 0, shuffle=False) as (module, batches, _):
             return predict_batches(ModelCaller(module.eval(), self.plain.resolved_loss), batches)
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale, such as logits, on which the loss reads the outputs."""
-        return self.plain.scale(params, x)
+        return self.plain.output_type(params, x)
 
     def _on_cpu(self) -> Torch:
         """Return the managed learner for the server's tasks, which need no GPU."""

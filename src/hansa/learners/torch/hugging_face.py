@@ -20,6 +20,8 @@ from hansa.core.learner import LocalWork, Metrics, apply_start_values
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
 from hansa.core.params import Layout, Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
@@ -68,6 +70,7 @@ _CACHE: Final = _Cache()
 
 
 @final
+@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class HuggingFace:
     """Train with your own ``transformers.Trainer`` or a subclass, such as TRL's ``SFTTrainer`` or ``DPOTrainer``.
@@ -172,7 +175,7 @@ class HuggingFace:
         """Return whether the parameters belong to adapters that the trainer adds."""
         return bool(get_adapter_config(params.layout.frozen))
 
-    def restored(self, params: Params) -> Any:
+    def to_native(self, params: Params) -> Any:
         """Return the model with these parameters, in evaluation mode; ``save_pretrained`` writes it or its adapters."""
         config = get_adapter_config(params.layout.frozen)
         model = added_adapters.WithAdapters(self.model, config) if config else self.model
@@ -180,14 +183,14 @@ class HuggingFace:
 
     def list_tensors(self, params: Params) -> list[TensorSpec]:
         """Return the model's parameters and buffers with their roles."""
-        return list_module_tensors(self.restored(params), self.roles, params.layout)
+        return list_module_tensors(self.to_native(params), self.roles, params.layout)
 
     def find_layers(self, group: LayerGroup, params: Params, example: Examples) -> frozenset[str] | None:
         """Return the output layer of the model's task head; None for other groups, or if the server builds no model."""
         if group != "head" or not self.server_builds:
             return None
         if self.has_added_layers(params):
-            return find_task_head(self.restored(params), params.layout)
+            return find_task_head(self.to_native(params), params.layout)
 
         with _CACHE.lock:
             model = self._get_model(with_roles(self.model, self.roles), get_frozen_seed(params.layout))

@@ -27,7 +27,9 @@ from hansa.core.learner import (
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
 from hansa.core.params import Params
-from hansa.core.privacy.events import NoisySteps
+from hansa.core.privacy.events import DPSGDEvent
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense
 from hansa.core.update import Update
@@ -92,6 +94,7 @@ _SMALL_MODEL_SIZE = 10_000
 
 @final
 @accepts_former_spellings
+@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class Torch:
     """Train any ``torch.nn.Module``.
@@ -285,13 +288,13 @@ class Torch:
 
         return params
 
-    def restored(self, params: Params) -> nn.Module:
+    def to_native(self, params: Params) -> nn.Module:
         """Return a module with these parameters, in evaluation mode.
 
         >>> import numpy as np
         >>> learner = Torch(model=lambda: nn.Linear(2, 2))
         >>> params = learner.init(Key.root(0), Examples(np.eye(2, dtype=np.float32), np.array([0, 1])))
-        >>> learner.restored(params)
+        >>> learner.to_native(params)
         Linear(in_features=2, out_features=2, bias=True)
         """
         model = with_roles(self.model, self.roles)
@@ -312,12 +315,12 @@ class Torch:
 
         return module.eval()
 
-    def complete(self, params: Params) -> dict[str, Array]:
+    def to_state_dict(self, params: Params) -> dict[str, Array]:
         """Return the whole ``state_dict`` of the module with these parameters, as arrays."""
-        state = self.restored(params).state_dict()
+        state = self.to_native(params).state_dict()
         return {name: array_of(value) for name, value in state.items() if isinstance(value, torch.Tensor)}
 
-    def whole(self, params: Params, example: Examples) -> Params:
+    def with_frozen(self, params: Params, example: Examples) -> Params:
         """Return ``params`` followed by the frozen parameters; all methods accept such a whole model too."""
         cached = get_cached_module(self._make_config(), params, example.shape)
         return cached.append_frozen(cached.extract_exchanged(params))
@@ -328,7 +331,7 @@ class Torch:
 
     def list_tensors(self, params: Params) -> list[TensorSpec]:
         """Return the module's parameters and buffers with their roles."""
-        return list_module_tensors(self.restored(params), self.roles, params.layout)
+        return list_module_tensors(self.to_native(params), self.roles, params.layout)
 
     def find_layers(self, group: LayerGroup, params: Params, example: Examples) -> frozenset[str] | None:
         """Return the tensors of a layer group, such as the head, from a traced forward pass or the module's graph."""
@@ -350,7 +353,7 @@ class Torch:
         models, works = apply_start_values(params, [work])
         model = get_initial_values(models)[0]
         (work,) = apply_unfreezing(works, model.layout, self.layer_lr_scales, self.unfreeze_at_round)
-        make_frozen_mask(model.layout, work.trains)
+        make_frozen_mask(model.layout, work.trainable)
         config = self._make_config(training=True)
         cached = get_cached_module(config, model, data.shape)
         exchanged = cached.extract_exchanged(model)
@@ -373,7 +376,7 @@ class Torch:
                 " hs.data.arrays or from an npz, csv or parquet source"
             )
 
-    def release(self, examples: int) -> NoisySteps | None:
+    def privacy_event(self, examples: int) -> DPSGDEvent | None:
         """Return the privacy event of one local training on this many examples, or None without :attr:`private`."""
         if self.dp_sgd is None:
             return None
@@ -401,12 +404,12 @@ class Torch:
         works = apply_unfreezing(
             works, get_initial_values(params)[0].layout, self.layer_lr_scales, self.unfreeze_at_round
         )
-        if len({work.trains for work in works}) > 1:  # an engine needs one trainable set for all parties
+        if len({work.trainable for work in works}) > 1:  # an engine needs one trainable set for all parties
             return self._fit_by_trainable_set(params, datas, works, rngs)
 
         counts = list(map(len, datas))
         model, start = get_initial_values(params)
-        make_frozen_mask(model.layout, works[0].trains)
+        make_frozen_mask(model.layout, works[0].trainable)
         if not any(counts):
             return [make_zero_update(model, self.dp_sgd is not None) for _ in datas]
 
@@ -456,8 +459,8 @@ class Torch:
     ) -> list[Update]:
         """Group the parties by their set of trainable tensors, and train each group in one call."""
         by_party: dict[int, Update] = {}
-        for trains in dict.fromkeys(work.trains for work in works):
-            members = [index for index, work in enumerate(works) if work.trains == trains]
+        for trains in dict.fromkeys(work.trainable for work in works):
+            members = [index for index, work in enumerate(works) if work.trainable == trains]
             models = params if isinstance(params, Params) else [params[index] for index in members]
             updates = self.fit_many(
                 models, [datas[i] for i in members], [works[i] for i in members], [rngs[i] for i in members]
@@ -507,7 +510,7 @@ class Torch:
         for part in (self.resolved_loss, *self.resolved_metrics):
             require_per_example(part)
 
-    def remark(self, params: Params, example: Examples) -> str:
+    def describe_warnings(self, params: Params, example: Examples) -> str:
         """Name the layers in evaluation mode, and explain why the fast engines are not used if one would disagree.
 
         Raises:
@@ -541,7 +544,7 @@ class Torch:
         """The :class:`LoRA` scale ``alpha / rank``, or None for other models."""
         return self.model.alpha / self.model.rank if isinstance(self.model, LoRA) else None
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return the number of parties to train per call, at most 100.
 
         Their dense updates take at most about 160 MiB. Large models get smaller chunks, so that worker processes can share
@@ -556,7 +559,7 @@ class Torch:
             return predict_lazy(*self._load(params, ()), x if isinstance(x, LocalData) else LocalData(lambda: x))
         return predict_outputs(*self._load(params, x.shape[1:]), x)
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale, such as logits, on which the loss reads the outputs."""
         return infer_scale(self.resolved_loss, self._load(params, x.shape[1:])[1].traced_output(x.shape[1:]))
 
@@ -587,10 +590,10 @@ class Torch:
         """
         return compute_representation(*self._load(params, x.shape[1:]), x)
 
-    def pulled(self, params: Params, x: Array, slope: Array) -> Array:
-        """Backpropagate ``slope``, a gradient with respect to the output of :meth:`represent`, to the parameters."""
+    def representation_vjp(self, params: Params, x: Array, cotangent: Array) -> Array:
+        """Backpropagate ``cotangent``, a gradient with respect to the output of :meth:`represent`, to the parameters."""
         refuse_private("Torch", self.dp_sgd)
-        return pad_gradient(backpropagate_representation(*self._load(params, x.shape[1:]), x, slope), params)
+        return pad_gradient(backpropagate_representation(*self._load(params, x.shape[1:]), x, cotangent), params)
 
     def forward(self, params: Params, x: Array, rng: Key) -> Array:
         """Return the model's outputs for features ``x`` as in training, with dropout from ``rng``: shape (n, ...).

@@ -20,6 +20,8 @@ from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, fi
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
 from hansa.core.params import Params
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -59,6 +61,7 @@ _MUTED: Final = (
 
 
 @final
+@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class Lightning:
     """Train a ``LightningModule``, of ``lightning`` or ``pytorch_lightning``, under a real ``Trainer``.
@@ -156,20 +159,20 @@ class Lightning:
 
         return read_params(module, seed)
 
-    def restored(self, params: Params) -> Any:
+    def to_native(self, params: Params) -> Any:
         """Return a module with these parameters, in evaluation mode."""
-        return self.plain.restored(params)
+        return self.plain.to_native(params)
 
-    def whole(self, params: Params, example: Examples) -> Params:
+    def with_frozen(self, params: Params, example: Examples) -> Params:
         """Return ``params`` followed by the frozen parameters, where one flat vector can hold both."""
         if params.layout.frozen and example.shape:
             with suppress(ConfigError):
-                return self.plain.whole(params, example)
+                return self.plain.with_frozen(params, example)
         return params
 
     def list_tensors(self, params: Params) -> list[TensorSpec]:
         """Return the module's parameters and buffers with their roles."""
-        return list_module_tensors(self.restored(params), self.roles, params.layout)
+        return list_module_tensors(self.to_native(params), self.roles, params.layout)
 
     def find_layers(self, group: LayerGroup, params: Params, example: Examples) -> frozenset[str] | None:
         """Return the tensors of a layer group; None if that needs a forward pass, and Hansa cannot call the model."""
@@ -314,7 +317,7 @@ class Lightning:
         """Reject a ``device`` that this machine does not have."""
         resolve_device("Lightning", self.device)
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return a small number, since the parties train one by one."""
         return 4
 
@@ -322,7 +325,7 @@ class Lightning:
         """Return the outputs of the module's ``forward``: shape (n, ...)."""
         return self.plain.predict(params, x)
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         """Return the outputs' scale: probabilities after a final softmax or sigmoid, else logits."""
         seed = get_frozen_seed(params.layout)
         return infer_scale(

@@ -2,7 +2,7 @@
 
 Calls to ``learner.fit`` or ``learner.evaluate`` on the same parameters are collected and passed to ``fit_many`` or
 ``evaluate_many``. So are calls to an algorithm's own trainer if it implements
-:class:`~hansa.core.learner.SupportsBatchFit`. A batch closes when it has ``learner.chunk`` calls, or when its first
+:class:`~hansa.core.learner.SupportsBatchFit`. A batch closes when it has ``learner.clients_per_batch`` calls, or when its first
 result is due on the virtual clock. Batch boundaries depend only on call order, so results do not depend on the number
 of workers.
 """
@@ -21,6 +21,7 @@ import numpy as np
 from hansa.core.examples import Examples
 from hansa.core.learner import BatchLearner, Learner, LocalWork, SupportsBatchFit
 from hansa.core.params import Params
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Dense, Tensor
 from hansa.core.update import Update
@@ -353,7 +354,7 @@ class Batching:
 
 
 def _get_capacity(learner: SupportsBatchFit, params: Params) -> int:
-    return min(MAX_BATCH_SIZE, max(1, learner.chunk(params)))
+    return min(MAX_BATCH_SIZE, max(1, with_standard_names(learner).clients_per_batch(params)))
 
 
 def run_batch(learner: SupportsBatchFit, name: str, params: Params, calls: list[tuple[Any, ...]]) -> list[Any]:

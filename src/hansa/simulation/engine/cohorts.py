@@ -53,7 +53,7 @@ def plan_round(
         return None
 
     # The failure of a sole self-starting party ends the run, so it cannot leave a cohort half finished.
-    if inviter is None or inviter.journal is not None or not inviter.role.starts or inviter.role.several:
+    if inviter is None or inviter.journal is not None or not inviter.role.starts or inviter.role.multi_party:
         return None
     if inviter.kind is None or inviter.receiver is None or not program.can_vectorize(message):
         return None

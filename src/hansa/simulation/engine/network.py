@@ -129,7 +129,7 @@ class Crash:
 
 
 @dataclass(frozen=True)
-class Partition:
+class NetworkPartition:
     """A network partition that isolates the named parties from all others between ``start`` and ``end``.
 
     A message that crosses the partition is lost if it leaves its sender in that interval.
@@ -142,7 +142,7 @@ class Partition:
     def __post_init__(self) -> None:
         coerce_fields(self)
         if not 0 <= self.start <= self.end:
-            raise ConfigError(f"Partition: ({self.start}, {self.end}) must have 0 <= start <= end")
+            raise ConfigError(f"NetworkPartition: ({self.start}, {self.end}) must have 0 <= start <= end")
 
 
 @dataclass(frozen=True)
@@ -162,7 +162,7 @@ class FaultPlan:
     duplicate: float = 0.0
     delay: tuple[float, float] = (0.0, 0.0)
     crashes: tuple[Crash, ...] = ()
-    partitions: tuple[Partition, ...] = ()
+    partitions: tuple[NetworkPartition, ...] = ()
     only: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:

@@ -156,9 +156,9 @@ class Runtime:
         self._accepting: dict[tuple[str, type[Message]], frozenset[str]] = {}
 
         # The seat cache: single-party roles, the observer, the owner and parties that were already looked up.
-        self.seats: dict[str, Seat] = {name: (name, name, 0) for name, role in roles.items() if not role.several}
+        self.seats: dict[str, Seat] = {name: (name, name, 0) for name, role in roles.items() if not role.multi_party}
         self.seats |= {name: (name, name, 0) for name in (OBSERVER, OWNER)}
-        self.multi_party_rosters = [(name, rosters[name]) for name, role in roles.items() if role.several]
+        self.multi_party_rosters = [(name, rosters[name]) for name, role in roles.items() if role.multi_party]
 
     def find(self, name: str) -> Seat:
         """Return the seat of the party called ``name``.

@@ -59,7 +59,7 @@ class Scheduler:
 
     Args:
         roles: the protocol's roles.
-        rosters: party names by role; the only party of a role with ``several=False`` is named after the role.
+        rosters: party names by role; the only party of a role with ``multi_party=False`` is named after the role.
         shard: returns a party's data, given its role and roster index.
         key: the root of the run's public randomness.
         batching: executes compute calls.
@@ -468,7 +468,7 @@ class Scheduler:
     def _can_continue_without(self, name: str) -> bool:
         """Return whether the run can continue without this party: it is one of several peers, and not the last."""
         others = len(self.unfinished) > 1 or any(result is not None for result in self.results.values())
-        return self.roles[self.runtime.find(name)[1]].several and others
+        return self.roles[self.runtime.find(name)[1]].multi_party and others
 
     def _restart(self, name: str) -> None:
         assert self.network is not None

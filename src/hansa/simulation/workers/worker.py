@@ -35,14 +35,14 @@ class Work(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     round: int
     proximal: float
-    linear: Tensor | None
+    gradient_correction: Tensor | None
     epochs: int | None
     steps: int | None
     full_batch: bool
-    learning_rate: float
+    lr_scale: float
     statistics: bool
-    start: Tensor | None
-    trains: list[str] | None
+    initial_params: Tensor | None
+    trainable: list[str] | None
     traces_sgd: bool = False
     returns_model: bool = False
     reports_gradient: bool = False
@@ -175,14 +175,14 @@ def serialize_works(works: Sequence[LocalWork]) -> list[Work]:
         Work(
             round=w.round,
             proximal=w.proximal,
-            linear=None if w.linear is None else Tensor(w.linear),
+            gradient_correction=None if w.gradient_correction is None else Tensor(w.gradient_correction),
             epochs=w.epochs,
             steps=w.steps,
             full_batch=w.full_batch,
-            learning_rate=w.learning_rate,
+            lr_scale=w.lr_scale,
             statistics=w.statistics,
-            start=None if w.start is None else Tensor(w.start),
-            trains=None if w.trains is None else sorted(w.trains),
+            initial_params=None if w.initial_params is None else Tensor(w.initial_params),
+            trainable=None if w.trainable is None else sorted(w.trainable),
             traces_sgd=w.traces_sgd,
             returns_model=w.returns_model,
             reports_gradient=w.reports_gradient,
@@ -247,14 +247,14 @@ def _run(
             LocalWork(
                 round=w.round,
                 proximal=w.proximal,
-                linear=None if w.linear is None else w.linear.array,
+                gradient_correction=None if w.gradient_correction is None else w.gradient_correction.array,
                 epochs=w.epochs,
                 steps=w.steps,
                 full_batch=w.full_batch,
-                learning_rate=w.learning_rate,
+                lr_scale=w.lr_scale,
                 statistics=w.statistics,
-                start=None if w.start is None else w.start.array,
-                trains=None if w.trains is None else frozenset(w.trains),
+                initial_params=None if w.initial_params is None else w.initial_params.array,
+                trainable=None if w.trainable is None else frozenset(w.trainable),
                 traces_sgd=w.traces_sgd,
                 returns_model=w.returns_model,
                 reports_gradient=w.reports_gradient,

@@ -218,7 +218,7 @@ class JointCorrelation(Protocol):
         return (features,)
 
     def terms(self) -> Terms:
-        return Terms(1, max(self.deadline, self.align.deadline), needs=2, common=self.align.min_intersection)
+        return Terms(1, max(self.deadline, self.align.deadline), min_parties=2, common=self.align.min_intersection)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> Correlations:
@@ -235,15 +235,15 @@ class JointCorrelation(Protocol):
                 guest,
                 opening.GUEST | GUEST | sent_by("host", kinds=(Withdraw,)),
                 starts=True,
-                owns=True,
+                owns_data=True,
                 result=Correlations,
             ),
             "host": Role(
                 needed(host),
                 opening.HOST | HOST | weights,
                 starts=True,
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 peers=True,
                 result=Inflation,
             ),

@@ -195,7 +195,7 @@ class InformationValue(Protocol):
         return () if self.label_epsilon else (labels,)
 
     def terms(self) -> Terms:
-        return Terms(1, max(self.deadline, self.align.deadline), needs=2, common=self.align.min_intersection)
+        return Terms(1, max(self.deadline, self.align.deadline), min_parties=2, common=self.align.min_intersection)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> AllEvidence:
@@ -209,9 +209,15 @@ class InformationValue(Protocol):
 
         responses = opening.GUEST | GUEST | sent_by("host", kinds=(Withdraw,))
         return {
-            "guest": Role(guest, responses, starts=True, owns=True, result=AllEvidence),
+            "guest": Role(guest, responses, starts=True, owns_data=True, result=AllEvidence),
             "host": Role(
-                needed(host), opening.HOST | HOST, starts=True, several=True, owns=True, peers=True, result=Evidence
+                needed(host),
+                opening.HOST | HOST,
+                starts=True,
+                multi_party=True,
+                owns_data=True,
+                peers=True,
+                result=Evidence,
             ),
         }
 

@@ -168,13 +168,13 @@ class FeatureSelection(Protocol):
         requests |= resumption.HOST
 
         return {
-            "guest": Role(owner, responses, starts=True, owns=True, saves=SelectedColumns, result=SelectedColumns),
+            "guest": Role(owner, responses, starts=True, owns_data=True, saves=SelectedColumns, result=SelectedColumns),
             "host": Role(
                 needed(owner),
                 requests,
                 starts=True,
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 peers=True,
                 saves=SelectedColumns,
                 result=SelectedColumns,

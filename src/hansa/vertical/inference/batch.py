@@ -222,8 +222,10 @@ class JointPrediction(Protocol):
 
         from_hosts = joint.GUEST | sent_by("host", kinds=(ModelPart, SplitSides, Representation, Withdraw))
         return {
-            "guest": Role(guest, opening.GUEST | from_hosts, starts=True, owns=True, result=Predictions),
-            "host": Role(needed(host), opening.HOST | joint.HOST, starts=True, several=True, owns=True, peers=True),
+            "guest": Role(guest, opening.GUEST | from_hosts, starts=True, owns_data=True, result=Predictions),
+            "host": Role(
+                needed(host), opening.HOST | joint.HOST, starts=True, multi_party=True, owns_data=True, peers=True
+            ),
         }
 
 

@@ -147,9 +147,9 @@ class OnlinePrediction(Protocol):
         to_host = sent_by("guest", kinds=(Question,)) | sent_by("host", kinds=(joint.MaskKey,))
         return {
             "guest": Role(
-                guest, sent_by("host", kinds=(RowAnswers, Withdraw)), starts=True, owns=True, result=Predictions
+                guest, sent_by("host", kinds=(RowAnswers, Withdraw)), starts=True, owns_data=True, result=Predictions
             ),
-            "host": Role(needed(host), to_host, starts=True, several=True, owns=True, peers=True),
+            "host": Role(needed(host), to_host, starts=True, multi_party=True, owns_data=True, peers=True),
         }
 
 

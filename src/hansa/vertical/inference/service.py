@@ -198,13 +198,13 @@ class PredictionService(Protocol):
         to_host = sent_by("guest", kinds=(ServiceQuestion, ServiceClosed)) | joint.HOST
 
         return {
-            "guest": Role(guest, opening.GUEST | to_guest, starts=True, owns=True, saves=ServiceState),
+            "guest": Role(guest, opening.GUEST | to_guest, starts=True, owns_data=True, saves=ServiceState),
             "host": Role(
                 needed(host),
                 opening.HOST | to_host,
                 starts=True,
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 peers=True,
                 saves=ServiceState,
             ),

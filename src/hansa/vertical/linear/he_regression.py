@@ -251,7 +251,7 @@ class VerticalRegression(Protocol):
                 owner,
                 guest | sent_by("coordinator", kinds=responses),
                 starts=True,
-                owns=True,
+                owns_data=True,
                 saves=RegressionPart,
                 result=RegressionPart,
             ),
@@ -259,13 +259,13 @@ class VerticalRegression(Protocol):
                 needed(owner),
                 host | sent_by("coordinator", kinds=responses),
                 starts=True,
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 peers=True,
                 saves=RegressionPart,
                 result=RegressionPart,
             ),
-            "coordinator": Role(needed(coordinator), requests, invitations=(Begin,), apart=("guest", "host")),
+            "coordinator": Role(needed(coordinator), requests, invitations=(Begin,), separate_from=("guest", "host")),
         }
 
 
@@ -281,7 +281,7 @@ async def _coordinate(protocol: VerticalRegression, me: Party) -> None:
     await broadcast(me, owners, CoordinatorKey(public_key, begin.count_features))
 
     while True:
-        sender, message = await expect(me, MaskedGradient, owners, protocol.terms().wait or 0.0)
+        sender, message = await expect(me, MaskedGradient, owners, protocol.terms().timeout or 0.0)
         values = await me.compute(encryption.decrypt_masked, secret, message.values.array)
         await me.send(sender, OpenedGradient(message.round, Tensor(values)))
 

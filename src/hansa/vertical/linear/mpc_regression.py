@@ -276,7 +276,7 @@ class MPCRegression(Protocol):
                     owner,
                     guest | sent_by("host", kinds=(*triple_messages, Withdraw)),
                     starts=True,
-                    owns=True,
+                    owns_data=True,
                     saves=RegressionPart,
                     result=RegressionPart,
                 ),
@@ -284,8 +284,8 @@ class MPCRegression(Protocol):
                     needed(owner),
                     host | sent_by("guest", kinds=triple_messages),
                     starts=True,
-                    several=True,
-                    owns=True,
+                    multi_party=True,
+                    owns_data=True,
                     peers=True,
                     saves=RegressionPart,
                     result=RegressionPart,
@@ -298,7 +298,7 @@ class MPCRegression(Protocol):
                 owner,
                 guest | from_dealer | sent_by("host", "dealer", kinds=(Withdraw,)),
                 starts=True,
-                owns=True,
+                owns_data=True,
                 saves=RegressionPart,
                 result=RegressionPart,
             ),
@@ -306,14 +306,14 @@ class MPCRegression(Protocol):
                 needed(owner),
                 host | from_dealer,
                 starts=True,
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 peers=True,
                 saves=RegressionPart,
                 result=RegressionPart,
             ),
             "dealer": Role(
-                needed(dealer), {DealerTask: ("guest",)}, invitations=(DealerTask,), apart=("guest", "host")
+                needed(dealer), {DealerTask: ("guest",)}, invitations=(DealerTask,), separate_from=("guest", "host")
             ),
         }
 

@@ -221,13 +221,15 @@ class PSI(Protocol):
             return await save_checkpoint(me, alignment)
 
         return {
-            "guest": Role(program, checkpoint.GUEST | GUEST, starts=True, owns=True, saves=Alignment, result=Alignment),
+            "guest": Role(
+                program, checkpoint.GUEST | GUEST, starts=True, owns_data=True, saves=Alignment, result=Alignment
+            ),
             "host": Role(
                 needed(program),
                 checkpoint.HOST | HOST,
                 starts=True,
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 peers=True,
                 saves=Alignment,
                 result=Alignment,

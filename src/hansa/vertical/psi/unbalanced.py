@@ -193,12 +193,12 @@ class UnbalancedPSI(Protocol):
                 guest,
                 checkpoint.GUEST | sent_by("host", kinds=(ListedIds, Withdraw)),
                 starts=True,
-                owns=True,
+                owns_data=True,
                 saves=IdLists,
                 result=IdLists,
             ),
             "host": Role(
-                needed(host), checkpoint.HOST, starts=True, several=True, owns=True, saves=IdKey, result=IdKey
+                needed(host), checkpoint.HOST, starts=True, multi_party=True, owns_data=True, saves=IdKey, result=IdKey
             ),
         }
 

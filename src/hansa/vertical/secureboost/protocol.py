@@ -253,14 +253,14 @@ class SecureBoost(Protocol):
 
         return {
             "guest": Role(
-                guest, opening.GUEST | from_hosts, starts=True, owns=True, saves=GuestTrees, result=GuestTrees
+                guest, opening.GUEST | from_hosts, starts=True, owns_data=True, saves=GuestTrees, result=GuestTrees
             ),
             "host": Role(
                 needed(host),
                 opening.HOST | from_guest,
                 starts=True,
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 peers=True,
                 saves=OwnSplits,
                 result=OwnSplits,

@@ -26,13 +26,12 @@ from typing import Any, Final, Literal, final
 import msgspec
 import numpy as np
 
-from hansa._compat.splits import supports_split
 from hansa.config import schema, validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.examples import Examples
-from hansa.core.learner import Learner, LocalWork, SupportsPredict
+from hansa.core.learner import Learner, LocalWork, SupportsPredict, SupportsSplit
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
@@ -221,7 +220,7 @@ class SplitLearning(Protocol):
         coerce_fields(self)
         name = type(self).__name__
         for setting, learner in (("bottom", self.bottom), ("top", self.top)):
-            if not (supports_split(learner) and isinstance(learner, SupportsPredict)):
+            if not (isinstance(learner, SupportsSplit) and isinstance(learner, SupportsPredict)):
                 raise ConfigError(
                     f"{name}.{setting} must support split learning, as MLP and Torch do; got {type(learner).__name__}"
                 )
@@ -286,7 +285,7 @@ class SplitLearning(Protocol):
                 program,
                 guest | upward,
                 starts=True,
-                owns=True,
+                owns_data=True,
                 saves=NetworkPart,
                 result=NetworkPart,
             ),
@@ -294,8 +293,8 @@ class SplitLearning(Protocol):
                 needed(program),
                 host | between | sent_by("guest", kinds=(Slopes,)),
                 starts=True,
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 peers=True,
                 saves=NetworkPart,
                 result=NetworkPart,
@@ -649,7 +648,7 @@ def predict_top(part: NetworkPart, joined: Array) -> Array:
 
 
 def _as_split_model(learner: Learner) -> Any:
-    assert supports_split(learner) and isinstance(learner, SupportsPredict)
+    assert isinstance(learner, SupportsSplit) and isinstance(learner, SupportsPredict)
     return learner
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from hansa._compat.splits import loss_and_grad
 from hansa.config import registry
-from hansa.core.learner import Learner
+from hansa.core.learner import Learner, SupportsSplit
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners.metrics import measure, values
@@ -53,11 +53,11 @@ def restore_outputs(output: Array, scale: Array | None) -> Array:
 
 
 def compute_loss_and_grad(
-    top: Learner, output: Array, y: Array, weights: Array | None, scale: Array | None
+    top: SupportsSplit, output: Array, y: Array, weights: Array | None, scale: Array | None
 ) -> tuple[float, Array]:
     """Return a batch's weighted loss in the targets' units, and the gradient of the standardized one."""
     targets = y if scale is None else ((y.reshape(len(y), -1) - scale[0]) / scale[1]).astype(output.dtype)
-    loss, grad = loss_and_grad(top, output, targets)
+    loss, grad = with_standard_names(top).loss_and_grad(output, targets)
     if weights is not None:
         grad = (grad.T * weights).T.astype(grad.dtype)
 
@@ -68,9 +68,10 @@ def compute_loss_and_grad(
     elif weights is not None:
         # A learner returns only the mean loss, so each distinct weight takes one call.
         groups = [weights == weight for weight in np.unique(weights)]
-        loss = sum(float(weights[rows].sum()) * loss_and_grad(top, output[rows], y[rows])[0] for rows in groups) / len(
-            y
-        )
+        loss = sum(
+            float(weights[rows].sum()) * with_standard_names(top).loss_and_grad(output[rows], y[rows])[0]
+            for rows in groups
+        ) / len(y)
 
     return loss, grad
 

@@ -18,7 +18,7 @@ import numpy as np
 
 from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import M
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.vectors import Vectors
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
@@ -77,32 +77,34 @@ class Quarantine(Filter[M]):
             if name not in parties:
                 raise ConfigError(f"quarantine: no party is named {name!r}; {nearest(name, parties)}")
 
-    def flaws(self, vectors: Vectors, given: Comparison) -> Sequence[str]:
+    def flaws(self, vectors: Vectors, context: RuleContext) -> Sequence[str]:
         """Return why each update is excluded; empty if it is accepted."""
-        return [str(exclusion) for exclusion in self.find_exclusions(vectors, given)]
+        return [str(exclusion) for exclusion in self.find_exclusions(vectors, context)]
 
-    def find_exclusions(self, vectors: Vectors, given: Comparison) -> Sequence[Quarantined | str]:
+    def find_exclusions(self, vectors: Vectors, context: RuleContext) -> Sequence[Quarantined | str]:
         """Exclude the quarantined parties, but no more than the rule tolerates: those with the highest average scores."""
         quarantined = {
-            party: record for party, record in _load_records(given).items() if record.since and party in given.parties
+            party: record
+            for party, record in _load_records(context).items()
+            if record.since and party in context.parties
         }
-        max_excluded = given.faulty or (len(given.parties) - 1) // 2
+        max_excluded = context.n_byzantine or (len(context.parties) - 1) // 2
         worst = sorted(quarantined, key=lambda party: -quarantined[party].score)[:max_excluded]
 
         exclusions = {party: Quarantined(int(quarantined[party].since), quarantined[party].strikes) for party in worst}
-        return [exclusions.get(party, "") for party in given.parties]
+        return [exclusions.get(party, "") for party in context.parties]
 
-    def learn(self, given: Comparison, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
+    def learn(self, context: RuleContext, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
         """Return the aggregator's state for the next round."""
-        records = _load_records(given)
-        for party, verdict in zip(given.parties, verdicts, strict=True):
+        records = _load_records(context)
+        for party, verdict in zip(context.parties, verdicts, strict=True):
             strikes, since, score = records.get(party, _StrikeRecord())
             struck = verdict.score >= self.outlier_threshold or (bool(verdict.reason) and not since)
             strikes = self.decay * strikes + struck
             if since and strikes < _RELEASE_THRESHOLD:
                 since = 0.0
             elif not since and strikes >= self.strikes and party not in self.released:
-                since = float(given.round)
+                since = float(context.round)
             records[party] = _StrikeRecord(strikes, since, self.decay * score + (1 - self.decay) * verdict.score)
 
         return {
@@ -112,7 +114,7 @@ class Quarantine(Filter[M]):
         }
 
 
-def _load_records(context: Comparison) -> dict[str, _StrikeRecord]:
+def _load_records(context: RuleContext) -> dict[str, _StrikeRecord]:
     """Return each party's record from the stage state, dropping the records of released parties."""
     return {
         party: _StrikeRecord(*tensor.array.tolist())

@@ -18,7 +18,7 @@ import numpy as np
 
 from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import M
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.vectors import Vectors
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
@@ -57,7 +57,7 @@ class Screen(Filter[M]):
                 f"screen: max_norm_ratio must be above 1 and max_cosine_z above 0, not {self.max_norm_ratio} and {self.max_cosine_z}"
             )
 
-    def flaws(self, vectors: Vectors, given: Comparison) -> Sequence[str]:
+    def flaws(self, vectors: Vectors, context: RuleContext) -> Sequence[str]:
         """Return why each update is excluded; empty if it is accepted."""
         norms = vectors.norms
         norm_ratios = norms / (float(np.median(norms)) or 1.0)
@@ -65,8 +65,8 @@ class Screen(Filter[M]):
             f"its update norm is {value:.3g} times the median" if value > self.max_norm_ratio else ""
             for value in norm_ratios
         ]
-        if _PREVIOUS_AGGREGATE_KEY not in given.memory or not (
-            last_norm := (last := given.memory[_PREVIOUS_AGGREGATE_KEY]).norm()
+        if _PREVIOUS_AGGREGATE_KEY not in context.memory or not (
+            last_norm := (last := context.memory[_PREVIOUS_AGGREGATE_KEY]).norm()
         ):
             return norm_reasons
 
@@ -85,7 +85,7 @@ class Screen(Filter[M]):
             for reason, value in zip(norm_reasons, cosines.tolist(), strict=True)
         ]
 
-    def learn(self, given: Comparison, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
+    def learn(self, context: RuleContext, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
         """Return the aggregator's state for the next round."""
         return {_PREVIOUS_AGGREGATE_KEY: Tensor(aggregate.copy())}
 

@@ -35,7 +35,7 @@ class WorkerMomentum(ClientStage[Update, Update]):
 
     beta: float = 0.9
 
-    needs: ClassVar[str] = "it averages a party's raw updates over rounds, so it must be the first stage"
+    ordering_hint: ClassVar[str] = "it averages a party's raw updates over rounds, so it must be the first stage"
     effect: ClassVar[str] = "each party sends an exponential moving average of its updates (beta = {beta:g})"
 
     def __post_init__(self) -> None:
@@ -44,13 +44,13 @@ class WorkerMomentum(ClientStage[Update, Update]):
             raise ConfigError(f"worker_momentum: beta must lie between 0 and 1, not {self.beta}")
 
     @property
-    def remembers(self) -> bool:
+    def is_stateful(self) -> bool:
         """Whether clients keep state between rounds."""
         return True
 
-    def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Update, StageState]:
-        momentum, statistics = split_update(value, turn, {})
-        momentum = self.mean(memory[_MOMENTUM].array if _MOMENTUM in memory else None, momentum)
+    def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
+        momentum, statistics = split_update(value, context, {})
+        momentum = self.mean(state[_MOMENTUM].array if _MOMENTUM in state else None, momentum)
         delta = Tensor(np.concatenate([momentum, statistics])).cast(value.delta.dtype)
         return Update(delta, value.weight, value.scalars), {_MOMENTUM: Tensor(momentum)}
 

@@ -16,7 +16,7 @@ import numpy as np
 from hansa.aggregation.robust.byzantine_count import Byzantine
 from hansa.aggregation.robust.compressed_updates import warn_of_sparsity
 from hansa.aggregation.robust.order_statistics import compute_mean_around_median
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
 from hansa.aggregation.robust.rules.krum import krum_scores
 from hansa.aggregation.robust.vectors import Floats, Vectors
@@ -48,15 +48,17 @@ class Bulyan(Tolerant[U]):
 
     warn_after = warn_of_sparsity
 
-    def least(self, faulty: int) -> int:
+    def count_min_updates(self, n_byzantine: int) -> int:
         """Return the minimum number of updates that the rule needs."""
-        return 4 * faulty + 3
+        return 4 * n_byzantine + 3
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        chosen = select_by_iterated_krum(vectors.squared_distances, given.faulty, vectors.count - 2 * given.faulty)
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
+        chosen = select_by_iterated_krum(
+            vectors.squared_distances, context.n_byzantine, vectors.count - 2 * context.n_byzantine
+        )
         weights = np.zeros(vectors.count)
         weights[chosen] = 1 / len(chosen)
-        delta = compute_mean_around_median(vectors.chosen(sorted(chosen)), len(chosen) - 2 * given.faulty)
+        delta = compute_mean_around_median(vectors.select(sorted(chosen)), len(chosen) - 2 * context.n_byzantine)
         return Combined(delta, weights, exact=False)
 
 

@@ -19,7 +19,7 @@ from typing import ClassVar, final
 import numpy as np
 
 from hansa.aggregation.robust.byzantine_count import Byzantine
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.core.protocol import Aggregation
@@ -69,8 +69,8 @@ class CAF(Tolerant[U]):
         + PLAINTEXT_NOTE
     )
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        weights = compute_caf_weights(vectors.gram, given.faulty)
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
+        weights = compute_caf_weights(vectors.gram, context.n_byzantine)
         return Combined(vectors.weighted_sum(weights), weights)
 
 

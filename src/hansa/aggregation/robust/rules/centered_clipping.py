@@ -15,7 +15,7 @@ from typing import Any, ClassVar, final
 
 import numpy as np
 
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Vectors
 from hansa.config import validation
@@ -47,7 +47,7 @@ class CenteredClip(Rule[U]):
         validation.count("centered_clip: steps", self.steps)
 
     @property
-    def simultaneous(self) -> bool:
+    def needs_synchronous_rounds(self) -> bool:
         """Whether all updates must come from one synchronous round."""
         return True
 
@@ -59,8 +59,8 @@ class CenteredClip(Rule[U]):
                 " remove one of them"
             )
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        previous = given.memory["last"].array if "last" in given.memory else np.zeros(vectors.size, vectors.dtype)
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
+        previous = context.memory["last"].array if "last" in context.memory else np.zeros(vectors.size, vectors.dtype)
         count = vectors.count
         products = vectors.products(previous)
 

@@ -19,7 +19,7 @@ from typing import ClassVar, final
 import numpy as np
 
 from hansa.aggregation.robust.byzantine_count import Byzantine
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config import validation
@@ -60,17 +60,17 @@ class DnC(Tolerant[U]):
         validation.count("dnc: sample", self.sample)
         validation.count("dnc: repeats", self.repeats)
 
-    def least(self, faulty: int) -> int:
+    def count_min_updates(self, n_byzantine: int) -> int:
         """Return the minimum number of updates that the rule needs."""
-        return max(2, self.repeats) * faulty + 1
+        return max(2, self.repeats) * n_byzantine + 1
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         good = np.ones(vectors.count, bool)
         for repeat in range(self.repeats):
-            rng = given.key.child("dnc", repeat).generator()
+            rng = context.key.child("dnc", repeat).generator()
             coordinates = rng.choice(vectors.trained, min(self.sample, vectors.trained), replace=False, shuffle=False)
-            scores = outlier_scores(vectors.at(np.sort(coordinates)))
-            good[np.argsort(scores, kind="stable")[vectors.count - given.faulty :]] = False
+            scores = outlier_scores(vectors.coordinates(np.sort(coordinates)))
+            good[np.argsort(scores, kind="stable")[vectors.count - context.n_byzantine :]] = False
 
         weights = good / np.count_nonzero(good)
         return Combined(vectors.weighted_sum(weights), weights)

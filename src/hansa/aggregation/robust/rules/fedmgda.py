@@ -18,7 +18,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config import validation
@@ -83,7 +83,7 @@ class FedMGDA(Rule[U]):
         coerce_fields(self)
         validation.in_unit("fed_mgda: epsilon", self.epsilon)
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         norms = vectors.norms
         weights = np.zeros(vectors.count)
         nonzero = np.flatnonzero(norms)  # a zero update has no direction and imposes no constraint

@@ -18,7 +18,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config import validation
@@ -74,14 +74,14 @@ class Flame(Rule[U]):
         coerce_fields(self)
         validation.not_negative("flame: noise", self.noise)
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         admitted = find_majority_cluster(1 - vectors.cosines)
         norms = vectors.norms
         bound = float(np.median(norms))
         weights = admitted / admitted.sum() * np.minimum(1, bound / np.maximum(norms, bound or 1))
         delta = vectors.weighted_sum(weights)
         if self.noise:
-            gaussian = given.key.child("flame").generator().standard_normal(vectors.trained, dtype=np.float32)
+            gaussian = context.key.child("flame").generator().standard_normal(vectors.trained, dtype=np.float32)
             delta[: vectors.trained] += delta.dtype.type(self.noise * bound) * gaussian
 
         return Combined(delta, weights)

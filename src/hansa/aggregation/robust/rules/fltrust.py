@@ -19,7 +19,7 @@ from typing import Any, ClassVar, final
 import numpy as np
 
 from hansa.aggregation.robust.mixing import Mixing
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Vectors
 from hansa.config.settings import coerce_fields
@@ -59,15 +59,15 @@ class FLTrust(Rule[U]):
         if self.trusted not in parties:
             raise ConfigError(f"fltrust: no party is named {self.trusted!r}; {nearest(self.trusted, parties)}")
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        if self.trusted not in given.parties:
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
+        if self.trusted not in context.parties:
             raise QuorumNotReached(
                 f"fltrust: the trusted party {self.trusted} did not contribute",
                 remedy="include it in every round's cohort",
                 missing={self.trusted: ""},
             )
 
-        root = given.parties.index(self.trusted)
+        root = context.parties.index(self.trusted)
         norms = vectors.norms
         safe_norms = np.where(norms, norms, 1)
         trust = np.maximum(vectors.gram[root] / safe_norms / safe_norms[root], 0)

@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Final, final
 import numpy as np
 
 from hansa.aggregation.robust.mixing import Mixing
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.core.pipeline import Projection
@@ -75,15 +75,15 @@ class FoolsGold(Rule[U]):
                 " remove that stage"
             )
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         histories: dict[str, Array] = {}
-        for party, array in zip(given.parties, vectors.arrays, strict=True):
+        for party, array in zip(context.parties, vectors.arrays, strict=True):
             update = array[: vectors.trained]
-            histories[party] = update + given.memory[party].array if party in given.memory else update
+            histories[party] = update + context.memory[party].array if party in context.memory else update
 
         weights = sybil_weights(Vectors(list(histories.values())).cosines)
         weights /= weights.sum()
-        state = {**given.memory, **{party: Tensor(array) for party, array in histories.items()}}
+        state = {**context.memory, **{party: Tensor(array) for party, array in histories.items()}}
         return Combined(vectors.weighted_sum(weights), weights, memory=state)
 
 

@@ -18,7 +18,7 @@ from typing import ClassVar, Final, final
 
 import numpy as np
 
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.core.protocol import Aggregation
@@ -67,7 +67,7 @@ class GeometricMedian(Rule[U]):
 
     effect: ClassVar[str] = "takes the geometric median, which tolerates a Byzantine minority" + PLAINTEXT_NOTE
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         weights = weiszfeld(vectors.squared_distances)
         return Combined(vectors.weighted_sum(weights), weights)
 

@@ -20,7 +20,7 @@ import numpy as np
 
 from hansa.aggregation.robust.byzantine_count import Byzantine
 from hansa.aggregation.robust.compressed_updates import warn_of_single_update
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.core.protocol import Aggregation
@@ -57,12 +57,12 @@ class Krum(Tolerant[U]):
 
     warn_after = warn_of_single_update
 
-    def least(self, faulty: int) -> int:
+    def count_min_updates(self, n_byzantine: int) -> int:
         """Return the minimum number of updates that the rule needs."""
-        return 2 * faulty + 3
+        return 2 * n_byzantine + 3
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        return average_lowest_scoring(vectors, given.faulty, 1)
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
+        return average_lowest_scoring(vectors, context.n_byzantine, 1)
 
 
 def krum(byzantine: Byzantine) -> Aggregation[U, Mean[Update]]:
@@ -97,12 +97,12 @@ class MultiKrum(Tolerant[U]):
         "averages the n - f updates with the lowest Krum scores (byzantine = {byzantine})" + PLAINTEXT_NOTE
     )
 
-    def least(self, faulty: int) -> int:
+    def count_min_updates(self, n_byzantine: int) -> int:
         """Return the minimum number of updates that the rule needs."""
-        return 2 * faulty + 3
+        return 2 * n_byzantine + 3
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        return average_lowest_scoring(vectors, given.faulty, vectors.count - given.faulty)
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
+        return average_lowest_scoring(vectors, context.n_byzantine, vectors.count - context.n_byzantine)
 
 
 def multi_krum(byzantine: Byzantine) -> Aggregation[U, Mean[Update]]:

@@ -18,7 +18,7 @@ from typing import ClassVar, Final, final
 import numpy as np
 
 from hansa.aggregation.robust.byzantine_count import Byzantine
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.core.protocol import Aggregation
@@ -60,15 +60,15 @@ class MDA(Tolerant[U]):
         "averages the subset of n - f updates with the smallest diameter (byzantine = {byzantine})" + PLAINTEXT_NOTE
     )
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        n_subsets = comb(vectors.count, given.faulty)
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
+        n_subsets = comb(vectors.count, context.n_byzantine)
         if n_subsets > _MAX_SUBSETS:
             raise ConfigError(
                 f"mda: too many subsets to search ({n_subsets:,}, limit {_MAX_SUBSETS:,}); use multi_krum,"
                 " or apply 'bucketing' first"
             )
 
-        subset = find_min_diameter_subset(vectors.squared_distances, given.faulty)
+        subset = find_min_diameter_subset(vectors.squared_distances, context.n_byzantine)
         weights = np.zeros(vectors.count)
         weights[subset] = 1 / len(subset)
         return Combined(vectors.weighted_sum(weights), weights)

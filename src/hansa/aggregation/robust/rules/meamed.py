@@ -11,7 +11,7 @@ from typing import ClassVar, final
 from hansa.aggregation.robust.byzantine_count import Byzantine
 from hansa.aggregation.robust.compressed_updates import warn_of_sparsity
 from hansa.aggregation.robust.order_statistics import compute_mean_around_median
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
 from hansa.aggregation.robust.vectors import Vectors
 from hansa.core.protocol import Aggregation
@@ -30,8 +30,8 @@ class Meamed(Tolerant[U]):
 
     warn_after = warn_of_sparsity
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        return Combined(compute_mean_around_median(vectors, vectors.count - given.faulty))
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
+        return Combined(compute_mean_around_median(vectors, vectors.count - context.n_byzantine))
 
 
 def meamed(byzantine: Byzantine) -> Aggregation[U, Mean[Update]]:

@@ -18,7 +18,7 @@ from typing import ClassVar, final
 from hansa.aggregation.robust.byzantine_count import Byzantine
 from hansa.aggregation.robust.compressed_updates import warn_of_sparsity
 from hansa.aggregation.robust.order_statistics import compute_trimmed_mean
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, Tolerant, U
 from hansa.aggregation.robust.vectors import Vectors
 from hansa.core.protocol import Aggregation
@@ -37,7 +37,7 @@ class Median(Rule[U]):
 
     warn_after = warn_of_sparsity
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         return Combined(compute_trimmed_mean(vectors, (vectors.count - 1) // 2))
 
 
@@ -66,8 +66,8 @@ class TrimmedMean(Tolerant[U]):
 
     warn_after = warn_of_sparsity
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
-        return Combined(compute_trimmed_mean(vectors, given.faulty))
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
+        return Combined(compute_trimmed_mean(vectors, context.n_byzantine))
 
 
 def trimmed_mean(byzantine: Byzantine) -> Aggregation[U, Mean[Update]]:

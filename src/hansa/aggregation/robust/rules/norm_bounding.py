@@ -15,7 +15,7 @@ from typing import ClassVar, final
 
 import numpy as np
 
-from hansa.aggregation.robust.round_context import Comparison
+from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Vectors
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
@@ -44,7 +44,7 @@ class NormBound(Rule[U]):
         if not 1 <= self.median_multiple < math.inf:
             raise ConfigError(f"norm_bound: median_multiple must be at least 1, not {self.median_multiple}")
 
-    def combine(self, vectors: Vectors, given: Comparison) -> Combined:
+    def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         norms = vectors.norms
         bound = self.median_multiple * float(np.median(norms))
         factors = np.minimum(1, bound / np.where(norms, norms, 1)) if bound else (norms == 0).astype(float)

@@ -11,7 +11,7 @@ from typing import Final, final
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.codebook import Code
+from hansa.data.codebook import CodebookEntry
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DictionaryCells
 from hansa.data.readers.column_types import Column, Floats
@@ -73,7 +73,7 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
     if column.numbers is None:
         return _encode_categories(column, provenance.origins, options)
 
-    code = agreed_code or Code()
+    code = agreed_code or CodebookEntry()
     fills = None
     if agreed_code is None:
         _reject_id_column(column.name, column.numbers, provenance)
@@ -97,7 +97,7 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
     )
 
 
-def identify_encoding(agreed_code: Code | None, categories: Sequence[str], options: TableOptions) -> str:
+def identify_encoding(agreed_code: CodebookEntry | None, categories: Sequence[str], options: TableOptions) -> str:
     """Return the string by which parties compare a column's encoding; empty for numbers without a codebook entry."""
     if categories:
         return json.dumps([options.categories, options.drop_first, categories])
@@ -106,7 +106,7 @@ def identify_encoding(agreed_code: Code | None, categories: Sequence[str], optio
 
     # Parties of different releases compare this text, so it does not follow the class's name or ``repr``.
     return (
-        f"Code(categories={agreed_code.categories!r}, fill={agreed_code.fill!r}, mean={agreed_code.mean!r},"
+        f"CodebookEntry(categories={agreed_code.categories!r}, fill={agreed_code.fill!r}, mean={agreed_code.mean!r},"
         f" deviation={agreed_code.std!r})"
     )
 
@@ -118,7 +118,7 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
         codes = np.where(column.absent, -1, cells.codes.astype(np.intp))
         cells = DictionaryCells.of([*cells.distinct, MISSING_CATEGORY], codes, cells.order)
 
-    agreed = options.codebook.get(name, Code()).categories
+    agreed = options.codebook.get(name, CodebookEntry()).categories
     if agreed:
         categories = check_categories(cells, agreed, name, origins, options.spelling)
     else:

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hansa.data.codebook import Code
+from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.column_types import Column
 from hansa.data.readers.encoding.columns import EncodedColumn
 from hansa.data.readers.table_options import TableOptions
@@ -38,7 +38,7 @@ def imputes_mean(column: Column, options: TableOptions) -> bool:
     return (
         column.numbers is not None
         and options.missing == "mean"
-        and options.codebook.get(column.name, Code()).fill is None
+        and options.codebook.get(column.name, CodebookEntry()).fill is None
     )
 
 
@@ -46,7 +46,7 @@ def find_mixing_option(column: Column, options: TableOptions) -> str:
     """Return the option that makes a column's features depend on other rows, or an empty string."""
     if column.numbers is not None:
         return "missing=mean" if imputes_mean(column, options) else ""
-    if options.codebook.get(column.name, Code()).categories:
+    if options.codebook.get(column.name, CodebookEntry()).categories:
         return ""
 
     # A row with a new category shifts later ordinal codes, or changes which category is dropped.

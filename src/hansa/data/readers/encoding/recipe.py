@@ -10,7 +10,7 @@ import numpy as np
 
 from hansa.config import schema
 from hansa.core.tensor import Array
-from hansa.data.codebook import Code
+from hansa.data.codebook import CodebookEntry
 from hansa.data.readers import column_types
 from hansa.data.readers.column_types import Column
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY, EncodedColumn, encode_column, parse_column
@@ -26,9 +26,9 @@ from hansa.errors import DataError, nearest
 
 def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], options: TableOptions) -> dict[str, Any]:
     """Build the recipe that encodes new rows like these; see :mod:`hansa.data.readers.inference_rows`."""
-    codes: dict[str, Code] = {}
+    codes: dict[str, CodebookEntry] = {}
     for column, block in zip(parsed, blocks, strict=True):
-        code = options.codebook.get(column.name) or Code(block.categories)
+        code = options.codebook.get(column.name) or CodebookEntry(block.categories)
         if column.numbers is not None and imputes_mean(column, options):
             # Reuse the imputed value to the last bit if there is only one, since a tree may split at it.
             is_shared = block.fills is not None and not np.ptp(block.fills[1])
@@ -46,7 +46,7 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
         codebook=codes,
     )
     recipe = {"columns": [column.name for column in parsed], "reading": schema.write(inference_options)}
-    declared = [name for name in codes if options.codebook.get(name, Code()).fill is not None]
+    declared = [name for name in codes if options.codebook.get(name, CodebookEntry()).fill is not None]
     return recipe | ({"declared_fills": declared} if declared else {})
 
 
@@ -119,7 +119,7 @@ def parse_new_rows(table: RawTable, options: TableOptions, columns: Sequence[str
     Raises:
         DataError: a column is absent, cannot be parsed, or states another unit than in training.
     """
-    options = replace(options, codebook={column: options.codebook.get(column, Code()) for column in columns})
+    options = replace(options, codebook={column: options.codebook.get(column, CodebookEntry()) for column in columns})
     table, options = attach_evidence(table, options)
     absent_columns = [column for column in columns if column not in table.columns]
     if absent_columns:

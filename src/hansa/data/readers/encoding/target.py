@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.codebook import Code
+from hansa.data.codebook import CodebookEntry
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DictionaryCells
 from hansa.data.readers.column_types import Column, Floats
@@ -50,7 +50,7 @@ def _encode_strings(column: Column, origins: RowOrigins, options: TableOptions) 
     if options.threshold is not None or options.task == "regression":
         raise DataError(f"target '{name}' holds strings, but threshold= and task=regression need numbers")
 
-    declared_classes = options.codebook.get(name, Code()).categories
+    declared_classes = options.codebook.get(name, CodebookEntry()).categories
     if declared_classes:
         classes = check_categories(column.strings, declared_classes, name, origins, options.spelling)
     else:

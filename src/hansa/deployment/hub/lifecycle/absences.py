@@ -144,7 +144,7 @@ class Absentees:
 
         self._reported.add(node)
         for run in self._list_runs(node):
-            wait = self._run_events.get(run).described.summary.terms.wait
+            wait = self._run_events.get(run).described.summary.terms.timeout
             self._run_events.record(run, events.NodeOffline(node, wait), party=node)
 
     def _list_runs(self, node: str) -> list[str]:

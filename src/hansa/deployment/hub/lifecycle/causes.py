@@ -41,7 +41,7 @@ def explain_shortfall(plan: Described, seats: Sequence[Seat], absent: Collection
     terms = plan.summary.terms
     clients = [seat.party for seat in seats if plan.is_one_of_several(seat.party)]
     n_remaining = sum(party not in absent and (terms.named is None or party in terms.named) for party in clients)
-    quorum = terms.fewest(clients)
+    quorum = terms.min_contributions(clients)
     if n_remaining >= quorum:
         return ""
     if n_remaining:

@@ -7,8 +7,8 @@ from hansa.deployment.machine.policy.checks import check_local_data as check_loc
 from hansa.deployment.machine.policy.checks import check_peers as check_peers
 from hansa.deployment.machine.policy.checks import check_privacy as check_privacy
 from hansa.deployment.machine.policy.checks import check_question as check_question
+from hansa.deployment.machine.policy.rules import PolicyRule as PolicyRule
 from hansa.deployment.machine.policy.rules import Required as Required
-from hansa.deployment.machine.policy.rules import Rule as Rule
 from hansa.deployment.machine.policy.table import ANY as ANY
 from hansa.deployment.machine.policy.table import HUB as HUB
 from hansa.deployment.machine.policy.table import PARTY as PARTY

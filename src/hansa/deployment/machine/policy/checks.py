@@ -300,14 +300,14 @@ def _violated_bound(stage: StageSummary, requirement: Required) -> str:
 
 def _check_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -> None:
     terms = plan.terms
-    if plan.expense is not None and len(request.parties) < terms.needs:
+    if plan.expense is not None and len(request.parties) < terms.min_parties:
         raise PolicyRefused(
-            f"the plan's privacy budget assumes {terms.needs} parties with data, but the run has {len(request.parties)}"
+            f"the plan's privacy budget assumes {terms.min_parties} parties with data, but the run has {len(request.parties)}"
         )
 
-    min_aggregate = terms.fewest(frozenset(request.parties))
+    min_aggregate = terms.min_contributions(frozenset(request.parties))
     rounds = terms.rounds
-    wait = terms.wait
+    wait = terms.timeout
 
     if plan.group_size == 1 < policy.min_parties:
         _refuse(

@@ -81,7 +81,7 @@ def find_violations(floors: Floors, plan: PlanSummary, data: str, parties: int) 
             minimum = f'= "{floors.min_key_level}"'
             yield "min_key_level", f'{minimum} does not allow {setting} = "{level}"{risk}; set {setting} {minimum}'
 
-    if floors.min_quorum and plan.terms.drawing in ("poisson", "any"):
+    if floors.min_quorum and plan.terms.sampling in ("poisson", "any"):
         yield "min_quorum", f"= {floors.min_quorum:g} does not allow cohorts of variable size; use another sampling"
     if safeguards.quorum < floors.min_quorum:
         yield "min_quorum", f"= {floors.min_quorum:g} does not allow a quorum of {safeguards.quorum:g}; raise it"

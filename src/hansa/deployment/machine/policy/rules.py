@@ -50,7 +50,7 @@ class Required:
 @final
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
-class Rule:
+class PolicyRule:
     """A grant of datasets to submitters. Each setting that it gives replaces that of ``[policy]`` for their runs.
 
     Lifetime budgets and trust in the hub are no part of a rule: they hold across all submitters.

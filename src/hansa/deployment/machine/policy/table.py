@@ -24,7 +24,7 @@ from hansa.crypto.primitives.ssh_signature import read_key
 from hansa.deployment.audit_log.witness_quorum import RequiredWitnesses
 from hansa.deployment.machine.attestation import RequiredEvidence
 from hansa.deployment.machine.policy import floors
-from hansa.deployment.machine.policy.rules import Required, Rule, is_listed
+from hansa.deployment.machine.policy.rules import PolicyRule, Required, is_listed
 from hansa.errors import ConfigError, TrustError, nearest
 from hansa.privacy.renyi_filter import RELATIONS
 
@@ -129,7 +129,7 @@ class Policy:
     published_constructions_only: bool = field(default=False, kw_only=True)
     peers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     trust_hub: bool = field(default=True, kw_only=True)
-    rules: tuple[Rule, ...] = field(default=(), kw_only=True)
+    rules: tuple[PolicyRule, ...] = field(default=(), kw_only=True)
     allowed_models: tuple[str, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
@@ -206,7 +206,7 @@ class Policy:
     def select(self, data: str, submitter: str, protocol: str) -> Policy:
         """Return the policy for a run: the first grant that lists its protocol, or else the first, which refuses it.
 
-        >>> policy = Policy(rules=(Rule(submitters=("ada",), data=("hearts",), min_parties=4),))
+        >>> policy = Policy(rules=(PolicyRule(submitters=("ada",), data=("hearts",), min_parties=4),))
         >>> policy.select("hearts", "ada", "fedavg").min_parties, policy.select("lungs", "ada", "fedavg").min_parties
         (4, 2)
         """

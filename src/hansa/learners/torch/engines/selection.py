@@ -92,11 +92,11 @@ class ModelTraits:
 def unsupported_reason(engine: EngineName, traits: ModelTraits, work: LocalWork) -> str:
     """Return why ``engine`` does not support ``work``; empty if it does."""
     if engine in ("low_rank", "layerwise"):
-        frozen_reason = "the algorithm freezes some tensors" if work.trains is not None else ""
+        frozen_reason = "the algorithm freezes some tensors" if work.trainable is not None else ""
         return (
             (traits.no_low_rank if engine == "low_rank" else traits.no_layerwise)
             or frozen_reason
-            or ("the algorithm adds a linear term" if work.linear is not None else "")
+            or ("the algorithm adds a linear term" if work.gradient_correction is not None else "")
         )
 
     if engine == "vectorized":

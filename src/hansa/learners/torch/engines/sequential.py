@@ -55,7 +55,7 @@ def fit_sequential(
     else:  # a table for all would be as long as the largest party's
         orders = [np.concatenate(batches(schedule, rng)) for schedule, rng in zip(schedules, rngs, strict=True)]
 
-    trainable = cached.select_trainable(works[0].trains)
+    trainable = cached.select_trainable(works[0].trainable)
     with (
         forked(cached.device, cached.runs_user_code or config.loss.each is None) as seed,
         cached.track_gradients(trainable),
@@ -92,10 +92,10 @@ def _train(
     x_all = cached.features(data.x)
     y_all = cached.targets(loss, tuple(x_all.shape[1:]), data.y)
     step = make_optimizer_step(config, cached, origin, work)
-    trainable = cached.select_trainable(work.trains)
+    trainable = cached.select_trainable(work.trainable)
     indices = torch.from_numpy(order).to(cached.device)
     sizes = schedule.sizes()
-    shares = data.shares()
+    shares = data.normalized_weights()
     sample_weights = None if shares is None else torch.from_numpy(shares)
 
     def compute_loss(x: torch.Tensor, y: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
@@ -217,14 +217,14 @@ class _FlatOptimizerStep:
         self.origin = origin[:size]
         self.proximal = work.proximal
         self.linear = None
-        if work.linear is not None:
-            self.linear = tensor_of(np.asarray(work.linear)).to(cached.device, cached.dtype)[:size]
+        if work.gradient_correction is not None:
+            self.linear = tensor_of(np.asarray(work.gradient_correction)).to(cached.device, cached.dtype)[:size]
 
-        frozen = make_frozen_mask(cached.layout, work.trains)
+        frozen = make_frozen_mask(cached.layout, work.trainable)
         self.frozen_mask = None if frozen is None else torch.from_numpy(frozen).to(cached.device)
         self.gradient = torch.zeros_like(self.weights)
         parts = torch.split(self.gradient, [part.numel() for part in cached.trained])
-        trainable_ids = {id(part) for part in cached.select_trainable(work.trains)}
+        trainable_ids = {id(part) for part in cached.select_trainable(work.trainable)}
         self.parts = [
             part.view(parameter.shape)
             for part, parameter in zip(parts, cached.trained, strict=True)
@@ -302,7 +302,7 @@ class _PlainSGDStep:
 
     def __init__(self, cached: CachedModule, origin: torch.Tensor, work: LocalWork) -> None:
         size = cached.trained_size
-        self.weights = [part.data for part in cached.select_trainable(work.trains)]
+        self.weights = [part.data for part in cached.select_trainable(work.trainable)]
         self.flat = cached.flat[:size]
         self.origin = origin[:size]
         self.proximal = work.proximal
@@ -319,6 +319,6 @@ def make_optimizer_step(
     """Return a function ``(gradients, learning_rate)`` that applies one optimizer step to the module."""
     sgd = config.optimizer
     plain = isinstance(sgd, SGD) and not sgd.momentum and not sgd.weight_decay and config.clip_gradient is None
-    if plain and not config.rates and work.linear is None:
+    if plain and not config.rates and work.gradient_correction is None:
         return _PlainSGDStep(cached, origin, work)
     return _FlatOptimizerStep(config, cached, origin, work)

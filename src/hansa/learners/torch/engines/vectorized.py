@@ -56,8 +56,8 @@ class Terms:
     def of(sgd: SGD, works: Sequence[LocalWork], clip: float | None) -> Terms:
         """Return the terms that ``works`` need, which train the same tensors."""
         proximal = any(w.proximal for w in works)
-        linear = any(w.linear is not None for w in works)
-        return Terms(sgd.momentum, sgd.nesterov, sgd.weight_decay, proximal, linear, clip, works[0].trains)
+        linear = any(w.gradient_correction is not None for w in works)
+        return Terms(sgd.momentum, sgd.nesterov, sgd.weight_decay, proximal, linear, clip, works[0].trainable)
 
 
 def fit_vectorized(
@@ -90,7 +90,9 @@ def fit_vectorized(
     linear: Tensors = []
     if terms.linear:
         zero = np.zeros(size)
-        rows = [zero if work.linear is None else np.asarray(work.linear)[:size] for work in works]
+        rows = [
+            zero if work.gradient_correction is None else np.asarray(work.gradient_correction)[:size] for work in works
+        ]
         linear = _split(cached, tensor_of(np.stack(rows)).to(cached.device, cached.dtype))
 
     rates = torch.from_numpy(data.rates).to(cached.device, cached.dtype)

@@ -108,7 +108,7 @@ class _Training:
         self._work = work
         self._step = make_optimizer_step(config, cached, origin, work)
         self.caller = ModelCaller(cached, config.loss)
-        self.trainable = cached.select_trainable(work.trains)
+        self.trainable = cached.select_trainable(work.trainable)
         self.steps = self.examples = self.labels = 0
         self.terms = 0.0
         self.loss_sum: torch.Tensor | float = 0.0

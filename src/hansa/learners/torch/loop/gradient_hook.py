@@ -66,8 +66,10 @@ class GradientHook:
             if name in self._origin and name not in params.layout.buffers
         }
         self._names = {id(parameter): name for name, parameter in self._parameters.items()}
-        self._linear = {} if work.linear is None else params.layout.views(np.asarray(work.linear))
-        self._trace = SGDTrace(work.proximal, work.learning_rate) if work.traces_sgd else None
+        self._linear = (
+            {} if work.gradient_correction is None else params.layout.views(np.asarray(work.gradient_correction))
+        )
+        self._trace = SGDTrace(work.proximal, work.lr_scale) if work.traces_sgd else None
         self._layout = params.layout
         self._gradient_sums: dict[str, tuple[torch.Tensor, torch.Tensor]] = {}
         self._steps_by_name = Counter[str]()
@@ -97,8 +99,8 @@ class GradientHook:
 
         self.on_step(max((self._steps_by_name[name] for name in names), default=0))
         for name in names:
-            if self._work.learning_rate != 1.0 and (gradient := self._parameters[name].grad) is not None:
-                gradient.mul_(self._work.learning_rate)
+            if self._work.lr_scale != 1.0 and (gradient := self._parameters[name].grad) is not None:
+                gradient.mul_(self._work.lr_scale)
 
         if self._trace is not None:
             self._trace.record_manual(names, learning_rate)
@@ -132,10 +134,10 @@ class GradientHook:
         self._step_frame = caller
         self._count_step(names)
 
-        if self._work.learning_rate != 1.0:
+        if self._work.lr_scale != 1.0:
             self._rates = [group["lr"] for group in optimizer.param_groups]
             for group in optimizer.param_groups:
-                group["lr"] = self._work.learning_rate * group["lr"]
+                group["lr"] = self._work.lr_scale * group["lr"]
 
         closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None:
@@ -186,7 +188,7 @@ class GradientHook:
             ConfigError: one was.
         """
         work = self._work
-        needs_steps = work.traces_sgd or work.learning_rate != 1.0 or work.steps is not None
+        needs_steps = work.traces_sgd or work.lr_scale != 1.0 or work.steps is not None
         if not (needs_steps or work.proximal or self._linear or work.reports_gradient):
             return
 
@@ -203,7 +205,7 @@ class GradientHook:
     def _select(self, parameters: Iterable[torch.Tensor]) -> list[str]:
         """Return the names of those parameters that the algorithm trains."""
         names = (self._names.get(id(parameter)) for parameter in parameters)
-        return [name for name in names if name and (self._work.trains is None or name in self._work.trains)]
+        return [name for name in names if name and (self._work.trainable is None or name in self._work.trainable)]
 
     def _count_step(self, names: list[str]) -> None:
         self.steps += 1
@@ -269,21 +271,21 @@ def hook_gradients(module: nn.Module, params: Params, work: LocalWork) -> Iterat
     >>> module = nn.Linear(1, 1, bias=False)
     >>> _ = nn.init.zeros_(module.weight)
     >>> start = Params.of({"weight": np.zeros((1, 1))})
-    >>> with hook_gradients(module, start, LocalWork(linear=np.array([2.0]))) as hook:
+    >>> with hook_gradients(module, start, LocalWork(gradient_correction=np.array([2.0]))) as hook:
     ...     torch.optim.SGD(module.parameters(), 0.5).step()
     >>> module.weight.item(), hook.steps
     (-1.0, 1)
 
     Raises:
-        ConfigError: ``work.trains`` names a tensor that the model does not have, or the block trained a parameter in a
+        ConfigError: ``work.trainable`` names a tensor that the model does not have, or the block trained a parameter in a
             way that the hook cannot correct.
     """
-    make_frozen_mask(params.layout, work.trains)
+    make_frozen_mask(params.layout, work.trainable)
     hook = GradientHook(module, params, work)
     frozen = {
         name: parameter
         for name, parameter in module.named_parameters()
-        if parameter.requires_grad and work.trains is not None and name not in work.trains
+        if parameter.requires_grad and work.trainable is not None and name not in work.trainable
     }
     with ExitStack() as stack:
         stack.enter_context(register_optimizer_step_pre_hook(hook.before_step))

@@ -51,7 +51,7 @@ def aggregation_weight(loss: Loss, data: Examples) -> float:
 
 def with_sample_weights(part: Part, datas: Sequence[Examples]) -> Part:
     """Return a sample-weighted loss or metric, valid for one pass over ``datas`` in order."""
-    sample_weights = [data.shares() for data in datas]
+    sample_weights = [data.normalized_weights() for data in datas]
     if all(weights is None for weights in sample_weights):
         return part
 

@@ -89,7 +89,7 @@ def apply_unfreezing(
             trains = frozenset(
                 name for name in names if rate[name] and (first_round[name] <= work.round or not work.round)
             )
-            trains = trains if work.trains is None else trains & work.trains
-            cache[id(work)] = work if len(trains) == len(names) else replace(work, trains=trains)
+            trains = trains if work.trainable is None else trains & work.trainable
+            cache[id(work)] = work if len(trains) == len(names) else replace(work, trainable=trains)
 
     return [cache[id(work)] for work in works]

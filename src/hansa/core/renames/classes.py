@@ -1,0 +1,188 @@
+"""Former names in classes and dataclasses, and in their subclasses.
+
+Whichever name of a member a class defines, it gets the same definition under the other name when it is created. Nothing is
+forwarded at call time. Hansa therefore pays nothing for using the standard name, and ``super()`` works under both.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from types import MemberDescriptorType
+from typing import Any, Final, TypeVar, final
+
+from hansa.core.renames.signatures import Function, accept_former_keywords, given_twice, with_former_names
+from hansa.core.renames.table import FormerNames
+
+T = TypeVar("T")
+
+_MISSING: Final = object()
+
+
+def keep_former_names(names: FormerNames) -> Callable[[type[T]], type[T]]:
+    """Return a decorator that keeps ``names`` valid in a class and its subclasses. Place it above ``@dataclass``."""
+
+    def decorate(base: Any) -> Any:
+        def init_subclass(subclass: type, /, **options: Any) -> None:
+            super(base, subclass).__init_subclass__(**options)
+            add_other_names(subclass, names)
+
+        if names.fields:
+            _keep_former_fields(base, names.fields)
+        add_other_names(base, names)
+        base.__init_subclass__ = classmethod(init_subclass)
+        base.__former_names__ = names
+        return base
+
+    return decorate
+
+
+def add_other_names(kind: type, names: FormerNames) -> None:
+    """Give each renamed member of one class its other name, and make Hansa's own methods accept former keywords."""
+    if kind.__module__.startswith("hansa."):
+        for name, parameters in names.parameters.items():
+            method = vars(kind).get(name)
+            is_wrapped = hasattr(method, "__signature__")
+            if inspect.isfunction(method) and not is_wrapped:
+                setattr(kind, name, accept_former_keywords(method, parameters))
+
+    for standard, former in {**names.members, **names.fields}.items():
+        _add_other_name(kind, standard, former)
+
+
+def _add_other_name(kind: type, standard: str, former: str) -> None:
+    # The nearest definition counts. It may be in a mixin, which does not derive from the decorated class.
+    for parent in kind.__mro__:
+        namespace = vars(parent)
+        if standard in namespace and former in namespace:
+            return
+        for name, other in ((standard, former), (former, standard)):
+            if name in namespace and not isinstance(namespace[name], _OtherName):
+                _define_like(kind, other, parent, name)
+                return
+
+    if standard in inspect.get_annotations(kind):  # declared, but without a value
+        setattr(kind, former, _OtherName(former, standard, _MISSING))
+
+
+def _define_like(kind: type, other: str, parent: type, name: str) -> None:
+    """Define ``other`` in ``kind`` as ``name`` is defined in ``parent``."""
+    definition = vars(parent)[name]
+    is_field = name in inspect.get_annotations(parent)
+    is_method_or_property = hasattr(type(definition), "__get__") and not is_field
+    if is_method_or_property:
+        setattr(kind, other, definition)
+        return
+
+    # A setting may happen to have the name that a method has now. It must not replace the method under its former name.
+    is_unrelated = inspect.isfunction(getattr(kind, other, None)) and not callable(definition)
+    if definition is None or not is_unrelated:
+        setattr(kind, other, _OtherName(other, name, definition))
+
+
+@final
+class _OtherName:
+    """The second name of a class variable or field, whose value each instance may set for itself.
+
+    Args:
+        name: the name of this descriptor.
+        target: the name under which instances store the value.
+        default: what the class defines under ``target``.
+    """
+
+    def __init__(self, name: str, target: str, default: object) -> None:
+        self._name = name
+        self._target = target
+        self._default = default
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        stored = getattr(instance, "__dict__", {})
+        for name in (self._target, self._name):
+            if name in stored:
+                return stored[name]
+
+        if isinstance(self._default, MemberDescriptorType):  # a field of a dataclass with slots
+            return self._default.__get__(instance, owner)
+        if self._default is _MISSING:
+            raise AttributeError(f"{owner.__name__!r} has no attribute {self._name!r}")
+        return self._default
+
+    def __set__(self, instance: object, value: object) -> None:
+        vars(instance)[self._target] = value
+
+
+def _keep_former_fields(base: Any, former_names: Mapping[str, str]) -> None:
+    """Make a dataclass and its subclasses accept both names of each field.
+
+    ``dataclasses.fields``, and with it ``asdict``, go on listing the former names, because programs read them as keys.
+    """
+    list_former_fields(base, former_names)
+    base.__init__ = accept_both_field_names(base, former_names)
+
+    # @dataclass generates a subclass's __init__ after __init_subclass__ has run, so it is wrapped on first use.
+    def new(kind: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not hasattr(kind.__init__, "__signature__"):
+            kind.__init__ = accept_both_field_names(kind, former_names)
+        return object.__new__(kind)
+
+    def set_state(self: object, state: Mapping[str, Any]) -> None:
+        for name, value in state.items():  # a pickle of an earlier release has the former names
+            object.__setattr__(self, name, value)
+
+    vars(new)["__signature__"] = inspect.signature(base.__init__)
+    base.__new__ = staticmethod(new)
+    base.__setstate__ = set_state
+
+
+def list_former_fields(kind: Any, former_names: Mapping[str, str]) -> None:
+    """Make ``dataclasses.fields`` list the fields of a dataclass under their former names."""
+    fields = [copy.copy(field) for field in kind.__dataclass_fields__.values()]
+    for field in fields:
+        field.name = former_names.get(field.name, field.name)
+    kind.__dataclass_fields__ = {field.name: field for field in fields}
+
+
+def accept_both_field_names(
+    kind: Any, former_names: Mapping[str, str], make_error: Callable[[str, str, str], Exception] = given_twice
+) -> Function:
+    """Return the ``__init__`` of a dataclass, wrapped so that it takes each renamed field under either name.
+
+    Args:
+        kind: a dataclass that :func:`list_former_fields` has changed, or a subclass of one.
+        former_names: the former name of each renamed field.
+        make_error: maps the names of the class and of a field that was given twice to the exception to raise.
+    """
+    original = kind.__init__
+    signature = inspect.signature(original)
+    fields = [field.name for field in dataclasses.fields(kind) if field.init]
+
+    @functools.wraps(original)
+    def init(self: object, /, *args: Any, **kwargs: Any) -> None:
+        keywords = list(kwargs)
+        for standard, former in former_names.items():
+            if standard in kwargs and former in kwargs:
+                if not _is_added_by_replace(former, keywords, fields):
+                    raise make_error(kind.__name__, standard, former)
+                del kwargs[former]
+
+            # The __init__ of a subclass has the former names, since it is generated from the listed fields.
+            if former in kwargs and former not in signature.parameters and standard in signature.parameters:
+                kwargs[standard] = kwargs.pop(former)
+            elif standard in kwargs and standard not in signature.parameters and former in signature.parameters:
+                kwargs[former] = kwargs.pop(standard)
+        original(self, *args, **kwargs)
+
+    vars(init)["__signature__"] = with_former_names(signature, former_names)
+    return init
+
+
+def _is_added_by_replace(keyword: str, keywords: Sequence[str], fields: Sequence[str]) -> bool:
+    """Return whether :func:`dataclasses.replace`, and not its caller, passed ``keyword``.
+
+    ``replace`` passes the caller's keywords first, and then all remaining fields in their order.
+    """
+    tail = keywords[keywords.index(keyword) :]
+    return set(fields) <= set(keywords) and tail == [name for name in fields if name in tail]

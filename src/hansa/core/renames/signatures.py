@@ -1,0 +1,66 @@
+"""Functions that accept the former names of their parameters, and the signatures that describe them."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, TypeAlias, final
+
+Function: TypeAlias = Callable[..., Any]
+
+
+@final
+class _RenamedParameter(inspect.Parameter):
+    """A parameter that has its former name for programs, and prints its standard name for people."""
+
+    standard: str
+
+    def replace(self, **changes: Any) -> _RenamedParameter:
+        changed = super().replace(**changes)
+        changed.standard = changes.get("name", self.standard)
+        return changed
+
+    def __str__(self) -> str:
+        return str(inspect.Parameter(self.standard, self.kind, default=self.default, annotation=self.annotation))
+
+
+def with_former_names(signature: inspect.Signature, former_names: Mapping[str, str]) -> inspect.Signature:
+    """Return a signature that programs see as it was released, and that ``help()`` prints with the standard names.
+
+    >>> signature = with_former_names(inspect.signature(lambda value, state: None), {"state": "memory"})
+    >>> list(signature.parameters), str(signature)
+    (['value', 'memory'], '(value, state)')
+    """
+    parameters = []
+    for standard, parameter in signature.parameters.items():
+        if standard in former_names:
+            former = former_names[standard]
+            parameter = _RenamedParameter(
+                former, parameter.kind, default=parameter.default, annotation=parameter.annotation
+            )
+            parameter.standard = standard
+        parameters.append(parameter)
+    return signature.replace(parameters=parameters)
+
+
+def given_twice(function: str, standard: str, former: str) -> TypeError:
+    """Return the error for a call that passes one argument under both names."""
+    return TypeError(f"{function}() got both {standard!r} and its former name {former!r}")
+
+
+def accept_former_keywords(function: Function, former_names: Mapping[str, str]) -> Function:
+    """Return a wrapper of ``function`` that also accepts the former names of its parameters."""
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if kwargs:  # Hansa's own calls are positional
+            for standard, former in former_names.items():
+                if former in kwargs and standard in kwargs:
+                    raise given_twice(function.__qualname__, standard, former)
+                if former in kwargs:
+                    kwargs[standard] = kwargs.pop(former)
+        return function(*args, **kwargs)
+
+    vars(call)["__signature__"] = with_former_names(inspect.signature(function), former_names)
+    return call
