@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from hansa.core.escaping import printable
@@ -22,16 +22,21 @@ def find_claim(claims: object, path: str) -> object:
     if path in claims:
         return claims[path]
 
-    nested = (find_claim(value, path[len(name) + 1 :]) for name, value in claims.items() if path.startswith(f"{name}."))
-    return next((value for value in nested if value is not None), None)
+    for name, value in claims.items():
+        if path.startswith(f"{name}."):
+            nested = find_claim(value, path.removeprefix(f"{name}."))
+            if nested is not None:
+                return nested
+    return None
 
 
 def find_display_name(claims: Mapping[str, Any]) -> str:
     """Return the user's printable name; empty if the claims have none."""
-    names = (claims.get(claim) for claim in ("name", "preferred_username", "email"))
-    return printable(next((name.strip() for name in names if isinstance(name, str) and name.strip()), ""))[
-        :MAX_NAME_CHARS
-    ]
+    for claim in ("name", "preferred_username", "email"):
+        name = claims.get(claim)
+        if isinstance(name, str) and name.strip():
+            return printable(name.strip())[:MAX_NAME_CHARS]
+    return ""
 
 
 def authorize_user(settings: OidcSettings, id_token: Mapping[str, Any], userinfo: Mapping[str, Any]) -> OidcUser:
@@ -48,34 +53,45 @@ def authorize_user(settings: OidcSettings, id_token: Mapping[str, Any], userinfo
     subject = id_token["sub"]
     name = find_display_name(id_token) or find_display_name(userinfo) or printable(subject)[:MAX_NAME_CHARS]
 
-    for claim, accepted in (("acr", settings.acr), ("amr", settings.amr)):
-        stated = _list_strings(id_token.get(claim))
-        if accepted and not set(accepted) & set(stated):
-            raise NotAuthorized(
-                f"this console requires a stronger login, such as a second factor: {claim} must be"
-                f" {' or '.join(accepted)}, and the provider states {printable(', '.join(stated)) or 'none'}"
-            )
+    _require_authentication(id_token, "acr", settings.acr)
+    _require_authentication(id_token, "amr", settings.amr)
 
-    values = (find_claim(claims, settings.groups_claim) for claims in (id_token, userinfo))
-    value = next((value for value in values if value is not None), None)
-    groups = _list_strings(value)
+    groups_claim = find_claim(id_token, settings.groups_claim)
+    if groups_claim is None:
+        groups_claim = find_claim(userinfo, settings.groups_claim)
+    groups = _list_strings(groups_claim)
+
+    # The roles are in order of precedence.
     roles = [role for role in (*HUB_ROLES, *NODE_ROLES) if set(settings.roles.get(role, ())) & set(groups)]
     if not roles:
-        found = f"your groups: {printable(', '.join(groups), 1000) or 'none'}"
-        if value is None:
-            found = f"the provider sent no claim {settings.groups_claim!r}; check [oidc] groups_claim and scopes"
+        if groups_claim is None:
+            detail = f"the provider sent no claim {settings.groups_claim!r}; check [oidc] groups_claim and scopes"
+        else:
+            detail = f"your groups: {printable(', '.join(groups), 1000) or 'none'}"
         raise NotAuthorized(
             f"you are logged in at the provider as {name} (subject {printable(subject)}), but none of your groups has"
-            f" a role at this console ({found})"
+            f" a role at this console ({detail})"
         )
 
-    submitter = _find_submitter(settings, id_token if settings.submitter_claim in id_token else userinfo)
+    claims = id_token if settings.submitter_claim in id_token else userinfo
+    submitter = _find_submitter(settings, claims)
     if submitter and "submitter" in roles and "operator" not in roles:
         return OidcUser(settings.issuer, subject, name, "submitter", submitter)
     return OidcUser(settings.issuer, subject, name, roles[0])
 
 
+def _require_authentication(id_token: Mapping[str, Any], claim: str, accepted: Collection[str]) -> None:
+    """Check that a claim about how the user logged in has one of the accepted values, if any are listed."""
+    stated = _list_strings(id_token.get(claim))
+    if accepted and set(accepted).isdisjoint(stated):
+        raise NotAuthorized(
+            f"this console requires a stronger login, such as a second factor: {claim} must be"
+            f" {' or '.join(accepted)}, and the provider states {printable(', '.join(stated)) or 'none'}"
+        )
+
+
 def _find_submitter(settings: OidcSettings, claims: Mapping[str, Any]) -> str:
+    """Return the member whose runs the user may control, or an empty string."""
     value = claims.get(settings.submitter_claim)
 
     # Many providers let users enter any address. Amazon Cognito's UserInfo has the flag as a string.
@@ -87,4 +103,5 @@ def _find_submitter(settings: OidcSettings, claims: Mapping[str, Any]) -> str:
 
 def _list_strings(value: object) -> list[str]:
     """Return a claim's strings. Providers send a list, a lone string, or an object keyed by role."""
-    return [item for item in (value if isinstance(value, list | dict) else [value]) if isinstance(item, str)]
+    items = value if isinstance(value, list | dict) else [value]
+    return [item for item in items if isinstance(item, str)]

@@ -96,7 +96,10 @@ class Provider:
             stated = printable(str(metadata.get("issuer")))
             raise ConfigError(f"the provider's issuer is {stated}, not {issuer}; [oidc] issuer must match it exactly")
 
-        for name in (*_ENDPOINTS, *metadata.keys() & {"userinfo_endpoint"}):
+        endpoints = list(_ENDPOINTS)
+        if "userinfo_endpoint" in metadata:
+            endpoints.append("userinfo_endpoint")
+        for name in endpoints:
             url = metadata.get(name)
             if not isinstance(url, str) or not is_secure_url(url, allow_loopback=not issuer.startswith("https:")):
                 raise ConfigError(f"the provider's {name} is missing, or is not an https URL")
@@ -107,14 +110,15 @@ class Provider:
 
     def make_authorization_url(self, request: AuthorizationRequest, *, reauthenticate: bool = False) -> str:
         """Return the URL at which the browser logs in. ``reauthenticate`` ignores a session at the provider."""
+        scopes = dict.fromkeys(("openid", *self.settings.scopes))
         optional = {"acr_values": " ".join(self.settings.acr), "prompt": "login" if reauthenticate else ""}
         url: str = prepare_grant_uri(
             self.discover()["authorization_endpoint"],
-            self.settings.client_id,
-            "code",
-            request.redirect_uri,
-            " ".join(dict.fromkeys(("openid", *self.settings.scopes))),
-            request.state,
+            client_id=self.settings.client_id,
+            response_type="code",
+            redirect_uri=request.redirect_uri,
+            scope=" ".join(scopes),
+            state=request.state,
             nonce=request.nonce,
             code_challenge=create_s256_code_challenge(request.code_verifier),
             code_challenge_method="S256",
@@ -157,11 +161,18 @@ class Provider:
             raise ConfigError(f"the provider rejects [oidc] client_id or its secret: {describe_oauth_error(answer)}")
 
     def _request_tokens(self, code: str, redirect_uri: str, code_verifier: str) -> dict[str, Any]:
+        """Redeem a code at the token endpoint, and return its answer: the tokens, or an OAuth error."""
         metadata = self.discover()
         secret = self.settings.read_secret(self._home)
         supported = metadata.get("token_endpoint_auth_methods_supported") or ["client_secret_basic"]
-        method = "client_secret_basic" if "client_secret_basic" in supported else "client_secret_post"
-        client = ClientAuth(self.settings.client_id, secret, method if secret else "none")
+        if not secret:
+            method = "none"
+        elif "client_secret_basic" in supported:
+            method = "client_secret_basic"
+        else:
+            method = "client_secret_post"
+
+        client = ClientAuth(self.settings.client_id, secret, method)
         url, headers, body = client.prepare(
             "POST",
             metadata["token_endpoint"],
@@ -175,21 +186,20 @@ class Provider:
         return _parse_json("token response", response, accept_errors=True)
 
     def _verify(self, id_token: str, nonce: str, access_token: str) -> Mapping[str, Any]:
+        """Verify an ID token's signature and claims, and return the claims."""
         keys = self.fetch_keys()
         client_id = self.settings.client_id
         registry = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)  # providers add their own headers
+        required_claims = {
+            "iss": {"essential": True, "value": self.settings.issuer},
+            "aud": {"essential": True, "value": client_id},
+            "exp": {"essential": True},
+        }
+        login = {"nonce": nonce, "client_id": client_id, "access_token": access_token}
+
         try:
             token = jwt.decode(id_token, keys, registry=registry)
-            claims = CodeIDToken(
-                token.claims,
-                token.header,
-                {
-                    "iss": {"essential": True, "value": self.settings.issuer},
-                    "aud": {"essential": True, "value": client_id},
-                    "exp": {"essential": True},
-                },
-                {"nonce": nonce, "client_id": client_id, "access_token": access_token},
-            )
+            claims = CodeIDToken(token.claims, token.header, required_claims, login)
             claims.validate(leeway=CLOCK_SKEW)
         except _INVALID as error:
             raise IdentityError(f"the provider's ID token is invalid: {printable(str(error))}") from None
@@ -204,9 +214,11 @@ class Provider:
         """Return the UserInfo response if the ID token lacks a claim that the console uses."""
         settings = self.settings
         url = self.discover().get("userinfo_endpoint")
-        is_required = find_claim(claims, settings.groups_claim) is None or (
-            bool(settings.submitters) and settings.submitter_claim not in claims
-        )
+
+        # The console needs the groups and the submitter's claim, but can do without a display name.
+        lacks_groups = find_claim(claims, settings.groups_claim) is None
+        lacks_submitter = bool(settings.submitters) and settings.submitter_claim not in claims
+        is_required = lacks_groups or lacks_submitter
         if not url or (not is_required and find_display_name(claims)):
             return {}
 
