@@ -51,12 +51,13 @@ def update_valuation(before: Valuation | None, present: Sequence[str], utility: 
         utility: the round's utility, for coalitions of indices into ``present``.
     """
     players = list(present) if before is None else before.parties
-    indices = [present.index(name) if name in present else -1 for name in players]
+    position_by_player = {player: present.index(name) for player, name in enumerate(players) if name in present}
+
+    # Only the coalitions whose members all took part in this round can be measured.
     row = np.full((1, 2 ** len(players)), np.nan)
     for column, coalition in enumerate(list_coalitions(len(players))):
-        members = frozenset(indices[player] for player in coalition)
-        if -1 not in members:
-            row[0, column] = utility(members)
+        if coalition <= position_by_player.keys():
+            row[0, column] = utility(frozenset(position_by_player[player] for player in coalition))
 
     table = row if before is None else np.concatenate([before.utilities.array, row])
     return Valuation(players, Tensor(table), _compute_values(table, rank=1, passes=50).tolist())
@@ -88,10 +89,14 @@ def completed_shapley(
     Raises:
         ConfigError: no round has all players, so some coalition is never observed; or there are too many players.
     """
-    groups = list_coalitions(players)
+    coalitions = list_coalitions(players)
     if not any(set(present) >= set(range(players)) for present, _ in rounds):
         raise ConfigError("completed_shapley needs one round in which all players take part, such as the first")
-    table = [[utility(group) if group <= set(present) else np.nan for group in groups] for present, utility in rounds]
+
+    table = []
+    for present, utility in rounds:
+        participants = set(present)
+        table.append([utility(coalition) if coalition <= participants else np.nan for coalition in coalitions])
     return _compute_values(np.array(table), rank, passes)
 
 
@@ -99,7 +104,8 @@ def _compute_values(table: Floats, rank: int, passes: int) -> Floats:
     """Complete the utility matrix (NaN where unobserved), and return the Shapley values of its column sums."""
     observed = np.isfinite(table)
     gains = np.where(observed, table - table[:, :1], 0.0)  # column 0 is the empty coalition
-    return shapley_from_table(np.where(observed, gains, _complete_matrix(gains, observed, rank, passes)).sum(axis=0))
+    completed = np.where(observed, gains, _complete_matrix(gains, observed, rank, passes))
+    return shapley_from_table(completed.sum(axis=0))
 
 
 def _complete_matrix(table: Floats, observed: npt.NDArray[np.bool_], rank: int, passes: int) -> Floats:
@@ -107,16 +113,19 @@ def _complete_matrix(table: Floats, observed: npt.NDArray[np.bool_], rank: int, 
     scale = float(np.abs(table).max()) or 1.0
     values = table / scale
     mask = observed.astype(float)
-    rounds = np.linalg.svd(values, full_matrices=False)[0][:, :rank]
-    columns = _fit_factors(rounds, values.T, mask.T)
-    for _ in range(passes):
-        rounds = _fit_factors(columns, values, mask)
-        columns = _fit_factors(rounds, values.T, mask.T)
 
-    return scale * rounds @ columns.T
+    left_singular_vectors, _, _ = np.linalg.svd(values, full_matrices=False)
+    round_factors = left_singular_vectors[:, :rank]
+    coalition_factors = _fit_factors(round_factors, values.T, mask.T)
+    for _ in range(passes):
+        round_factors = _fit_factors(coalition_factors, values, mask)
+        coalition_factors = _fit_factors(round_factors, values.T, mask.T)
+
+    return scale * round_factors @ coalition_factors.T
 
 
 def _fit_factors(factors: Floats, values: Floats, mask: Floats) -> Floats:
     """Run one ALS half-step: ridge-regress the observed entries of each row of ``values`` on ``factors``."""
     gram = np.einsum("ij,jk,jl->ikl", mask, factors, factors) + _RIDGE * np.eye(factors.shape[1])
-    return np.linalg.solve(gram, (mask * values @ factors)[..., None])[..., 0]
+    right_sides = (mask * values) @ factors
+    return np.linalg.solve(gram, right_sides[..., None])[..., 0]

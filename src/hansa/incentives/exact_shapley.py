@@ -91,20 +91,26 @@ def build_membership_matrix(players: int) -> npt.NDArray[np.bool_]:
         raise ConfigError(
             f"an exact Shapley value of {players} players takes 2**{players} coalitions; use gtg_shapley above {MOST_PLAYERS} players"
         )
-    return (np.arange(2**players)[:, None] >> np.arange(players) & 1).astype(bool)
+
+    bitmasks = np.arange(2**players)[:, None]
+    return ((bitmasks >> np.arange(players)) & 1).astype(bool)
 
 
 def shapley_from_table(utilities: Floats) -> Floats:
     """Return the exact Shapley values from the utilities of all coalitions, indexed by bitmask."""
     players = len(utilities).bit_length() - 1
     bitmasks = np.arange(len(utilities))
-    sizes = np.bitwise_count(bitmasks) if players else bitmasks
+    sizes = np.bitwise_count(bitmasks)
+
+    # The fraction of permutations in which exactly one given coalition precedes a player, by the coalition's size.
+    weight_by_size = 1 / (players * np.array([comb(players - 1, size) for size in range(players)]))
+
     values = np.zeros(players)
     for player in range(players):
-        without = bitmasks[bitmasks >> player & 1 == 0]
-        # The fraction of permutations in which exactly this coalition precedes the player.
-        weights = 1 / (players * np.array([comb(players - 1, size) for size in range(players)]))[sizes[without]]
-        values[player] = weights @ (utilities[without | 1 << player] - utilities[without])
+        player_bit = 1 << player
+        without_player = bitmasks[(bitmasks & player_bit) == 0]
+        marginals = utilities[without_player | player_bit] - utilities[without_player]
+        values[player] = weight_by_size[sizes[without_player]] @ marginals
 
     return values
 

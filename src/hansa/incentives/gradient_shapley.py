@@ -72,4 +72,5 @@ def linear_shapley(slopes: Floats, weights: Floats) -> Floats:
         ConfigError: there are too many parties.
     """
     members = build_membership_matrix(len(weights))[1:]  # the empty coalition has no mean; its utility is 0
-    return shapley_from_table(np.concatenate([[0.0], members @ (weights * slopes) / (members @ weights)]))
+    utilities = (members @ (weights * slopes)) / (members @ weights)
+    return shapley_from_table(np.concatenate([[0.0], utilities]))

@@ -39,7 +39,8 @@ def gtg_shapley(
             from v(all).
     """
     utility = cache(utility)
-    if abs(utility(frozenset(range(players))) - utility(frozenset())) <= between:
+    total_gain = utility(frozenset(range(players))) - utility(frozenset())
+    if abs(total_gain) <= between:
         return Estimate(np.zeros(players), np.zeros(players))
 
     permutations = []

@@ -46,7 +46,9 @@ def payouts(
     if non_finite:
         raise ConfigError(f"payouts: the credit of {non_finite[0]!r} is {credits[non_finite[0]]}")
 
-    budget_cents, floor_cents, cap_cents = (round(_CENTS * amount) for amount in amounts.values())
+    budget_cents = round(_CENTS * budget)
+    floor_cents = round(_CENTS * floor)
+    cap_cents = budget_cents if cap is None else round(_CENTS * cap)
     if cap_cents < floor_cents:
         raise ConfigError(f"payouts: the cap of {cap} is below the floor of {floor}")
     if floor_cents * len(credits) > budget_cents:
@@ -55,21 +57,44 @@ def payouts(
         )
 
     largest = max([0.0, *credits.values()])
-    shares = {party: max(0.0, credits[party]) for party in sorted(credits)}
-    shares = {party: share / largest if share > _NEGLIGIBLE * largest else 0.0 for party, share in shares.items()}
+    shares = {}
+    for party in sorted(credits):
+        is_earning = credits[party] > _NEGLIGIBLE * largest
+        shares[party] = credits[party] / largest if is_earning else 0.0
+
+    exact = _divide_budget(shares, budget_cents, floor_cents, cap_cents)
+    cents = _round_to_cents(exact, budget_cents)
+    return {party: cents[party] / _CENTS for party in credits}
+
+
+def _divide_budget(shares: Mapping[str, float], budget: int, floor: int, cap: int) -> dict[str, float]:
+    """Return clip(rate * share, floor, cap) for each party, at the largest rate that the budget allows."""
 
     def pay_at(rate: float) -> dict[str, float]:
-        return {party: min(max(rate * share, floor_cents), cap_cents) for party, share in shares.items()}
+        return {party: min(max(rate * share, floor), cap) for party, share in shares.items()}
+
+    def total_at(rate: float) -> float:
+        return math.fsum(pay_at(rate).values())
 
     # The total is piecewise linear in the rate, with a breakpoint wherever a party leaves the floor or reaches the cap.
     earning = [share for share in shares.values() if share]
-    breakpoints = sorted({0.0, *(bound / share for share in earning for bound in (floor_cents, cap_cents))})
-    start = max(rate for rate in breakpoints if math.fsum(pay_at(rate).values()) <= budget_cents)
-    active_share = math.fsum(share for share in earning if floor_cents / share <= start < cap_cents / share)
-    exact = pay_at(start + (budget_cents - math.fsum(pay_at(start).values())) / active_share if active_share else start)
-    cents = {party: math.floor(amount + 1e-6) for party, amount in exact.items()}
-    leftover = min(budget_cents, round(math.fsum(exact.values()))) - sum(cents.values())
-    for party in sorted(cents, key=lambda party: (cents[party] - exact[party], party))[:leftover]:
-        cents[party] += 1
+    breakpoints = sorted({0.0, *(bound / share for share in earning for bound in (floor, cap))})
+    rate = max(candidate for candidate in breakpoints if total_at(candidate) <= budget)
 
-    return {party: cents[party] / _CENTS for party in credits}
+    # Beyond the last affordable breakpoint, the total grows with the shares of the parties between floor and cap.
+    slope = math.fsum(share for share in earning if floor / share <= rate < cap / share)
+    if slope:
+        rate += (budget - total_at(rate)) / slope
+    return pay_at(rate)
+
+
+def _round_to_cents(exact: Mapping[str, float], budget: int) -> dict[str, int]:
+    """Round amounts in cents by the largest remainder method, with ties broken by name."""
+    # The tolerance keeps an amount that is whole up to floating-point error from losing a cent.
+    cents = {party: math.floor(amount + 1e-6) for party, amount in exact.items()}
+    leftover = min(budget, round(math.fsum(exact.values()))) - sum(cents.values())
+
+    by_remainder = sorted(cents, key=lambda party: (cents[party] - exact[party], party))
+    for party in by_remainder[:leftover]:
+        cents[party] += 1
+    return cents
