@@ -178,55 +178,54 @@ class Attribution:
             ConfigError: the learner has no such metric, or there are too many parties for the method.
         """
         groups = sorted(seen)  # the result must be bitwise independent of arrival order
-        vectors = Vectors([seen[group][0] for group in groups], trained)
-        weights = np.array([seen[group][1] for group in groups])
-        ungrouped = all(len(group) == 1 for group in groups)
+        contributions = [seen[group] for group in groups]
+        vectors = Vectors([update for update, _ in contributions], trained)
+        weights = np.array([weight for _, weight in contributions])
+        names = [group[0] for group in groups]
+        is_ungrouped = all(len(group) == 1 for group in groups)
 
-        names = [party for party, *_ in groups]
+        valuation = None
         try:
             if self.invites_all:
+                # ComFedSV values the whole run, so a round's credit is the change in each party's value.
                 valuation = update_valuation(before, names, self._make_utility(vectors, weights, evaluated))
-                estimate = Estimate(
-                    np.subtract(valuation.values, 0.0 if before is None else before.values),
-                    np.zeros(len(valuation.values)),
-                )
+                earlier_values = 0.0 if before is None else before.values
+                estimate = _as_estimate(np.subtract(valuation.values, earlier_values))
                 groups = [(party,) for party in valuation.parties]
             else:
-                valuation, estimate = None, self._compute_values(vectors, weights, evaluated, rng)
+                estimate = self._compute_values(vectors, weights, evaluated, rng)
         except NonFinite as error:
             return {}, {"attribution": f"no credits in this round, because {error.what}"}, before
 
-        notes = free_riders(names, vectors) if ungrouped else {}
+        notes = free_riders(names, vectors) if is_ungrouped else {}
         if valuation is not None:
             late = [party for party in names if party not in valuation.parties]
             notes |= dict.fromkeys(late, "has no credit, because it missed the first round")
 
-        return (
-            {
-                party: Credit(float(value) / len(group), float(error) / len(group))
-                for group, value, error in zip(groups, estimate.values, estimate.errors, strict=True)
-                for party in group
-            },
-            notes,
-            valuation,
-        )
+        credits = {}
+        for group, value, standard_error in zip(groups, estimate.values, estimate.errors, strict=True):
+            for party in group:
+                credits[party] = Credit(float(value) / len(group), float(standard_error) / len(group))
+
+        return credits, notes, valuation
 
     def _compute_values(self, vectors: Vectors, weights: Floats, evaluated: Evaluator | None, rng: Key) -> Estimate:
-        players = len(weights)
-        zero_errors = np.zeros(len(weights))
-        if self.method in _GRAM_METHODS:
-            values = (inner_products if self.method == "inner_product" else cosines)(vectors.gram, weights)
-            return Estimate(values, zero_errors)
+        if self.method == "inner_product":
+            return _as_estimate(inner_products(vectors.gram, weights))
+        if self.method == "cosine":
+            return _as_estimate(cosines(vectors.gram, weights))
 
+        players = len(weights)
         utility = self._make_utility(vectors, weights, evaluated)
         if evaluated is None and self.method == "shapley":
-            return Estimate(linear_shapley(vectors.gram @ weights / weights.sum(), weights), zero_errors)
+            return _as_estimate(linear_shapley(vectors.gram @ weights / weights.sum(), weights))
         if self.method == "leave_one_out":
-            return Estimate(leave_one_out(players, utility), zero_errors)
+            return _as_estimate(leave_one_out(players, utility))
         if self.method == "shapley" or players <= _MAX_PLAYERS_FOR_EXACT:
-            return Estimate(shapley(players, utility), zero_errors)
-
-        return (gtg_shapley if self.method == "gtg_shapley" else tmc_shapley)(players, utility, rng)
+            return _as_estimate(shapley(players, utility))
+        if self.method == "gtg_shapley":
+            return gtg_shapley(players, utility, rng)
+        return tmc_shapley(players, utility, rng)
 
     def _make_utility(self, vectors: Vectors, weights: Floats, evaluated: Evaluator | None) -> Utility:
         if evaluated is not None:
@@ -234,6 +233,11 @@ class Attribution:
         if self.metric:
             raise ConfigError("attribution: the server cannot evaluate the model on test rows, so remove the metric")
         return _make_alignment_utility(vectors.gram @ weights / weights.sum(), weights)
+
+
+def _as_estimate(values: Floats) -> Estimate:
+    """Return exact values as an estimate without error."""
+    return Estimate(values, np.zeros(len(values)))
 
 
 def _make_alignment_utility(alignments: Floats, weights: Floats) -> Utility:
