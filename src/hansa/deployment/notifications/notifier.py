@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple, final
 
@@ -46,6 +46,23 @@ class _Validity(NamedTuple):
     not_after: float
 
 
+class _RunSummary(NamedTuple):
+    """What a notification says about a run."""
+
+    run: str
+    attempt: int
+    name: str
+    submitter: str
+
+    def describe(self) -> str:
+        """Return the run's description for the notification's text."""
+        return f"run {self.run[:6]} ('{_make_safe(self.name)}', submitted by {_make_safe(self.submitter)})"
+
+    def to_fields(self) -> dict[str, str]:
+        """Return the run's fields for the notification's data."""
+        return {"run": self.run, "name": _make_safe(self.name), "submitter": _make_safe(self.submitter)}
+
+
 @final
 class Notifier:
     """Reports the events of a hub or node. Create it before the machine starts, which may end runs.
@@ -57,7 +74,9 @@ class Notifier:
     def __init__(self, machine: Hub | Node, home: Path) -> None:
         self._machine = machine
         settings = machine.settings.notifications
-        self._webhook = Webhook(settings, home, machine.database, machine.log, machine.clock) if settings.url else None
+        self._webhook: Webhook | None = None
+        if settings.url:
+            self._webhook = Webhook(settings, home, machine.database, machine.log, machine.clock)
 
         if isinstance(machine, Hub):
             self._name = "hub"
@@ -71,7 +90,8 @@ class Notifier:
     async def run(self) -> None:
         """Deliver notifications and check the certificates until cancelled."""
         tasks = [asyncio.ensure_future(self._check_periodically())]
-        tasks += [] if self._webhook is None else [asyncio.ensure_future(self._webhook.run())]
+        if self._webhook is not None:
+            tasks.append(asyncio.ensure_future(self._webhook.run()))
 
         try:
             await asyncio.gather(*tasks)
@@ -87,19 +107,21 @@ class Notifier:
         for kind in CERTIFICATE_KINDS:
             self._machine.metrics.certificates_expiring.set(sum(item.kind == kind for item in expiring), kind)
 
-        for kind, name, _, not_after in expiring:
-            holder = {"authority": "the federation's CA", "hub": "the hub"}.get(kind, name)
-            text = f"the certificate of {holder} expires on {date(not_after)}; {_ADVICE[kind]}"
-            self._send(
-                "certificate.expiring",
-                f"{kind} {name} {not_after}",
-                text,
-                kind=kind,
-                member=name,
-                expires=format_time(not_after),
-            )
+        for certificate in expiring:
+            self._report_expiry(certificate)
 
-        return max(1.0, min(CHECK_INTERVAL, *(_compute_notice(item) / 4 for item in certificates)))
+        shortest_notice = min(_compute_notice(certificate) for certificate in certificates)
+        return max(1.0, min(CHECK_INTERVAL, shortest_notice / 4))
+
+    def _report_expiry(self, certificate: _Validity) -> None:
+        kind, name, _, not_after = certificate
+        holder = {"authority": "the federation's CA", "hub": "the hub"}.get(kind, name)
+        self._send(
+            "certificate.expiring",
+            key=f"{kind} {name} {not_after}",
+            text=f"the certificate of {holder} expires on {date(not_after)}; {_ADVICE[kind]}",
+            data={"kind": kind, "member": name, "expires": format_time(not_after)},
+        )
 
     async def _check_periodically(self) -> None:
         while True:
@@ -108,11 +130,13 @@ class Notifier:
 
     def _list_certificates(self) -> Iterator[_Validity]:
         machine = self._machine
-        own = machine.credentials.certificate
+        machine_certificate = machine.credentials.certificate
         authority_pem = machine.credentials.authority_pem
         anchor = read_anchor(authority_pem)
         yield _Validity("authority", "", anchor.not_before, anchor.not_after)
-        yield _Validity(own.identity.kind, self._name, own.not_before, own.not_after)
+        yield _Validity(
+            machine_certificate.identity.kind, self._name, machine_certificate.not_before, machine_certificate.not_after
+        )
 
         if isinstance(machine, Hub):
             for member in machine.members.all():
@@ -124,70 +148,67 @@ class Notifier:
     def _report_hub_approval(self, run: str, node: str) -> None:
         assert isinstance(self._machine, Hub)
         record = self._machine.runs.run_events.get(run)
-        self._report_approval(run, record.attempt, record.name, record.owner[1], node)
+        _, submitter = record.owner
+        self._report_approval(_RunSummary(run, record.attempt, record.name, submitter), node)
 
     def _report_node_approval(self, run: str) -> None:
         assert isinstance(self._machine, Node)
         offer = self._machine.runs.offer(run)
-        self._report_approval(run, offer.attempt, offer.name, _get_submitter(offer), self._name)
+        self._report_approval(_RunSummary(run, offer.attempt, offer.name, _get_submitter(offer)), self._name)
 
-    def _report_approval(self, run: str, attempt: int, name: str, submitter: str, node: str) -> None:
-        text = (
-            f"{_describe_run(run, name, submitter)} awaits approval at {node}; review it there: hansa pending {run[:6]}"
-        )
+    def _report_approval(self, summary: _RunSummary, node: str) -> None:
         self._send(
             "approval.pending",
-            f"{run} {attempt} {node}",
-            text,
-            run=run,
-            name=_make_safe(name),
-            submitter=_make_safe(submitter),
-            node=node,
+            key=f"{summary.run} {summary.attempt} {node}",
+            text=f"{summary.describe()} awaits approval at {node}; review it there: hansa pending {summary.run[:6]}",
+            data={**summary.to_fields(), "node": node},
         )
 
     def _report_hub_end(self, run: str) -> None:
         assert isinstance(self._machine, Hub)
         record = self._machine.runs.run_events.get(run)
-        self._report_end(run, record.attempt, record.name, record.owner[1], record.status)
+        _, submitter = record.owner
+        self._report_end(_RunSummary(run, record.attempt, record.name, submitter), record.status)
 
     def _report_node_end(self, end: End) -> None:
         assert isinstance(self._machine, Node)
         offer = self._machine.runs.offer(end.run)
-        self._report_end(end.run, end.attempt, offer.name, _get_submitter(offer), end.status)
+        self._report_end(_RunSummary(end.run, end.attempt, offer.name, _get_submitter(offer)), end.status)
 
-    def _report_end(self, run: str, attempt: int, name: str, submitter: str, status: str) -> None:
+    def _report_end(self, summary: _RunSummary, status: str) -> None:
         if status not in TERMINAL:
             return
 
         self._machine.metrics.run_finished.set(self._machine.clock(), status)
-        command = f"hansa {'fetch' if status == 'completed' else 'doctor'} {run[:6]}"
-        text = f"{_describe_run(run, name, submitter)} has {status}: {command}"
+        command = "fetch" if status == "completed" else "doctor"
         self._send(
             "run.finished",
-            f"{run} {attempt}",
-            text,
-            run=run,
-            name=_make_safe(name),
-            submitter=_make_safe(submitter),
-            status=status,
+            key=f"{summary.run} {summary.attempt}",
+            text=f"{summary.describe()} has {status}: hansa {command} {summary.run[:6]}",
+            data={**summary.to_fields(), "status": status},
         )
 
-    def _send(self, event: str, key: str, text: str, **data: object) -> None:
-        if self._webhook is not None:
-            federation = self._machine.credentials.identity.federation
-            self._webhook.add(
-                event,
-                f"{federation} {self._name} {key}",
-                f"[{federation}/{self._name}] {text}",
-                {"federation": federation, "machine": self._name, **data},
-            )
+    def _send(self, event: str, *, key: str, text: str, data: Mapping[str, object]) -> None:
+        """Queue a notification if a webhook is configured. An event is reported only once for each ``key``."""
+        if self._webhook is None:
+            return
+
+        federation = self._machine.credentials.identity.federation
+        self._webhook.add(
+            event,
+            key=f"{federation} {self._name} {key}",
+            text=f"[{federation}/{self._name}] {text}",
+            data={"federation": federation, "machine": self._name, **data},
+        )
 
 
 def sample_gauges(machine: Hub | Node) -> None:
     """Set the gauges of pending approvals and undelivered notifications."""
     if isinstance(machine, Hub):
-        runs = (machine.runs.table.seats(record.run) for record in machine.runs.table.all(("joining",)))
-        n_pending = sum(any(awaits_approval(seat) for seat in seats) for seats in runs)
+        n_pending = 0
+        for record in machine.runs.table.all(("joining",)):
+            if any(awaits_approval(seat) for seat in machine.runs.table.seats(record.run)):
+                n_pending += 1
     else:
         n_pending = len(machine.runs.all(("pending",)))
 
@@ -203,10 +224,6 @@ def _compute_notice(validity: _Validity) -> float:
 def _get_submitter(offer: Offer) -> str:
     """Return the submitter's member name, without the kind that precedes it for other members."""
     return offer.submitter.rpartition("/")[2]
-
-
-def _describe_run(run: str, name: str, submitter: str) -> str:
-    return f"run {run[:6]} ('{_make_safe(name)}', submitted by {_make_safe(submitter)})"
 
 
 def _make_safe(name: str) -> str:

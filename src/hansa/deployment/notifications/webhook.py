@@ -42,7 +42,8 @@ REQUEST_TIMEOUT: Final = 15.0
 def sign(secrets: Sequence[bytes], message_id: str, timestamp: int, body: bytes) -> str:
     """Return the ``webhook-signature`` header, with one signature per secret."""
     signed = f"{message_id}.{timestamp}.".encode() + body
-    return " ".join("v1," + base64.b64encode(hmac.digest(secret, signed, "sha256")).decode() for secret in secrets)
+    signatures = [base64.b64encode(hmac.digest(secret, signed, "sha256")).decode() for secret in secrets]
+    return " ".join(f"v1,{signature}" for signature in signatures)
 
 
 @final
@@ -63,7 +64,7 @@ class Webhook:
     def __init__(
         self, settings: Notifications, home: Path, database: Database, log: Log, clock: Callable[[], float]
     ) -> None:
-        settings.read_secrets(home)
+        settings.read_secrets(home)  # so that a bad secret is reported at start
         self._settings = settings
         self._home = home
         self._db = database
@@ -96,18 +97,22 @@ class Webhook:
                 "SELECT id, body, created, attempts, due FROM notifications WHERE body IS NOT NULL"
                 " ORDER BY due, created, id LIMIT 1"
             )
-            delay = rows[0][4] - self._clock() if rows else None
-            if (
-                delay is not None and not 0 < delay <= RETRY_DELAYS[-1]
-            ):  # a longer one means that the clock was set back
-                await self._deliver(*rows[0][:4])
-                continue
+
+            delay = None
+            if rows:
+                message_id, body, created, attempts, due = rows[0]
+                delay = due - self._clock()
+                clock_was_set_back = delay > RETRY_DELAYS[-1]
+                if delay <= 0 or clock_was_set_back:
+                    await self._deliver(message_id, body, created, attempts)
+                    continue
 
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay):
                     await self._wake.wait()
 
     async def _deliver(self, message_id: str, body: bytes, created: float, attempts: int) -> None:
+        """Post a notification, and schedule a retry if that fails. A finished one keeps its ID, but loses its body."""
         error = await _run_in_daemon_thread(lambda: self._post(message_id, bytes(body)))
         now = self._clock()
         if error and now - created < GIVE_UP_AFTER:
@@ -150,7 +155,8 @@ class Webhook:
 
 def count_queued(database: Database) -> int:
     """Return the number of undelivered notifications."""
-    return int(database.read("SELECT COUNT(*) FROM notifications WHERE body IS NOT NULL")[0][0])
+    [(count,)] = database.read("SELECT COUNT(*) FROM notifications WHERE body IS NOT NULL")
+    return int(count)
 
 
 def format_time(time: float) -> str:
@@ -165,7 +171,7 @@ def format_time(time: float) -> str:
 async def _run_in_daemon_thread(function: Callable[[], str]) -> str:
     """Unlike ``asyncio.to_thread``, this does not delay the process's shutdown while a receiver hangs."""
     loop = asyncio.get_running_loop()
-    results = asyncio.Queue[str]()
+    results: asyncio.Queue[str] = asyncio.Queue()
 
     def run() -> None:
         result = function()
