@@ -6,7 +6,7 @@ that holds it, or the parties' pooled counts if the plan has the metric ``pooled
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final, Literal
 
 import msgspec
@@ -61,10 +61,10 @@ class Classification(msgspec.Struct, frozen=True, omit_defaults=True):
     obstacle: str = ""
 
     def __post_init__(self) -> None:
-        k = len(self.confusion)
-        if any(len(row) != k for row in self.confusion) or any(
-            len(curve.fpr) != len(curve.tpr) or not 0 <= curve.label < k for curve in self.curves
-        ):
+        class_count = len(self.confusion)
+        is_square = all(len(row) == class_count for row in self.confusion)
+        curves_fit = all(len(curve.fpr) == len(curve.tpr) and 0 <= curve.label < class_count for curve in self.curves)
+        if not (is_square and curves_fit):
             raise ValueError("the confusion matrix and the curves do not fit together")
 
 
@@ -86,17 +86,18 @@ def measure_central(learner: Any, params: Params, test: Examples) -> Classificat
 
 
 def _measure(learner: Any, params: Params, test: Examples) -> Classification | None:
+    # Two rows are enough to learn what the model outputs.
     sample = test.subset(np.arange(min(len(test), 2))).x
     scale = learner.scale(params, sample)
     if scale == "numbers":
         return None
 
-    k = max(2, int(np.asarray(learner.predict(params, sample))[0].size))
-    if k > MAX_CLASSES:
+    outputs_per_row = int(np.asarray(learner.predict(params, sample))[0].size)
+    class_count = max(2, outputs_per_row)  # a binary classifier may have one output
+    if class_count > MAX_CLASSES:
         return Classification("central", obstacle=f"the model has more than {MAX_CLASSES} classes")
 
-    batches = (test.subset(np.arange(s, min(s + _BATCH_SIZE, len(test)))).x for s in range(0, len(test), _BATCH_SIZE))
-    output = np.concatenate([np.asarray(learner.predict(params, x)) for x in batches])
+    output = _predict_in_batches(learner, params, test)
     if not np.isfinite(output).all():
         return Classification("central", obstacle="the model's outputs are not finite")
 
@@ -108,13 +109,25 @@ def _measure(learner: Any, params: Params, test: Examples) -> Classification | N
 
     weights = np.ones(len(labels)) if test.weights is None else test.weights.astype(np.float64)
     curves = []
-    for label in list_tasks(k):
-        ranks = np.unique(scores[:, min(label, scores.shape[1] - 1)], return_inverse=True)[1]
-        negatives, positives = (np.bincount(ranks, weights * rows) for rows in (labels != label, labels == label))
+    for label in list_tasks(class_count):
+        column = min(label, scores.shape[1] - 1)
+        _, ranks = np.unique(scores[:, column], return_inverse=True)
+        negatives = np.bincount(ranks, weights * (labels != label))
+        positives = np.bincount(ranks, weights * (labels == label))
         curves += _trace(label, negatives, positives)
 
-    matrix = np.bincount(labels * k + predicted, weights, k * k).astype(np.float64).reshape(k, k)
-    return Classification("central", matrix.tolist(), curves)
+    cells = labels * class_count + predicted
+    counts = np.bincount(cells, weights, minlength=class_count * class_count)
+    confusion = counts.astype(np.float64).reshape(class_count, class_count)
+    return Classification("central", confusion.tolist(), curves)
+
+
+def _predict_in_batches(learner: Any, params: Params, test: Examples) -> Array:
+    outputs = []
+    for start in range(0, len(test), _BATCH_SIZE):
+        rows = np.arange(start, min(start + _BATCH_SIZE, len(test)))
+        outputs.append(np.asarray(learner.predict(params, test.subset(rows).x)))
+    return np.concatenate(outputs)
 
 
 def read_pooled(progress: PooledProgress) -> Classification | None:
@@ -124,8 +137,9 @@ def read_pooled(progress: PooledProgress) -> Classification | None:
         return None
 
     confusion, histograms = parts
-    tasks = zip(list_tasks(len(confusion)), histograms, strict=True)
-    curves = [curve for label, counts in tasks for curve in _trace(label, counts[0], counts[1], binned=True)]
+    curves = []
+    for label, counts in zip(list_tasks(len(confusion)), histograms, strict=True):
+        curves += _trace(label, negatives=counts[0], positives=counts[1], binned=True)
     return Classification("parties", confusion.tolist(), curves, progress.round)
 
 
@@ -141,7 +155,8 @@ def _trace(label: int, negatives: Array, positives: Array, binned: bool = False)
     error = float(np.diff(fpr) @ np.diff(tpr)) / 2 if binned else 0.0
 
     # Keep the first point of each step of 2 / _MAX_POINTS along the curve, and the one before, so that corners stay.
-    firsts = np.unique(np.floor((fpr + tpr) * _MAX_POINTS / 4), return_index=True)[1]
+    steps = np.floor((fpr + tpr) * _MAX_POINTS / 4)
+    _, firsts = np.unique(steps, return_index=True)
     kept = np.unique(np.concatenate([firsts, firsts[1:] - 1, [len(fpr) - 1]]))
 
     return [
@@ -161,8 +176,13 @@ def select_results(metrics: Mapping[str, float], *results: Classification | None
     A result on the central test set counts only if the last round, whose ``metrics`` are given, evaluated that set.
     """
     evaluated = any(name.startswith("test_") for name in metrics)
-    kept: Sequence[Classification] = [r for r in results if r is not None and (evaluated or r.source != "central")]
-    return {"classification": msgspec.to_builtins(kept)} if kept else {}
+    kept = [result for result in results if result is not None]
+    if not evaluated:
+        kept = [result for result in kept if result.source != "central"]
+
+    if not kept:
+        return {}
+    return {"classification": msgspec.to_builtins(kept)}
 
 
 def read_results(status: Mapping[str, Any]) -> list[Classification]:

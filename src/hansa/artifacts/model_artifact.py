@@ -96,7 +96,9 @@ class ModelArtifact:
         float64 = not scale or self.signature.dtype == "float64"
         if not scale:
             recipe = _remove_scales(recipe)
-        return inference_rows.read(_to_source(table), recipe, float64=float64)[1]
+
+        _, features, _ = inference_rows.read(_to_source(table), recipe, float64=float64)
+        return features
 
     def predict(self, table: Any) -> list[Prediction]:
         """Return a class name or regression values for each row of a table; None for a row that the model cannot read."""
@@ -108,9 +110,15 @@ class ModelArtifact:
 
     def infer(self, table: Any, *, with_probabilities: bool = False) -> Predictions:
         """Return the table with its predictions; see :func:`hansa.artifacts.prediction.predict`."""
-        like = structs.replace(self.signature, recipe=dict(self._require_recipe())).to_dict()
-        source = _to_source(table)
-        return prediction.predict(self.source, self.learner, self.params, source, "", like, with_probabilities)
+        signature = structs.replace(self.signature, recipe=dict(self._require_recipe()))
+        return prediction.predict(
+            folder=self.source,
+            learner=self.learner,
+            params=self.params,
+            source=_to_source(table),
+            like=signature.to_dict(),
+            with_probabilities=with_probabilities,
+        )
 
     def with_data(self, data: FederatedData, party: str = "") -> ModelArtifact:
         """Return the model with the preprocessor of a party's training data; ``party`` names it among several.
@@ -129,6 +137,7 @@ class ModelArtifact:
 
     def save(self, path: Path) -> None:
         """Write a model file that :func:`read_model` opens by itself."""
+        # Of a standardization per party, the file holds only the chosen party's, or none.
         signature = self.signature
         if "parties" in signature.recipe and self.party:
             signature = structs.replace(signature, recipe=dict(self.recipe))
@@ -158,7 +167,11 @@ def require_example_inputs(plan: Plan | None) -> None:
     Raises:
         ConfigError: it takes something else, so its predictions for a table would be meaningless.
     """
-    if plan is not None and (inputs := getattr(plan.protocol, "model_inputs", "")):
+    if plan is None:
+        return
+
+    inputs = getattr(plan.protocol, "model_inputs", "")
+    if inputs:
         raise ConfigError(
             f"the model of {type(plan.protocol).__name__} takes {inputs}, so it cannot predict from a table; use"
             " run.model() on those, or train with fedmd or feddf"
@@ -170,6 +183,7 @@ def _to_source(table: Any) -> Any:
 
 
 def _remove_scales(recipe: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a preprocessing recipe that encodes the columns in the same way, but does not standardize them."""
     if not Affine.of(recipe).scales:
         return recipe
 
@@ -233,8 +247,13 @@ def _build_learner(path: Path, settings: str, trust_code: bool) -> Learner:
 
 def _list_references(value: Any) -> list[str]:
     """Return the strings in a learner's settings that may name code, as ``package.module:Name`` or ``hf:NAME``."""
-    if isinstance(value, dict | list):
-        return [
-            place for item in (value.values() if isinstance(value, dict) else value) for place in _list_references(item)
-        ]
-    return [value] if isinstance(value, str) and ":" in value else []
+    if isinstance(value, str):
+        return [value] if ":" in value else []
+    if isinstance(value, dict):
+        value = list(value.values())
+
+    references = []
+    if isinstance(value, list):
+        for item in value:
+            references += _list_references(item)
+    return references

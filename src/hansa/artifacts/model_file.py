@@ -1,8 +1,13 @@
 """Read and write ``model.safetensors``.
 
 The file holds all of the model's tensors under their ML library's names, so other tools can load it; of a large or
-``peft`` base it holds only the fingerprint. Its metadata records the layout of the federated tensors, so that the same ``Params`` can be restored; the signature and the learner, so that a copy
-still predicts; and the runs that the model derives from, so that its DP guarantee follows every copy.
+``peft`` base it holds only the fingerprint. Its metadata records:
+
+- the layout of the federated tensors, so that the same ``Params`` can be restored;
+- the signature and the learner, so that a copy still predicts;
+- the runs that the model derives from, so that its DP guarantee follows every copy.
+
+A safetensors file begins with the size of its JSON header, as 8 little-endian bytes. The tensors follow the header.
 """
 
 from __future__ import annotations
@@ -39,6 +44,7 @@ PARTY: Final = "hansa.party"
 _SIGNATURE: Final = "hansa.signature"
 _LINEAGE: Final = "hansa.lineage"
 _MAX_HEADER_BYTES: Final = 16 << 20
+_SIZE_BYTES: Final = 8
 
 
 def write(
@@ -61,7 +67,10 @@ def write(
         metadata: further entries, such as those of :func:`serialize_signature`.
     """
     tensors = {**unshared, **collect_unshared(params, learner), **params.tensors()}
-    save(path, tensors, {**metadata, **_metadata(params.layout), **({_LINEAGE: lineage} if lineage else {})})
+    entries = {**metadata, **_metadata(params.layout)}
+    if lineage:
+        entries[_LINEAGE] = lineage
+    save(path, tensors, entries)
 
 
 def serialize_signature(signature: Signature) -> dict[str, str]:
@@ -125,15 +134,29 @@ def collect_unshared(params: Params, learner: Learner | None) -> dict[str, Array
 
 def read_lineage(file: IO[bytes] | mmap) -> str:
     """Return the lineage that an open model file records; empty if it has none or is not a safetensors file."""
-    size = int.from_bytes(file.read(8), "little")
+    size = _read_header_size(file)
+    if size > _MAX_HEADER_BYTES:
+        return ""
+
     try:
-        lineage = json.loads(file.read(size))["__metadata__"][_LINEAGE] if size <= _MAX_HEADER_BYTES else ""
+        lineage = json.loads(file.read(size))["__metadata__"][_LINEAGE]
     except (ValueError, KeyError, TypeError, RecursionError):
         return ""
 
+    # JSON can hold lone surrogates, which could not be written anywhere later.
     if isinstance(lineage, str) and lineage.encode(errors="replace").decode() == lineage:
         return lineage
     return ""
+
+
+def _read_header_size(file: IO[bytes] | mmap) -> int:
+    return int.from_bytes(file.read(_SIZE_BYTES), "little")
+
+
+def _encode_header(header: Mapping[str, Any], metadata: Mapping[str, str]) -> bytes:
+    """Return the JSON of a safetensors header with the given metadata, which is sorted by key."""
+    header = {**header, "__metadata__": dict(sorted(metadata.items()))}
+    return json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
 
 
 def replace_lineage(path: Path, lineage: str) -> None:
@@ -145,11 +168,11 @@ def update_metadata(path: Path, entries: Mapping[str, str]) -> None:
     """Set entries of a model file's metadata atomically, without loading its tensors."""
     temporary = path.with_name(f"{path.name}.new")
     with path.open("rb") as source, temporary.open("wb") as target:
-        header = json.loads(source.read(int.from_bytes(source.read(8), "little")))
-        header["__metadata__"] = dict(sorted({**header.get("__metadata__", {}), **entries}.items()))
-        text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
+        header = json.loads(source.read(_read_header_size(source)))
+        text = _encode_header(header, {**header.get("__metadata__", {}), **entries})
         text += b" " * (-len(text) % 8)  # keeps the tensors aligned
-        target.write(len(text).to_bytes(8, "little") + text)
+
+        target.write(len(text).to_bytes(_SIZE_BYTES, "little") + text)
         shutil.copyfileobj(source, target)
 
     replace_file(temporary, path)
@@ -203,12 +226,11 @@ def save(path: Path, tensors: Mapping[str, Array], metadata: Mapping[str, str]) 
 def _sort_metadata(path: Path) -> None:
     """Sort the header's metadata, which safetensors writes in arbitrary order, so that equal models give identical files."""
     with path.open("r+b") as file:
-        size = int.from_bytes(file.read(8), "little")
+        size = _read_header_size(file)
         header = json.loads(file.read(size))
-        header["__metadata__"] = dict(sorted(header["__metadata__"].items()))
-        text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
+        text = _encode_header(header, header["__metadata__"])
         if len(text) <= size:  # spaces may follow the header
-            file.seek(8)
+            file.seek(_SIZE_BYTES)
             file.write(text.ljust(size))
 
 
@@ -236,30 +258,29 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
     Raises:
         ConfigError: the file does not contain a model.
     """
+    source = f"[inputs] {display_name or path}"
+    tensors: dict[str, Array] = {}
     try:
         with safe_open(path, framework="np") as file:
             metadata = file.metadata() or {}
-            formats.MODEL.check(metadata.get(TENSORS_KEY), f"[inputs] {display_name or path}")
-            native = LAYOUT_KEY in metadata
+            formats.MODEL.check(metadata.get(TENSORS_KEY), source)
+            is_native = LAYOUT_KEY in metadata
             dtypes = {name: file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118 - no mapping
-            tensors: dict[str, Array] = (
-                {} if native else {name: file.get_tensor(name) for name, kind in dtypes.items() if kind != "BF16"}
-            )
+            if not is_native:
+                tensors = {name: file.get_tensor(name) for name, kind in dtypes.items() if kind != "BF16"}
     except (OSError, SafetensorError, KeyError, TypeError) as error:
         raise ConfigError(
-            f"[inputs] {display_name or path} is not a valid safetensors file, or has a dtype that NumPy does not support ({error});"
+            f"{source} is not a valid safetensors file, or has a dtype that NumPy does not support ({error});"
             " save a PyTorch state_dict with safetensors.torch.save_file"
         ) from None
 
-    if native:
+    if is_native:
         try:
             return InitialModel(read(path))
         except ConfigError:
-            raise ConfigError(
-                f"[inputs] {display_name or path} has tensors that do not match its recorded layout"
-            ) from None
+            raise ConfigError(f"{source} has tensors that do not match its recorded layout") from None
 
-    if len(tensors) < len(dtypes):
+    if "BF16" in dtypes.values():
         tensors |= _read_bfloat16(path)
 
     has_float64 = any(tensor.dtype == np.float64 for tensor in tensors.values())
@@ -269,14 +290,16 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
 def _read_bfloat16(path: Path) -> dict[str, Array]:
     """Read the bfloat16 tensors, which safetensors cannot load into NumPy, as float32. The file must be validated first."""
     with path.open("rb") as file:
-        size = int.from_bytes(file.read(8), "little")
+        size = _read_header_size(file)
         header = json.loads(file.read(size))
-        tensors = dict[str, Array]()
+
+        tensors: dict[str, Array] = {}
         for name, info in header.items():
             if info.get("dtype") == "BF16":
                 start, end = info["data_offsets"]
-                file.seek(8 + size + start)
-                tensors[name] = upcast(np.frombuffer(file.read(end - start), BFLOAT16).reshape(info["shape"]))
+                file.seek(_SIZE_BYTES + size + start)
+                values = np.frombuffer(file.read(end - start), BFLOAT16)
+                tensors[name] = upcast(values.reshape(info["shape"]))
     return tensors
 
 

@@ -112,7 +112,8 @@ def predict(
         raise make_no_recipe_error(folder)
 
     recipe = inference_rows.get_party_recipe(schema["recipe"], party)
-    table, x, rows = inference_rows.read(source, recipe, float64=schema.get("dtype", "float32") != "float32")
+    dtype = schema.get("dtype", "float32")
+    table, x, rows = inference_rows.read(source, recipe, float64=dtype != "float32")
     classes: list[str] = schema["classes"]
     if with_probabilities and not classes:
         raise ConfigError(f"{folder} is a regression model, so it has no class probabilities")
@@ -121,25 +122,28 @@ def predict(
         blank: list[Any] = [None] * len(table.origins)
         return Predictions(table, blank, {name: list(blank) for name in classes if with_probabilities})
 
-    if np.dtype(schema.get("dtype", "float32")).kind in "iu" and np.array_equal(x, np.trunc(x)):
+    if np.dtype(dtype).kind in "iu" and np.array_equal(x, np.trunc(x)):
         x = x.astype(np.int64)  # token IDs
 
     output = _predict_independently(learner, params, x)
 
     # A learner may have more outputs than the data have classes; the surplus ones name no class.
-    named = output[:, : len(classes)] if output.ndim == 2 and len(classes) > 1 else output
+    named = output
+    if output.ndim == 2 and len(classes) > 1:
+        named = output[:, : len(classes)]
+
     if classes and not _regresses_on_indices(learner, classes, output):
         predictions = [classes[number] for number in predict_classes(learner, params, x, named).tolist()]
     else:
         predictions = _to_regression_values(output)
 
-    by_class = (
-        dict(zip(classes, probabilities(learner, params, x, output).T.tolist(), strict=False))
-        if with_probabilities
-        else {}
-    )
+    by_class = {}
+    if with_probabilities:
+        columns = probabilities(learner, params, x, output).T.tolist()
+        by_class = dict(zip(classes, columns, strict=False))
 
     def scatter(values: Iterable[Any]) -> list[Any]:
+        """Put each value at its row of the table, and None at the rows that could not be read."""
         column = [None] * len(table.origins)
         for row, value in zip(rows.tolist(), values, strict=True):
             column[row] = value
@@ -207,14 +211,17 @@ def predict_classes(learner: Learner, params: Params, x: Array, output: Array) -
         return output.reshape(len(output)).astype(np.int64, copy=False)  # already a class index
 
     is_margin = _get_output_scale(learner, params, x) in ("logits", "scores")
-    return (output.reshape(len(output)) > (0.0 if is_margin else 0.5)).astype(np.int64)
+    threshold = 0.0 if is_margin else 0.5
+    return (output.reshape(len(output)) > threshold).astype(np.int64)
 
 
 def _regresses_on_indices(learner: Learner, classes: list[str], output: Array) -> bool:
     """Return whether a regression model was fitted to small integers, such as counts, that the source read as classes."""
     if isinstance(learner, GrowsTrees) and learner.form.loss in ("poisson", "cox"):
         return True
-    return len(classes) > 2 and output.dtype.kind == "f" and output.size == len(output) and has_index_names(classes)
+
+    is_one_number_per_row = output.dtype.kind == "f" and output.size == len(output)
+    return len(classes) > 2 and is_one_number_per_row and has_index_names(classes)
 
 
 def probabilities(learner: Learner, params: Params, x: Array, output: Array) -> Array:
@@ -234,8 +241,9 @@ def probabilities(learner: Learner, params: Params, x: Array, output: Array) -> 
 
     output = output.reshape(len(output), -1).astype(np.float64)
     if output.shape[1] == 1:
-        # sigmoid(z) = softmax([0, z])[1]
-        output = np.hstack([np.zeros_like(output) if scale == "logits" else 1.0 - output, output])
+        # A single output belongs to the second class. For a logit z, sigmoid(z) = softmax([0, z])[1].
+        first_class = np.zeros_like(output) if scale == "logits" else 1.0 - output
+        output = np.hstack([first_class, output])
 
     if scale == "probabilities":
         return output
@@ -254,5 +262,7 @@ def _get_output_scale(learner: Learner, params: Params, x: Array) -> Scale:
 
 
 def _to_regression_values(output: Array) -> list[Prediction]:
-    numbers: list[Prediction] = (output[:, 0] if output.ndim == 2 and output.shape[1] == 1 else output).tolist()
+    if output.ndim == 2 and output.shape[1] == 1:
+        output = output[:, 0]
+    numbers: list[Prediction] = output.tolist()
     return numbers

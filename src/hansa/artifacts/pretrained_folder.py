@@ -21,7 +21,9 @@ def write(
     """
     if not isinstance(learner, SupportsNativeModel):
         raise ConfigError(f"{type(learner).__name__} has no peft or transformers model; export a .safetensors file")
-    if (protocol and protocol.list_personal_layers(learner, params.layout)) or has_local_statistics(learner, params):
+
+    has_personal_layers = protocol is not None and protocol.list_personal_layers(learner, params.layout)
+    if has_personal_layers or has_local_statistics(learner, params):
         raise ConfigError("the global model is incomplete, because some of its layers stay with the parties")
 
     try:

@@ -79,12 +79,13 @@ class SavedRun:
             ConfigError: the folder holds no model.
         """
         path = self.folder / model_file.FILE
-        if not path.is_file() and not self.virtual and any(self.folder.glob(part_file.PATTERN)):
+        parts = [] if path.is_file() else list(self.folder.glob(part_file.PATTERN))
+        if parts and not self.virtual:
             raise ConfigError(
                 f"{self.folder} holds this party's part of a model, which cannot predict alone; bind the new rows on the "
                 f"guest's node, and have the submitter run: hansa predict {self.table('settings').get('run')} --data NAME"
             )
-        if not path.is_file() and (parts := sorted(self.folder.glob(part_file.PATTERN))):
+        if parts:
             raise ConfigError(
                 f"{self.folder} holds a model split into {len(parts)} parts, one per party; to predict with them, run "
                 f'joint_prediction with [inputs] model = "run:{self.folder.resolve().name}"'
@@ -130,7 +131,8 @@ class SavedRun:
 
         codes = tables_of(self.plan).get("codebook", {}).values()
         has_scales = any(code.keys() - {"categories"} for code in codes)
-        return structs.replace(UNKNOWN, withheld="the hub does not know the order of its columns" * has_scales)
+        withheld = "the hub does not know the order of its columns" if has_scales else ""
+        return structs.replace(UNKNOWN, withheld=withheld)
 
     @property
     def signature(self) -> Signature:
@@ -158,8 +160,9 @@ class SavedRun:
         try:
             plan = plans.parse(self.plan, {}, str(self.folder / "plan.toml"), Path())[0]
         except PlanError:
-            numbers = Lines.of(self.plan, "").numbers
-            if "protocol" not in numbers or "protocol.name" in numbers:
+            # The table of an unregistered protocol has no name. Any other mistake is reported as it is.
+            line_numbers = Lines.of(self.plan, "").numbers
+            if "protocol" not in line_numbers or "protocol.name" in line_numbers:
                 raise
             raise ConfigError(
                 f"the protocol of {self.folder} is an unregistered class: declare it as an entry point, or pass the learner in"
@@ -211,28 +214,35 @@ class SavedRun:
                 raise ConfigError(f"{self.folder} keeps the personalized models of the last round only; omit --best")
             personal = personal_models.load(self.folder, plan, party)
 
-        if personal is None and party and is_personalized and party not in signature.recipe.get("parties", ()):
-            self._require_member(party)
-        if personal is None and learner is None:
-            self.require_whole()
+        if personal is None:
+            if party and is_personalized and party not in signature.recipe.get("parties", ()):
+                self._require_member(party)
+            if learner is None:
+                self.require_whole()
 
         path = self._find_best_file() if best else self.folder / model_file.FILE
         if personal is None:
             params = self._read_params(path, learner)
             variant = "best" if best else "global"
+            metadata = model_file.select_facts(model_file.read_metadata(path))
         else:
             params = personal
             variant = "personal"
+            # The lineage is left out: it carries the run's DP guarantee, which does not cover a personalized model.
+            metadata = {model_file.PARTY: party}
             path = personal_models.find_file(self.folder, party) or path
             if not self.virtual:  # a node's file also has the party's own statistics
                 signature = model_file.read_signature(path) or signature
 
-        # The lineage carries the run's DP guarantee, which does not cover a personalized model.
-        is_global = personal is None
-        metadata = model_file.select_facts(model_file.read_metadata(path)) if is_global else {model_file.PARTY: party}
-        metadata |= model_file.serialize_learner(tables_of(self.plan)) if learner is None else {}
-        notice = self._explain_choice(plan, party, best, is_personalized and is_global)
-        scaled_by = party if "parties" in signature.recipe or not is_personalized else ""
+        if learner is None:
+            metadata |= model_file.serialize_learner(tables_of(self.plan))
+
+        notice = self._explain_choice(plan, party, best, omits_personal=is_personalized and personal is None)
+
+        # In a personalized run without per-party standardization, the party only selected the model.
+        scaled_by = party
+        if is_personalized and "parties" not in signature.recipe:
+            scaled_by = ""
         digest = str(self.status.get("digest") or "")
 
         return ModelArtifact(
@@ -254,27 +264,34 @@ class SavedRun:
 
         with contextlib.suppress(ConfigError):
             tables = {**tables_of(self.plan), "learner": {"name": "mlp"}}  # the plan's own may name a lambda
-            return replace(plans.parse(plans.to_toml(tables), {}, "plan.toml", Path())[0], learner=learner)
+            plan = plans.parse(plans.to_toml(tables), {}, "plan.toml", Path())[0]
+            return replace(plan, learner=learner)
 
         return None
 
     def _require_member(self, party: str) -> None:
+        """Explain a missing personalized model if the party is unknown, or its model is on another machine."""
         members = self.table("members")
-        if party not in members and len(members) < MAX_MEMBERS:
+        is_list_complete = len(members) < MAX_MEMBERS
+        if is_list_complete and party not in members:
             raise ConfigError(f"{self.folder} has no party {party!r}; {nearest(party, members)}")
         if not self.virtual:
             raise ConfigError(f"{self.folder} lacks the personalized model of {party!r}; fetch the run on its node")
 
     def _explain_choice(self, plan: plans.Plan | None, party: str, best: bool, omits_personal: bool) -> str:
+        """Return the :attr:`ModelArtifact.notice` for the chosen model."""
         if plan is not None and best and plan.dp_unit:
             return "the best round was selected by metrics without noise, which the DP guarantee does not cover"
         if plan is None or not omits_personal:
             return ""
 
-        if not any(role.peers for role in plan.protocol.roles(plan.learner, plan.aggregation).values()):
+        roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
+        if not any(role.peers for role in roles):
             model = "the global model"
+        elif self.virtual:
+            model = "the first peer's model"
         else:
-            model = "the first peer's model" if self.virtual else "this node's own model"
+            model = "this node's own model"
 
         if party:
             return f"this is {model}: the folder has no personalized model of {party!r}"
@@ -490,27 +507,21 @@ class IncrementalReader:
 
         status = formats.RUN.unmark(read_json_object(folder / "status.json"), folder / "status.json")
         trailing, malformed = read_lines([self._read_new_lines()])
-        traffic = {
-            kind: {"messages": int(finite(counts.get("messages")) or 0), "bytes": int(finite(counts.get("bytes")) or 0)}
-            for kind, counts in read_json_object(folder / "messages.json").items()
-            if isinstance(counts, Mapping)
-        }
+        traffic = _read_traffic(folder)
+        plan = respell_text(read_text(folder / "plan.toml"), "canonical")
+        environment_file = folder / "environment.json"
+        environment = formats.ENVIRONMENT.unmark(read_json_object(environment_file), environment_file)
+        model_files = [folder / model_file.FILE, folder / model_file.BEST]
 
         return SavedRun(
             folder=folder,
-            plan=respell_text(read_text(folder / "plan.toml"), "canonical"),
+            plan=plan,
             status=status,
             records=[*self._records, *trailing],
             traffic=traffic,
-            environment=formats.ENVIRONMENT.unmark(
-                read_json_object(folder / "environment.json"), folder / "environment.json"
-            ),
+            environment=environment,
             unread=self._malformed + malformed,
-            models={
-                name: (folder / name).stat().st_size
-                for name in (model_file.FILE, model_file.BEST)
-                if (folder / name).is_file()
-            },
+            models={file.name: file.stat().st_size for file in model_files if file.is_file()},
         )
 
     def _read_new_lines(self) -> bytes:
@@ -518,22 +529,26 @@ class IncrementalReader:
         path = self._folder / "metrics.jsonl"
         try:
             with path.open("rb") as file:
+                # If the last line that was read is no longer in its place, another run has rewritten the log.
                 file.seek(self._offset - len(self._last_line))
-                if (
-                    not self.passes or file.read(len(self._last_line)) != self._last_line
-                ):  # the log was rewritten by another run
+                is_continued = self.passes > 0 and file.read(len(self._last_line)) == self._last_line
+                if not is_continued:
                     self._reset()
-                    self._offset = 0 if self._tail_bytes is None else _find_tail_offset(file, self._tail_bytes)
+                    if self._tail_bytes is not None:
+                        self._offset = _find_tail_offset(file, self._tail_bytes)
+
                 file.seek(self._offset)
                 content = file.read()
 
             *lines, rest = content.split(b"\n")
+            complete_bytes = len(content) - len(rest)
             if not content.isascii():
-                content[: len(content) - len(rest)].decode()
+                content[:complete_bytes].decode()  # only to detect invalid UTF-8
 
             records, malformed = read_lines(lines)
-            self._offset += len(content) - len(rest)
-            self._last_line = lines[-1] + b"\n" if lines else self._last_line
+            self._offset += complete_bytes
+            if lines:
+                self._last_line = lines[-1] + b"\n"
             self._records += records
             self._malformed += malformed
 
@@ -555,6 +570,15 @@ class IncrementalReader:
         self._malformed = 0
 
 
+def _read_traffic(folder: Path) -> dict[str, dict[str, int]]:
+    """Return the message and byte counts of ``messages.json`` by message type; a malformed count is 0."""
+    traffic = {}
+    for kind, counts in read_json_object(folder / "messages.json").items():
+        if isinstance(counts, Mapping):
+            traffic[kind] = {unit: int(finite(counts.get(unit)) or 0) for unit in ("messages", "bytes")}
+    return traffic
+
+
 def _find_tail_offset(file: BinaryIO, window: int) -> int:
     """Return the offset of the first whole line in the last ``window`` bytes, widening the window until it holds one."""
     size = file.seek(0, os.SEEK_END)
@@ -573,8 +597,10 @@ def _find_tail_offset(file: BinaryIO, window: int) -> int:
 def is_quality_metric(metric: str) -> bool:
     """Return whether a metric measures model quality and has a known direction (higher or lower is better).
 
-    >>> is_quality_metric("test_accuracy"), is_quality_metric("contributors"), is_quality_metric("party_count"), is_quality_metric("train_steps"), is_quality_metric("test_width")
-    (True, False, False, False, False)
+    >>> is_quality_metric("test_accuracy")
+    True
+    >>> [is_quality_metric(name) for name in ("contributors", "party_count", "train_steps", "test_width")]
+    [False, False, False, False]
     """
     return metric.startswith(("train_", "test_", "party_")) and direction(metric) is not None
 
