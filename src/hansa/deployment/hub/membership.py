@@ -29,16 +29,24 @@ _VISIT_RESOLUTION: Final = 60.0
 
 def list_credentials(members: MemberTable, authority_pem: bytes, now: float) -> api.CredentialList:
     """Return the members' renewal times and the open invitations. The caller checks authorization."""
-    return api.CredentialList(
-        {member.name: find_renewal_time(read_undated(member.certificate, authority_pem)) for member in members.all()},
-        tuple(api.OpenInvitation(*row) for row in members.list_open_invitations(now)),
-    )
+    renewals = {}
+    for member in members.all():
+        renewals[member.name] = find_renewal_time(read_undated(member.certificate, authority_pem))
+
+    invitations = tuple(api.OpenInvitation(*row) for row in members.list_open_invitations(now))
+    return api.CredentialList(renewals, invitations)
 
 
 def record_visit(members: MemberTable, who: Certificate, now: float) -> None:
     """Update a user's "last seen". That of a node is the time of its link."""
-    member = None if who.identity.kind in ("node", "invited") else members.get(who.identity.name)
-    if member is not None and (member.seen is None or now // _VISIT_RESOLUTION != member.seen // _VISIT_RESOLUTION):
+    if who.identity.kind in ("node", "invited"):
+        return
+    member = members.get(who.identity.name)
+    if member is None:
+        return
+
+    is_up_to_date = member.seen is not None and member.seen // _VISIT_RESOLUTION == now // _VISIT_RESOLUTION
+    if not is_up_to_date:
         members.set_seen(member.name, now)
 
 
@@ -56,8 +64,12 @@ def admit_user(members: MemberTable, settings: OidcSettings, console: Certificat
     except (msgspec.DecodeError, UnicodeError):
         raise IdentityError("the console's statement of its user is malformed") from None
 
-    mapped = not user.submitter or (user.role == "submitter" and user.submitter in settings.submitters.values())
-    if not (settings.issuer and user.issuer == settings.issuer and settings.roles.get(user.role) and mapped):
+    has_known_issuer = bool(settings.issuer) and user.issuer == settings.issuer
+    has_configured_role = bool(settings.roles.get(user.role))
+    has_valid_mapping = not user.submitter or (
+        user.role == "submitter" and user.submitter in settings.submitters.values()
+    )
+    if not (has_known_issuer and has_configured_role and has_valid_mapping):
         raise IdentityError("the hub's [oidc] does not provide for this user; after editing it, restart the hub")
 
     if user.submitter:
@@ -127,30 +139,35 @@ def adopt(members: MemberTable, audit: AuditLog, certificate: Certificate, autho
         )
 
     issued = certificate.not_before + BACKDATE
-    member = members.get(identity.name)
     lost_in_restore = any(
         backed_up - _TIMESTAMP_RESOLUTION <= issued <= restored + BACKDATE for backed_up, restored in restores
     )
-    previous = None if member is None else read_undated(member.certificate, authority_pem)
-    if (
-        not lost_in_restore
-        or member is None
-        or previous is None
-        or member.revoked is not None
-        or member.kind != identity.kind
-        or certificate.sealing is None
-        or previous.sealing is None
-        or not certificate.sealing.same_as(previous.sealing)
-    ):
+    previous = _find_predecessor(members, certificate, authority_pem)
+    if not lost_in_restore or previous is None:
+        last_backup = max(backed_up for backed_up, _ in restores)
         raise IdentityError(
             f"the certificate of {identity.kind} '{identity.name}' is not known to this hub, which was restored from a backup of "
-            f"{date(max(backed_up for backed_up, _ in restores))}; ask the operator for a new invitation, and join with the same home"
+            f"{date(last_backup)}; ask the operator for a new invitation, and join with the same home"
         )
 
     # Timestamps have whole seconds. On a tie the unknown certificate is the later one, or the backup would list it.
     newer = certificate.not_before >= previous.not_before
     members.adopt(identity.name, certificate.serial, certificate.pem if newer else None)
     audit.append("adopted", name=identity.name, member=identity.kind, serial=f"{certificate.serial:x}")
+
+
+def _find_predecessor(members: MemberTable, certificate: Certificate, authority_pem: bytes) -> Certificate | None:
+    """Return the stored certificate of an unrevoked member with the same name, kind and sealing keys, or None."""
+    member = members.get(certificate.identity.name)
+    if member is None:
+        return None
+
+    previous = read_undated(member.certificate, authority_pem)
+    if member.revoked is not None or member.kind != certificate.identity.kind:
+        return None
+    if certificate.sealing is None or previous.sealing is None:
+        return None
+    return previous if certificate.sealing.same_as(previous.sealing) else None
 
 
 def revoke_at(home: Path, name: str, now: float) -> bool:
@@ -161,7 +178,8 @@ def revoke_at(home: Path, name: str, now: float) -> bool:
     """
     file = home / "hub.toml"
     settings = load_hub(file) if file.exists() else HubSettings()
-    if not (home / "authority").exists() or not (settings.store.url or (home / DATABASE).exists()):
+    has_database = bool(settings.store.url) or (home / DATABASE).exists()
+    if not (home / "authority").exists() or not has_database:
         return False
 
     credentials = Credentials.load(home, now, even_expired=True)

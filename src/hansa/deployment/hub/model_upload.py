@@ -103,6 +103,7 @@ class ModelUpload:
 
     async def _receive_bundle(self, digest: str) -> bytes:
         content = bytearray()
+        # An oversized bundle ends the loop early, and is then rejected by `decode`.
         while len(content) <= bundle_format.MAX_BYTES:
             part = await self._read_chunk(bundle_format.UPLOAD)
             content += part.data
@@ -112,6 +113,7 @@ class ModelUpload:
         return bundle_format.Bundle.decode(bytes(content), digest).encoded
 
     async def _receive_file(self, name: str, expected_digest: str) -> Body:
+        """Write one file to the spool. While it arrives, its bytes count against the owner's quota as ``incoming``."""
         draft = self.spool.draft()
         incoming = self.mailbox.incoming
         try:
@@ -125,7 +127,7 @@ class ModelUpload:
 
         await self.spool.share(draft.name)
         self.mailbox.pin(draft.name)
-        return Body("", draft.size, None, draft.name)
+        return Body(tag="", size=draft.size, inline=None, blob=draft.name)
 
     async def _write(self, name: str, expected_digest: str, draft: Draft) -> None:
         digest = sha256()

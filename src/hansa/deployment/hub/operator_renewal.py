@@ -78,10 +78,20 @@ class OperatorRenewal:
         if not credentials.renew_due(now):
             return
 
+        self._require_current_founder(credentials)
+
         identity = credentials.identity
-        if identity.kind != "operator" or not self._members.is_founder(
-            identity.name, credentials.sealing.public.fingerprint
-        ):
+        key = make_tls_key()
+        pem = self._certify(make_request(identity.name, key, credentials.sealing), identity.kind, identity.name)
+
+        # Commit before writing the file, so that a crash in between cannot lock the operator out.
+        self._database.commit()
+        credentials.replace_certificate(pem, key, now)
+
+    def _require_current_founder(self, credentials: Credentials) -> None:
+        identity = credentials.identity
+        fingerprint = credentials.sealing.public.fingerprint
+        if identity.kind != "operator" or not self._members.is_founder(identity.name, fingerprint):
             raise IdentityError(
                 f"the credentials belong to {identity}, which is not the founding operator and renews its own"
             )
@@ -89,15 +99,6 @@ class OperatorRenewal:
             raise IdentityError(f"the certificate of {identity} was revoked; another operator can invite it again")
 
         member = self._members.get(identity.name)
-        if (
-            member is None
-            or read_undated(member.certificate, credentials.authority_pem).sealing != credentials.certificate.sealing
-        ):
+        latest = None if member is None else read_undated(member.certificate, credentials.authority_pem)
+        if latest is None or latest.sealing != credentials.certificate.sealing:
             raise IdentityError(f"{identity} has since joined from another home, so these credentials are obsolete")
-
-        key = make_tls_key()
-        pem = self._certify(make_request(identity.name, key, credentials.sealing), identity.kind, identity.name)
-
-        # Commit before writing the file, so that a crash in between cannot lock the operator out.
-        self._database.commit()
-        credentials.replace_certificate(pem, key, now)

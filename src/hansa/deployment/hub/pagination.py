@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Final
 
 import msgspec
@@ -28,27 +29,36 @@ def page(runs: Runs, kind: str, name: str, request: ListRuns) -> RunList:
         kind, name: the caller's identity, from its certificate.
         request: the filter, cursor and page size.
     """
-    before = None if request.before is None else (request.before.created, request.before.run)
-    permitted: dict[tuple[tuple[str, str], bool], bool] = {}
-    visible = []
-    for run, owner, is_party in runs.table.heads(name, before, request.begins):
-        if (owner, is_party) not in permitted:
-            parties = frozenset({name}) if is_party else frozenset[str]()
-            permitted[owner, is_party] = may(kind, name, "see", Resource("run", owner, parties))
-        if permitted[owner, is_party]:
-            visible.append(run)
+    visible = _list_visible(runs, kind, name, request)
 
     views = list[RunView]()
     remaining_bytes = MAX_PAGE_BYTES
     for run in visible[: request.most]:
         view = runs.view(runs.run_events.get(run))
-        view = truncate_to_fit(_redact_for_node(view, name) if kind == "node" else view)
+        if kind == "node":
+            view = _redact_for_node(view, name)
+        view = truncate_to_fit(view)
+
         remaining_bytes -= _encoded_size(view)
         if remaining_bytes < 0:
             break
         views.append(view)
 
-    return RunList(tuple(views), len(visible) - len(views))
+    return RunList(tuple(views), more=len(visible) - len(views))
+
+
+def _list_visible(runs: Runs, kind: str, name: str, request: ListRuns) -> list[str]:
+    """Return the IDs of all runs after the request's cursor that the caller may see."""
+
+    # The decision depends only on these two values, which repeat over many runs.
+    @cache
+    def may_see(owner: tuple[str, str], is_party: bool) -> bool:
+        parties = frozenset({name}) if is_party else frozenset[str]()
+        return may(kind, name, "see", Resource("run", owner, parties))
+
+    before = None if request.before is None else (request.before.created, request.before.run)
+    heads = runs.table.heads(name, before, request.begins)
+    return [run for run, owner, is_party in heads if may_see(owner, is_party)]
 
 
 def _redact_for_node(view: RunView, node: str) -> RunView:
@@ -69,8 +79,9 @@ def truncate_to_fit(view: RunView) -> RunView:
     bare = [replace(seat, reason="") for seat in view.participants]
     truncated = replace(view, cause=packets.sentence(view.cause), participants=tuple(bare))
 
-    # A UTF-8 character takes at most 4 bytes, and so does a string's length prefix.
-    max_chars = max(0, (MAX_PAGE_BYTES - _encoded_size(truncated)) // (4 * max(1, len(bare))) - 1)
+    # The reasons share the remaining space. A UTF-8 character takes at most 4 bytes, and so does a length prefix.
+    bytes_per_reason = (MAX_PAGE_BYTES - _encoded_size(truncated)) // max(1, len(bare))
+    max_chars = max(0, bytes_per_reason // 4 - 1)
     seats = [replace(seat, reason=seat.reason[:max_chars]) for seat in view.participants]
     return replace(truncated, participants=tuple(seats))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import final
+from typing import NamedTuple, final
 
 from hansa.deployment.wire.worker_messages import Described
 
@@ -29,6 +29,13 @@ class MachineRoster:
     others: Mapping[str, int]
 
 
+class _Partners(NamedTuple):
+    """The parties with which some roles exchange messages, and their hosts."""
+
+    parties: tuple[str, ...]
+    machines: frozenset[str]
+
+
 @final
 class RosterBuilder:
     """Computes each machine's roster for a run.
@@ -41,32 +48,42 @@ class RosterBuilder:
     def __init__(self, plan: Described, hosts: Mapping[str, str]) -> None:
         self._plan = plan
         self._hosts = hosts
-        self._count = {role: len(names) for role, names in plan.by_role(hosts).items()}
+        self._role_sizes = {role: len(parties) for role, parties in plan.by_role(hosts).items()}
         self._hosted: dict[str, list[str]] = {}
         for party, host in hosts.items():
             self._hosted.setdefault(host, []).append(party)
 
-        self._partners: dict[frozenset[str], tuple[tuple[str, ...], frozenset[str]]] = {}
+        # All machines with the same roles have the same partners, so these are computed once.
+        self._partners: dict[frozenset[str], _Partners] = {}
 
     def representatives(self) -> list[str]:
         """Return one representative machine per combination of roles; machines with the same roles have equally large rosters."""
-        return list({self._roles(machine): machine for machine in self._hosted}.values())
+        by_roles = {self._roles(machine): machine for machine in self._hosted}
+        return list(by_roles.values())
 
     def build(self, machine: str) -> MachineRoster:
         """Return the roster of a machine that hosts a party."""
-        roles = self._roles(machine)
-        if roles not in self._partners:
-            peers = self._plan.partners(roles, {party: party for party in self._hosts})
-            parties = tuple(party for party in self._hosts if party in peers)
-            self._partners[roles] = parties, frozenset(self._plan.partners(roles, self._hosts))
-
-        partners, machines = self._partners[roles]
+        partners = self._find_partners(self._roles(machine))
         named = [party for party in self._plan.summary.terms.named or () if party in self._hosts]
-        parties = tuple(dict.fromkeys((*partners, *self._hosted[machine], *named)))
-        visible = self._plan.by_role(parties)
-        others = {role: count - len(visible[role]) for role, count in self._count.items() if count > len(visible[role])}
+        parties = tuple(dict.fromkeys((*partners.parties, *self._hosted[machine], *named)))
 
-        return MachineRoster(parties, machines, others)
+        others = {}
+        visible = self._plan.by_role(parties)
+        for role, size in self._role_sizes.items():
+            if size > len(visible[role]):
+                others[role] = size - len(visible[role])
+
+        return MachineRoster(parties, partners.machines, others)
+
+    def _find_partners(self, roles: frozenset[str]) -> _Partners:
+        if roles not in self._partners:
+            # `partners` returns hosts, so it returns the parties if each is given as its own host.
+            names = self._plan.partners(roles, {party: party for party in self._hosts})
+            self._partners[roles] = _Partners(
+                parties=tuple(party for party in self._hosts if party in names),
+                machines=frozenset(self._plan.partners(roles, self._hosts)),
+            )
+        return self._partners[roles]
 
     def _roles(self, machine: str) -> frozenset[str]:
         return frozenset(self._plan.role_of(party) for party in self._hosted[machine])

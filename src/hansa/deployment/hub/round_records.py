@@ -108,14 +108,17 @@ class RoundRecords:
 def _party_entry(party: str, head: str | None, progress: Progress, secret: bool) -> dict[str, object]:
     """Return a party's entry in a round record. With secret cohorts, omit its verdict and credit, which reveal sampling."""
     entry: dict[str, object] = {"sent": secrets.token_hex(32) if head is None else hash_checkpoint(head)}
+    if secret:
+        return entry
+
     verdict = progress.verdicts.get(party)
-    if verdict is not None and not secret:
-        entry |= {"used": verdict.used, "score": _finite_or_none(verdict.score)}
+    if verdict is not None:
+        entry["used"] = verdict.used
+        entry["score"] = _finite_or_none(verdict.score)
 
     credit = progress.credits.get(party)
-    if credit is not None and not secret:
+    if credit is not None:
         entry["credit"] = _finite_or_none(credit.value)
-
     return entry
 
 

@@ -102,7 +102,7 @@ class Joining:
         self._end = end
         self._peers = peers
         self._on_wait = on_wait
-        self._answers: dict[tuple[str, str], int] = {}
+        self._answers: dict[tuple[str, str], int] = {}  # the number of answers, by run and node
         self._closed: set[str] = set()  # the runs whose join window has closed
         self._dry_runs: dict[str, asyncio.Future[Ending | None]] = {}
 
@@ -123,19 +123,7 @@ class Joining:
         if max(len(name), len(request.data)) > MAX_NAME_LENGTH:
             raise ConfigError(f"run and dataset names must be at most {MAX_NAME_LENGTH} characters")
 
-        offer = Offer(
-            run="0" * 16,
-            attempt=1,
-            name=name,
-            plan=plan.plan,
-            digest=plan.summary.digest,
-            submitter=submitter_name(*owner),
-            data=request.data,
-            roles={},
-            hosts={},
-            certificates={},
-            seconds=0.0,
-        )
+        offer = _make_common_offer("0" * 16, 1, name, owner, plan, request)  # a placeholder ID of the real size
         rosters = RosterBuilder(plan, hosts)
         certificates = self._certificates(hosts)
         for machine in rosters.representatives():
@@ -166,56 +154,45 @@ class Joining:
 
     def send_offers(self, record: Record) -> None:
         """Send an offer to the machines of a run's parties."""
+        run = record.run
         plan = record.described
-        seats = self._table.seats(record.run)
         request = request_of(record)
-        self._table.set(record.run, status="joining", started=self._run_events.clock())
+        hosts = {seat.party: seat.host for seat in self._table.seats(run)}
+
+        self._table.set(run, status="joining", started=self._run_events.clock())
         if versions.began_under_old_rules(plan):  # this attempt uses the current rules, so a restart must not end it
             plan = replace(plan, summary=replace(plan.summary, min_protocol=versions.required_protocol(plan)))
-            self._table.set(record.run, described=encode(plan))
+            self._table.set(run, described=encode(plan))
+        self._journal.rewind(run)
+        self._run_events.record(run, events.Inviting())
 
-        self._journal.rewind(record.run)
-        self._run_events.record(record.run, events.Inviting())
-        hosts = {seat.party: seat.host for seat in seats}
-        machines = dict.fromkeys(hosts.values())
-        offer = Offer(
-            run=record.run,
-            attempt=record.attempt,
-            name=record.name,
-            plan=plan.plan,
-            digest=plan.summary.digest,
-            submitter=submitter_name(*record.owner),
-            data=request.data,
-            roles={},
-            hosts={},
-            certificates={},
-            seconds=self._window(record),
-            others={},
-            inputs=plan.earlier,
-        )
+        window = self._window(record)
+        offer = _make_common_offer(run, record.attempt, record.name, record.owner, plan, request)
+        offer = replace(offer, seconds=window, inputs=plan.earlier)
         rosters = RosterBuilder(plan, hosts)
-
         certificates = self._certificates(hosts)
         lineage = plan.file_lineage
-        bundle = self._run_events.bundles.read(record.run)
+        bundle = self._run_events.bundles.read(run)
+
+        machines = dict.fromkeys(hosts.values())
         for machine in machines:
             member = self._members.get(machine)
             if machine == HUB:
-                self._table.set_answer(record.run, HUB, "accepted", "")
+                self._table.set_answer(run, HUB, "accepted", "")
             elif member is None or member.revoked is not None:
-                self._table.set_answer(record.run, machine, "refused", "it was revoked")
+                self._table.set_answer(run, machine, "refused", "it was revoked")
             elif self._check_version(record, machine):
-                roster = rosters.build(machine)
                 machine_offer = replace(offer, data=resolve_dataset(machine, plan, request, hosts))
                 peer_certificates = {name: pem for name, pem in certificates.items() if name != machine}
-                machine_offer = _restrict_offer(machine_offer, plan, hosts, roster, peer_certificates)
+                machine_offer = _restrict_offer(machine_offer, plan, hosts, rosters.build(machine), peer_certificates)
                 self._run_events.send(machine, self._extend(machine_offer, lineage, bundle, machine))
 
-        self._announce_wait(
-            record, [machine for machine in machines if machine != HUB and not self._connected(machine)]
-        )
-        self._run_events.schedule(record.run, self._window(record), self._decide)
-        self._decide_if_ready(record.run)
+        offline = tuple(machine for machine in machines if machine != HUB and not self._connected(machine))
+        if offline:
+            self._run_events.record(run, events.AwaitingOffline(offline, window))
+
+        self._run_events.schedule(run, window, self._decide)
+        self._decide_if_ready(run)
 
     def _extend(self, offer: Offer, lineage: dict[str, str], bundle: bytes, node: str) -> Offer:
         """Add the code bundle, and the model files' lineage if the node can decode it; otherwise their origin is unknown."""
@@ -240,8 +217,7 @@ class Joining:
         peer = self._peers.get(node)
         reason = "" if peer is None else versions.explain_outdated(record.described, peer, node, "the hub")
         if reason and self._connected(node):
-            self._table.set_answer(record.run, node, "refused", reason)
-            self._run_events.record(record.run, events.Answered(node, "refused", reason), party=node)
+            self._refuse_for(record, node, reason)
             return False
 
         if reason:
@@ -249,10 +225,10 @@ class Joining:
 
         return True
 
-    def _announce_wait(self, record: Record, offline: list[str]) -> None:
-        """Record an event listing the offline machines that the run is waiting for."""
-        if offline:
-            self._run_events.record(record.run, events.AwaitingOffline(tuple(offline), self._window(record)))
+    def _refuse_for(self, record: Record, node: str, reason: str) -> None:
+        """Record a refusal on behalf of a node."""
+        self._table.set_answer(record.run, node, "refused", reason)
+        self._run_events.record(record.run, events.Answered(node, "refused", reason), party=node)
 
     def recover(self, record: Record) -> None:
         """Resume a run's join window after a hub restart."""
@@ -262,9 +238,11 @@ class Joining:
             self._table.set(record.run, started=now)
             elapsed = 0.0
 
-        infeasible = self._is_infeasible(record, self._table.seats(record.run))
-        remaining = 0.0 if infeasible else max(0.0, self._window(record) - elapsed)
-        self._run_events.schedule(record.run, remaining, self._give_up if infeasible else self._decide)
+        if self._is_infeasible(record, self._table.seats(record.run)):
+            self._run_events.schedule(record.run, 0.0, self._give_up)
+        else:
+            remaining = max(0.0, self._window(record) - elapsed)
+            self._run_events.schedule(record.run, remaining, self._decide)
 
     def receive(self, record: Record, node: str, answer: Answer) -> None:
         """Apply a node's answer to an offer. The run may have started already.
@@ -275,13 +253,15 @@ class Joining:
         if answer.verdict not in ("accepted", "refused", "pending"):
             raise MessageRefused(f"invalid verdict {answer.verdict!r}")
 
-        self._answers[record.run, node] = count = self._answers.get((record.run, node), 0) + 1
-        if count > MAX_ANSWERS:
+        n_answers = self._answers.get((record.run, node), 0) + 1
+        self._answers[record.run, node] = n_answers
+        if n_answers > MAX_ANSWERS:
             raise MessageRefused("too many answers to this offer")
 
         seat = next(seat for seat in self._table.seats(record.run) if seat.host == node)
         if record.status != "joining":
-            if answer.verdict == "accepted" and record.status == "running" and seat.answer != "accepted":
+            accepted_too_late = answer.verdict == "accepted" and seat.answer != "accepted"
+            if accepted_too_late and record.status == "running":
                 self._exclude(record, node)
             return
 
@@ -312,8 +292,7 @@ class Joining:
 
     def node_lost_state(self, record: Record, node: str, cause: str) -> None:
         """Treat a node that has lost its offer, or cannot accept it, as having refused."""
-        self._table.set_answer(record.run, node, "refused", cause)
-        self._run_events.record(record.run, events.Answered(node, "refused", cause), party=node)
+        self._refuse_for(record, node, cause)
         self._decide_if_ready(record.run)
 
     def reconsider(self, node: str = "") -> None:
@@ -330,45 +309,55 @@ class Joining:
         """Return whether a joining run cannot start before an owner approves it, or brings a node back online."""
         seats = self._table.seats(record.run)
         blocked = {seat.party for seat in seats if needs_person(seat, self._connected)}
-        if not blocked or record.run not in self._closed:
-            return bool(blocked)
+        if not blocked:
+            return False
+        if record.run not in self._closed:
+            return True  # while its window is open, a run waits for all parties
 
-        willing = [seat for seat in seats if seat.answer in ("accepted", "pending")]
-        return not self._suffices(record, [seat for seat in willing if seat.party not in blocked])
+        unblocked = [seat for seat in seats if seat.answer in ("accepted", "pending") and seat.party not in blocked]
+        return not self._suffices(record, unblocked)
 
     def _suffices(self, record: Record, seats: Collection[Seat]) -> bool:
         """Return whether a run may start with these of its parties."""
         plan = record.described
         parties = {seat.party for seat in seats}
-        invited = [seat.party for seat in self._table.seats(record.run)]
-        clients = {party for party in invited if plan.is_one_of_several(party)}
-        has_singletons = parties >= set(invited) - clients
+        invited = {seat.party for seat in self._table.seats(record.run)}
 
-        return has_singletons and len(parties & clients) >= (request_of(record).least or len(clients))
+        # Every single-party role is required, such as the server. Of the clients, `min_parties` are, or else all.
+        clients = {party for party in invited if plan.is_one_of_several(party)}
+        singletons = invited - clients
+        min_clients = request_of(record).least or len(clients)
+        return singletons <= parties and len(parties & clients) >= min_clients
 
     def _share_slots(self, record: Record) -> None:
         """Put a run's nodes on standby while it waits for a person, call them up afterwards, and break deadlocks."""
         seats = self._table.seats(record.run)
         if self.waits_for_person(record):
-            self._set_standby(record, find_held(seats), True)
+            self._set_standby(record, find_held(seats), waiting=True)
             return
 
-        on_standby = {seat.host for seat in seats if is_on_standby(seat)}
-        self._set_standby(record, set(filter(self._connected, on_standby)), False)
-        if not find_busy(seats):
-            return
+        ready = {seat.host for seat in seats if is_on_standby(seat) and self._connected(seat.host)}
+        self._set_standby(record, ready, waiting=False)
+        if find_busy(seats):
+            self._break_deadlocks()
 
-        wanted = set[str]()
-        for other in sorted(self._table.all(("joining",)), key=lambda joining: joining.started or 0.0):
-            other_seats = self._table.seats(other.run)
-            busy = find_busy(other_seats)
-            if busy and not self.waits_for_person(other):
-                contested = find_held(other_seats) & wanted
-                self._set_standby(other, contested, True)
-                self._set_standby(other, contested, False)  # it queues behind the older run
-                wanted |= busy
+    def _break_deadlocks(self) -> None:
+        """Make each run that waits for a busy node give up the nodes for which an older run waits (wound-wait)."""
+        wanted_by_older = set[str]()
+        oldest_first = sorted(self._table.all(("joining",)), key=lambda record: record.started or 0.0)
+        for record in oldest_first:
+            seats = self._table.seats(record.run)
+            busy = find_busy(seats)
+            if not busy or self.waits_for_person(record):
+                continue
 
-    def _set_standby(self, record: Record, nodes: Collection[str], waiting: bool) -> None:
+            # A node that is put on standby and called up at once queues this run behind the older one.
+            contested = find_held(seats) & wanted_by_older
+            self._set_standby(record, contested, waiting=True)
+            self._set_standby(record, contested, waiting=False)
+            wanted_by_older |= busy
+
+    def _set_standby(self, record: Record, nodes: Collection[str], *, waiting: bool) -> None:
         code = OnStandby() if waiting else CalledUp()
         for node in nodes:
             if node in self._peers and self._peers[node].protocol >= 2:  # a node of 0.2.0 keeps its reservations
@@ -381,15 +370,17 @@ class Joining:
         record = self._run_events.get(run)
         seats = self._table.seats(run)
         expired = record.started is not None and self._run_events.clock() >= record.started + self._window(record)
-        if expired or run in self._closed or all(seat.answer in ("accepted", "refused") for seat in seats):
+        all_decided = all(seat.answer in ("accepted", "refused") for seat in seats)
+        awaits_first_answer = any(not seat.answer and self._connected(seat.host) for seat in seats)
+
+        if expired or run in self._closed or all_decided:
             self._decide(run)
-        elif self._is_infeasible(record, seats):
-            if all(seat.answer or not self._connected(seat.host) for seat in seats):
-                self._give_up(run)
-            else:
-                self._run_events.schedule(run, REFUSAL_GRACE, self._give_up)
-        else:
+        elif not self._is_infeasible(record, seats):
             self._share_slots(record)
+        elif awaits_first_answer:
+            self._run_events.schedule(run, REFUSAL_GRACE, self._give_up)
+        else:
+            self._give_up(run)
 
     def _is_infeasible(self, record: Record, seats: list[Seat]) -> bool:
         """Return whether the refusals so far prevent the run from starting, whatever the remaining answers are."""
@@ -398,12 +389,12 @@ class Joining:
             return False
 
         plan = record.described
-        n_clients = sum(plan.is_one_of_several(seat.party) for seat in seats)
-        n_refused_clients = sum(plan.is_one_of_several(seat.party) for seat in refused)
+        if not all(plan.is_one_of_several(seat.party) for seat in refused):
+            return True  # a single-party role has refused
 
-        return n_refused_clients < len(refused) or n_clients - n_refused_clients < (
-            request_of(record).least or n_clients
-        )
+        n_clients = sum(plan.is_one_of_several(seat.party) for seat in seats)
+        min_clients = request_of(record).least or n_clients
+        return n_clients - len(refused) < min_clients
 
     def _decide(self, run: str) -> None:
         """Start the run, wait for approvals, or fail it, once the window has closed or all parties have answered."""
@@ -411,7 +402,6 @@ class Joining:
         if record is None or record.status != "joining":
             return
 
-        plan = record.described
         now = self._run_events.clock()
         self._closed.add(run)
         if not self._list_called_up(run):  # otherwise a further answer follows, and the comparison is costly
@@ -426,22 +416,35 @@ class Joining:
         self._share_slots(record)
         seats = self._table.seats(run)
         held = [seat for seat in seats if is_held(seat)]
-        start_time = record.started or now
-        if start_time > now:  # the clock was set back
-            start_time = now
-            self._table.set(run, started=now)
+        remaining = self._measure_approval_time(record, now)
 
-        remaining = start_time + max(self._limits.approval_timeout, self._window(record)) - now
         if self._suffices(record, held) and not self._list_called_up(run):
-            # A run that waited for a person gave up its slot at the hub; the end of another run triggers a new decision.
-            has_slot = len(self._table.all(("running",))) < self._limits.max_concurrent_runs
-            if has_slot and (not plan.files or self._is_dry_run_done(record, held)):
-                self._start(record, held)
+            self._start_if_possible(record, held)
         elif remaining > 0:
             self._run_events.schedule(run, remaining, self._decide)
         else:
-            missing = [s for s in seats if not is_held(s) and not (is_on_standby(s) and self._connected(s.host))]
-            self._end(run, explain_missing(record, seats, missing))
+            self._end(run, explain_missing(record, seats, [seat for seat in seats if not self._is_willing(seat)]))
+
+    def _measure_approval_time(self, record: Record, now: float) -> float:
+        """Return the seconds for which a run may still wait for pending nodes."""
+        start_time = record.started or now
+        if start_time > now:  # the clock was set back
+            start_time = now
+            self._table.set(record.run, started=now)
+        return start_time + max(self._limits.approval_timeout, self._window(record)) - now
+
+    def _start_if_possible(self, record: Record, seats: list[Seat]) -> None:
+        """Start a run that has enough parties, unless it must wait for a slot at the hub or for its dry run."""
+        # A run that waited for a person gave up its slot at the hub; the end of another run triggers a new decision.
+        has_slot = len(self._table.all(("running",))) < self._limits.max_concurrent_runs
+        if not has_slot:
+            return
+        if not record.described.files or self._is_dry_run_done(record, seats):
+            self._start(record, seats)
+
+    def _is_willing(self, seat: Seat) -> bool:
+        """Return whether a seat's machine holds a slot for the run, or is on standby and could be called up."""
+        return is_held(seat) or (is_on_standby(seat) and self._connected(seat.host))
 
     def _list_called_up(self, run: str) -> list[Seat]:
         """Return the seats whose nodes are about to renew their acceptance."""
@@ -468,7 +471,7 @@ class Joining:
         accepted = [seat for seat in self._table.seats(record.run) if seat.answer == "accepted"]
         shapes = [seat.shape for seat in accepted if seat.shape is not None]
 
-        distinct = [shape for shape, _ in Counter(shapes).most_common()]
+        distinct = [shape for shape, _ in Counter(shapes).most_common()]  # the most common one comes first
         earlier = self._find_earlier_shape(record)
         errors = dict[DataShape | None, str]()
         for shape in distinct:
@@ -491,7 +494,8 @@ class Joining:
         earlier = self._table.get(record.described.inputs.get("model", ""))
         if earlier is None:
             return None
-        return shape_of(earlier.described, (s for s in self._table.seats(earlier.run) if s.answer == "accepted"))
+        accepted = [seat for seat in self._table.seats(earlier.run) if seat.answer == "accepted"]
+        return shape_of(earlier.described, accepted)
 
     def _is_dry_run_done(self, record: Record, seats: list[Seat]) -> bool:
         """Return whether the dry run with the input model has finished. Start it if needed; it triggers a new decision.
@@ -500,7 +504,8 @@ class Joining:
         started yet.
         """
         if record.run not in self._dry_runs:
-            rehearsal = self._dry_runs[record.run] = asyncio.ensure_future(self._rehearse(record, seats))
+            rehearsal = asyncio.ensure_future(self._rehearse(record, seats))
+            self._dry_runs[record.run] = rehearsal
             rehearsal.add_done_callback(lambda done: self._on_dry_run_done(record.run, done))
         return self._dry_runs[record.run].done()
 
@@ -526,23 +531,35 @@ class Joining:
             if seat.answer == "accepted":
                 self._table.set_answer(run, seat.host, "", "it was offline when the run started")
 
-        parties = sum(plan.roles[plan.role_of(seat.party)].owns for seat in seats)
+        n_data_owners = sum(plan.roles[plan.role_of(seat.party)].owns for seat in seats)
         self._table.set(run, status="running", started=self._run_events.clock())
-        self._run_events.record(run, events.Started(parties))
+        self._run_events.record(run, events.Started(n_data_owners))
         if late:
             self._run_events.record(run, events.StartedWithout(run, tuple(seat.host for seat in late)))
 
+        starts = self._build_starts(record, seats)
+        for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):
+            if machine in starts:
+                self._run_events.send(machine, starts[machine])
+            elif machine != HUB:
+                self._exclude(record, machine)
+
+        self._begin(self._run_events.get(run))
+
+    def _build_starts(self, record: Record, seats: list[Seat]) -> dict[str, Start]:
+        """Return the ``Start`` message for each node that takes part."""
+        plan = record.described
         hosts = {seat.party: seat.host for seat in seats}
         addresses = {seat.host: seat.address for seat in seats if seat.address}
         epochs = {machine: self._run_events.epoch(machine) for machine in set(hosts.values()) - {HUB}}
-
-        plan, rosters = record.described, RosterBuilder(record.described, hosts)
+        rosters = RosterBuilder(plan, hosts)
         shape = shape_of(plan, seats)
-        starts: dict[str, Start] = {}
+
+        starts = {}
         for machine in epochs:
             roster = rosters.build(machine)
             starts[machine] = Start(
-                run=run,
+                run=record.run,
                 attempt=record.attempt,
                 roles=plan.by_role(roster.parties),
                 addresses={name: addresses[name] for name in roster.machines | {machine} if name in addresses},
@@ -552,21 +569,16 @@ class Joining:
             )
 
         # Both ends must use the same route, so if any address list is too large, relay everything through the hub.
-        direct = all(len(encode(start)) <= MAX_OFFER_BYTES // 2 for start in starts.values())
-        for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):
-            if machine in starts:
-                start = starts[machine]
-                self._run_events.send(machine, start if direct else replace(start, addresses={}))
-            elif machine != HUB:
-                self._exclude(record, machine)
-
-        self._begin(self._run_events.get(run))
+        if any(len(encode(start)) > MAX_OFFER_BYTES // 2 for start in starts.values()):
+            return {machine: replace(start, addresses={}) for machine, start in starts.items()}
+        return starts
 
     def _exclude(self, record: Record, machine: str) -> None:
         cause = f"the run started without this party; {events.explain_late_join(record.run)}"
         self._run_events.send(machine, End(record.run, record.attempt, "left out", cause))
 
     def _window(self, record: Record) -> float:
+        """Return the length of a run's join window, in seconds."""
         return request_of(record).seconds or self._limits.join_timeout
 
     def _certificates(self, hosts: Mapping[str, str]) -> dict[str, str]:
@@ -574,6 +586,25 @@ class Joining:
         members = [self._members.get(name) for name in dict.fromkeys(hosts.values())]
         certificates = {member.name: member.certificate.decode() for member in members if member is not None}
         return {**certificates, HUB: self._certificate().decode()}
+
+
+def _make_common_offer(
+    run: str, attempt: int, name: str, owner: tuple[str, str], plan: Described, request: Submit
+) -> Offer:
+    """Return the part of an offer that is the same for every machine; :func:`_restrict_offer` adds the rest."""
+    return Offer(
+        run=run,
+        attempt=attempt,
+        name=name,
+        plan=plan.plan,
+        digest=plan.summary.digest,
+        submitter=submitter_name(*owner),
+        data=request.data,
+        roles={},
+        hosts={},
+        certificates={},
+        seconds=0.0,
+    )
 
 
 def _restrict_offer(

@@ -46,7 +46,9 @@ class Access:
     @staticmethod
     def of(kind: str, name: str, model: Resource) -> Access:
         """Return the rights of an identity, given the authorization object of the run's model."""
-        return Access(may(kind, name, "fetch", model), may(kind, name, "resume", Resource("run", model.owner)))
+        may_fetch = may(kind, name, "fetch", model)
+        may_resume = may(kind, name, "resume", Resource("run", model.owner))
+        return Access(result=may_fetch, controls=may_resume)
 
     def covers(self, holds: str) -> bool:
         """Return whether the member may fetch this kind of result."""
@@ -75,13 +77,16 @@ def list_results(record: Record, seats: Iterable[Seat], access: Access) -> Resul
 
     results = []
     for name, role in plan.roles.items():
-        if role.holds is not UNSET and name in hosts:
-            data = request.roles.get(name, RolePlacement()).data or request.data or plan.name
-            fetchable = bool(role.holds) and HUB in hosts[name] and access.covers(role.holds)
-            shown = data if role.owns and access.controls else ""
-            results.append(
-                RoleResult(role=name, hosts=tuple(hosts[name]), data=shown, holds=role.holds, fetchable=fetchable)
-            )
+        if role.holds is UNSET or name not in hosts:  # a plan that 0.2.0 described does not say what its roles keep
+            continue
+
+        dataset = ""
+        if role.owns and access.controls:
+            dataset = request.roles.get(name, RolePlacement()).data or request.data or plan.name
+        fetchable = bool(role.holds) and HUB in hosts[name] and access.covers(role.holds)
+        results.append(
+            RoleResult(role=name, hosts=tuple(hosts[name]), data=dataset, holds=role.holds, fetchable=fetchable)
+        )
 
     return ResultList(tuple(results))
 
@@ -114,58 +119,41 @@ def write_run(
     folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     files = RunFolder(folder, spelling="canonical")  # the caller may run an older release
     result = _load_result(record, spool)
-    params = result.params
     if result.answer:
         rounds = list(rounds)  # they are written twice
+    files.begin(_build_run_info(record, view, result, shape))
 
-    plan = record.described
-    members = _list_members(plan, view)
-    files.begin(
-        RunInfo(
-            name=record.name,
-            plan=plan.plan,
-            digest=view.digest,
-            rounds=view.rounds,
-            parties=sum(not reason for reason in members.values()),
-            parameters=params.size if params is not None else 0,
-            first_round=0,
-            settings={"run": record.run, "owner": view.owner},
-            statement=plan.statement,
-            members=dict(islice(members.items(), MAX_MEMBERS)),
-            virtual=False,
-            began=record.started or record.created,
-            inputs=plan.inputs,
-            signature={} if shape is None else _describe_signature(plan, shape),
-        )
-    )
     timeline = Timeline()
     last_metrics = dict[str, float]()
-    for round_record in filter(None, map(timeline.add, rounds)):
-        files.round(round_record)
-        last_metrics = dict(round_record.metrics)
+    for event in rounds:
+        round_record = timeline.add(event)
+        if round_record is not None:
+            files.round(round_record)
+            last_metrics = dict(round_record.metrics)
 
     central = msgspec.json.decode(result.classification, type=Classification) if result.classification else None
     pooled = None if timeline.counted is None else read_pooled(timeline.counted)
     files.annotate(describe_deployment(record, view, timeline) | select_results(last_metrics, central, pooled))
-    if params is not None:
-        files.write_model(params, unshared=result.get_unshared())
+
+    if result.params is not None:
+        files.write_model(result.params, unshared=result.get_unshared())
     if result.best is not None:
         files.write_model(result.best, best=True, unshared=result.get_unshared(best=True))
 
     if record.status in _STATUS:
-        files.end(
-            RunEnd(
-                _STATUS[record.status],
-                record.cause,
-                timeline.measure_seconds(record.ended),
-                _traffic_by_class(plan, traffic),
-                remedy=record.remedy,
-                answer=result.answer or {},
-            )
+        end = RunEnd(
+            status=_STATUS[record.status],
+            cause=record.cause,
+            seconds=timeline.measure_seconds(record.ended),
+            traffic=_traffic_by_class(record.described, traffic),
+            remedy=record.remedy,
+            answer=result.answer or {},
         )
+        files.end(end)
     else:
         files.write_report()
 
+    # The status and the report contain the answer, so members who may not fetch it get a copy without it.
     if result.answer:
         write_run(
             folder=folder / _WITHOUT_RESULT,
@@ -180,15 +168,44 @@ def write_run(
     return folder
 
 
+def _build_run_info(record: Record, view: RunView, result: Result, shape: DataShape | None) -> RunInfo:
+    plan = record.described
+    members = _list_members(plan, view)
+    taking_part = [party for party, reason in members.items() if not reason]
+
+    return RunInfo(
+        name=record.name,
+        plan=plan.plan,
+        digest=view.digest,
+        rounds=view.rounds,
+        parties=len(taking_part),
+        parameters=0 if result.params is None else result.params.size,
+        first_round=0,
+        settings={"run": record.run, "owner": view.owner},
+        statement=plan.statement,
+        members=dict(islice(members.items(), MAX_MEMBERS)),
+        virtual=False,
+        began=record.started or record.created,
+        inputs=plan.inputs,
+        signature={} if shape is None else _describe_signature(plan, shape),
+    )
+
+
 def _list_members(plan: Described, view: RunView) -> dict[str, str]:
     """Return each data-owning party with its exclusion reason; empty if it takes part."""
-    owners = [seat for seat in view.participants if plan.roles[plan.role_of(seat.party)].owns]
-    return {
-        seat.party: ""
-        if seat.answer == "accepted"
-        else ": ".join(filter(None, (seat.answer or "no answer", seat.reason)))
-        for seat in owners
-    }
+    members = {}
+    for seat in view.participants:
+        if not plan.roles[plan.role_of(seat.party)].owns:
+            continue
+
+        answer = seat.answer or "no answer"
+        if answer == "accepted":
+            members[seat.party] = ""
+        elif seat.reason:
+            members[seat.party] = f"{answer}: {seat.reason}"
+        else:
+            members[seat.party] = answer
+    return members
 
 
 def _describe_signature(plan: Described, shape: DataShape) -> dict[str, Any]:
@@ -219,11 +236,8 @@ def _traffic_by_class(plan: Described, traffic: Mapping[str, tuple[int, int]]) -
     if plan.summary.secret:
         return {}
 
-    names = (
-        {}
-        if plan.statement is None
-        else {disclosure.tag: disclosure.message for disclosure in plan.statement.disclosures}
-    )
+    disclosures = () if plan.statement is None else plan.statement.disclosures
+    names = {disclosure.tag: disclosure.message for disclosure in disclosures}
     return {
         names.get(tag, tag or "sealed"): {"messages": messages, "bytes": size}
         for tag, (messages, size) in traffic.items()
@@ -234,9 +248,8 @@ def _load_result(record: Record, spool: Spool) -> Result:
     if record.result is None:
         return Result(None)
 
-    inline = record.result.inline
-    if inline is None:
-        spool.verify(record.result.blob)
+    if record.result.inline is not None:
+        return decode(record.result.inline, Result)
 
-    frame = inline if inline is not None else memoryview(spool.map(record.result.blob))
-    return decode(frame, Result)
+    spool.verify(record.result.blob)
+    return decode(memoryview(spool.map(record.result.blob)), Result)

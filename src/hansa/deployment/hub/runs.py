@@ -83,15 +83,15 @@ class Runs:
             self.run_events, mailbox, settings, connected, metrics, rounds, self._end, peers=self.peers
         )
         self.joining = Joining(
-            self.run_events,
-            journal,
-            members,
-            settings.limits,
-            certificate,
-            connected,
-            self.running.rehearse,
-            self.running.begin,
-            self._end,
+            run_events=self.run_events,
+            journal=journal,
+            members=members,
+            limits=settings.limits,
+            certificate=certificate,
+            connected=connected,
+            rehearse=self.running.rehearse,
+            begin=self.running.begin,
+            end=self._end,
             peers=self.peers,
             on_wait=self._begin_next,
         )
@@ -104,7 +104,7 @@ class Runs:
         self._policy = settings.policy
         self._connected = connected
         self._metrics = metrics
-        self._submitting: Counter[tuple[str, str]] = Counter()
+        self._submitting: Counter[tuple[str, str]] = Counter()  # by owner, the submissions that are not runs yet
         self._submit_locks: dict[tuple[str, str], asyncio.Lock] = {}
         self._announced_waits: dict[str, str] = {}
         self.on_end: Callable[[str], None] | None = None
@@ -143,27 +143,30 @@ class Runs:
                     raise ConfigError(
                         "the plan has an input model file or a code bundle, which must be uploaded with it; submit it with: hansa submit"
                     )
-                self._place(owner, plan, request, {})  # validate before accepting a large upload
+                self._place(owner, plan, request, lineage={})  # validate before accepting a large upload
                 bundle, uploads = await files.receive(plan.bundle, plan.files)
         finally:
             self._submitting[owner] -= 1
 
         try:
-            member = self._members.get(owner[1])
+            kind, name = owner
+            member = self._members.get(name)
             if member is not None and member.revoked is not None:
-                raise NotAuthorized(f"{owner[0]} '{owner[1]}' was revoked while its plan was read")
-            recorded = {} if files is None else files.read_lineage(uploads)
-            return self._add(
-                owner, plan, request, events.Queued("submitted", by=" ".join(owner)), uploads, recorded, bundle
-            )
+                raise NotAuthorized(f"{kind} '{name}' was revoked while its plan was read")
+
+            lineage = {} if files is None else files.read_lineage(uploads)
+            event = events.Queued("submitted", by=f"{kind} {name}")
+            return self._add(owner, plan, request, event, uploads=uploads, lineage=lineage, bundle=bundle)
         finally:
             if files is not None:
                 files.release(uploads)
 
     def _place(
-        self, owner: tuple[str, str], plan: Described, request: Submit, recorded: Mapping[str, str]
+        self, owner: tuple[str, str], plan: Described, request: Submit, lineage: Mapping[str, str]
     ) -> tuple[Described, dict[str, str]]:
         """Return the plan with its parties and inputs resolved, and the machine of each party.
+
+        ``lineage`` has the ancestors that each input model file records.
 
         Raises:
             ConfigError: the plan cannot run as requested.
@@ -171,18 +174,21 @@ class Runs:
         nodes = [member.name for member in self._members.all() if member.kind == "node" and member.revoked is None]
         placed = place(plan, request, nodes)
         plan = replace(plan, cast=placed.roles, inputs=self._inputs(owner, plan))
-        hosts = placed.hosts
-        parents = filter(None, map(self.table.get, plan.earlier.values()))
-        earlier = {parent.run: (parent.described, request_of(parent).data) for parent in parents}
 
-        plan = plan.with_lineage(request.data, earlier, recorded)
-        if HUB in hosts.values():
-            self._policy.require_listed(
-                set(plan.summary.code) - set(plan.files.values())
-            )  # input files are approved by the data owners
+        parents = {}
+        for run in plan.earlier.values():
+            parent = self.table.get(run)
+            if parent is not None:
+                parents[run] = (parent.described, request_of(parent).data)
+        plan = plan.with_lineage(request.data, parents, lineage)
 
-        require_enough(plan, request, [party for party in hosts if plan.is_one_of_several(party)])
-        return plan, hosts
+        if HUB in placed.hosts.values():
+            # Input model files need no entry in the hub's allowlist, because the data owners approve them.
+            self._policy.require_listed(set(plan.summary.code) - set(plan.files.values()))
+
+        clients = [party for party in placed.hosts if plan.is_one_of_several(party)]
+        require_enough(plan, request, clients)
+        return plan, placed.hosts
 
     def _add(
         self,
@@ -190,15 +196,18 @@ class Runs:
         plan: Described,
         request: Submit,
         event: events.Queued,
+        *,
         uploads: Mapping[str, Body],
-        recorded: Mapping[str, str],
+        lineage: Mapping[str, str],
         bundle: bytes,
     ) -> str:
-        plan, hosts = self._place(owner, plan, request, recorded)
+        """Validate a run, store it with its parties and files, queue it, and return its ID."""
+        plan, hosts = self._place(owner, plan, request, lineage)
         self._require_capacity(owner)  # the owner may have submitted others meanwhile
         run = secrets.token_hex(8)
         name = request.name or plan.name or run
         self.joining.require_sendable(name, owner, plan, request, hosts, bundle)
+
         self.table.add(run, name, owner, plan, encode(request), self.run_events.clock())
         if bundle:
             self.run_events.bundles.add(run, bundle)
@@ -222,12 +231,8 @@ class Runs:
         """
         inputs = plan.files
         for name, reference in plan.earlier.items():
-            matches = (
-                record
-                for record in self.table.all(("completed",))
-                if record.owner == owner and reference in (record.run, record.name)
-            )
-            runs = [record.run for record in matches]
+            completed = [record for record in self.table.all(("completed",)) if record.owner == owner]
+            runs = [record.run for record in completed if reference in (record.run, record.name)]
             if not runs:
                 raise ConfigError(
                     f"[inputs] {name}: you have no completed run named {reference!r}; see: hansa runs --all"
@@ -264,21 +269,7 @@ class Runs:
 
         self._require_capacity(record.owner)
         if record.anew:
-            files = {name: self._journal.given(run, name) for name in record.described.files}
-            uploads = {name: file[1] for name, file in files.items() if file is not None}
-            event = events.Queued("restarted", by=who, earlier_run=run)
-            new_run = self._add(
-                record.owner,
-                record.described,
-                request_of(record),
-                event,
-                uploads,
-                record.described.file_lineage,
-                self.run_events.bundles.read(run),
-            )
-            self.table.set(run, remedy=f"it was restarted as run {new_run}")
-
-            return new_run
+            return self._restart(record, who)
 
         self.table.clear_answers(run)
         self.table.set(
@@ -295,6 +286,26 @@ class Runs:
         self._begin_next()
 
         return run
+
+    def _restart(self, record: Record, who: str) -> str:
+        """Submit a run again under a new ID, with the same files, and return that ID."""
+        uploads = {}
+        for name in record.described.files:
+            stored = self._journal.given(record.run, name)
+            if stored is not None:
+                _, uploads[name] = stored
+
+        new_run = self._add(
+            record.owner,
+            record.described,
+            request_of(record),
+            events.Queued("restarted", by=who, earlier_run=record.run),
+            uploads=uploads,
+            lineage=record.described.file_lineage,
+            bundle=self.run_events.bundles.read(record.run),
+        )
+        self.table.set(record.run, remedy=f"it was restarted as run {new_run}")
+        return new_run
 
     def require_over(self, run: str) -> Record:
         """Return a run that has ended.
@@ -373,28 +384,37 @@ class Runs:
             raise MessageRefused("this run does not exist, or this node hosts none of its parties")
         if not isinstance(message, Answer) and message.party not in node_parties:
             raise MessageRefused(f"'{message.party}' is not hosted on this node")
-        if record.status not in ACTIVE or (not isinstance(message, Report) and message.attempt != record.attempt):
-            return  # stale: the run or attempt ended while the message was in flight
+
+        # The run or the attempt may have ended while the message was in flight. A report names no attempt.
+        is_other_attempt = not isinstance(message, Report) and message.attempt != record.attempt
+        if record.status not in ACTIVE or is_other_attempt:
+            return
 
         if isinstance(message, Answer):
-            self.joining.receive(record, node, message)
-            self._announce_wait(self.run_events.get(message.run))
-            if self.run_events.get(message.run).status == "joining" and any(
-                seat.host == node and awaits_approval(seat) for seat in self.table.seats(message.run)
-            ):
-                self.on_pending(message.run, node)
+            self._receive_answer(record, node, message)
         elif self.running.seat_of(message.run, message.party):  # ignore excluded parties
             self.running.receive(record, message)
 
-    def _announce_wait(self, record: Record) -> None:
-        """Record whom a joining run waits for, once every connected node has answered and whenever that changes."""
+    def _receive_answer(self, record: Record, node: str, answer: Answer) -> None:
+        self.joining.receive(record, node, answer)
+
+        record = self.run_events.get(record.run)  # the answer may have started or ended the run
         if record.status != "joining":
             return
 
+        self._announce_wait(record)
+        if any(seat.host == node and awaits_approval(seat) for seat in self.table.seats(record.run)):
+            self.on_pending(record.run, node)
+
+    def _announce_wait(self, record: Record) -> None:
+        """Record whom a joining run waits for, once every connected node has answered and whenever that changes."""
         view = self.view(record)
         reasons = {wait.reason for wait in find_waits(view)}
+        if "checking" in reasons or reasons <= {"offline"}:  # offline nodes were announced with the offers
+            return
+
         text = describe_wait(view)
-        if reasons - {"offline"} and "checking" not in reasons and text != self._announced_waits.get(record.run):
+        if text != self._announced_waits.get(record.run):
             self._announced_waits[record.run] = text
             self.run_events.record(record.run, events.Waiting(tuple(sorted(reasons)), text))
 
@@ -435,18 +455,23 @@ class Runs:
         Call this before serving the node's stream: a node that was offline may have an offer waiting in the mailbox.
         """
         self.peers[node] = peer
-        if peer.protocol < packets.PROTOCOL:
-            for run in [record.run for record in self.table.all(ACTIVE)]:
-                record = self.run_events.get(run)
-                reason = versions.explain_outdated(record.described, peer, node, "the hub")
-                if not reason or all(seat.host != node or seat.answer == "refused" for seat in self.table.seats(run)):
-                    continue
+        if peer.protocol >= packets.PROTOCOL:
+            return
 
-                self.run_events.withdraw(node, run)
-                if record.status == "joining":
-                    self.joining.node_lost_state(record, node, reason)
-                elif record.status == "running":
-                    self.running.node_lost_state(record, node, reason)
+        # Each record is read afresh, because the end of one run can change the state of the others.
+        for run in [record.run for record in self.table.all(ACTIVE)]:
+            record = self.run_events.get(run)
+            reason = versions.explain_outdated(record.described, peer, node, "the hub")
+            if not reason:
+                continue
+            if not any(seat.host == node and seat.answer != "refused" for seat in self.table.seats(run)):
+                continue
+
+            self.run_events.withdraw(node, run)
+            if record.status == "joining":
+                self.joining.node_lost_state(record, node, reason)
+            elif record.status == "running":
+                self.running.node_lost_state(record, node, reason)
 
     def do_without_revoked(self) -> None:
         """Remove revoked nodes from the active runs, which then continue or fail."""
@@ -480,9 +505,13 @@ class Runs:
             doubtful: runs that may have lost messages in a power failure. They start a new attempt from their saved state.
         """
         self.stop_revoked()  # a hub's owner can revoke a member while the hub is down
-        active = self.table.all(ACTIVE)
-        restarts = {record.run: ending for record in active if (ending := _needs_restart(record, doubtful))}
-        for record in [record for record in active if record.run not in restarts]:
+
+        restarts: dict[str, Ending] = {}
+        for record in self.table.all(ACTIVE):
+            ending = _needs_restart(record, doubtful)
+            if ending is not None:
+                restarts[record.run] = ending
+                continue
             self.run_events.log.info("run recovered", run=record.run, status=record.status)
             if record.status == "joining":
                 self.joining.recover(record)
@@ -516,8 +545,10 @@ class Runs:
             occupying = [run for run in active if run.status == "running" or not self.joining.waits_for_person(run)]
             if len(occupying) >= self._max_active:
                 break
-            owners = [record.owner for record in occupying]
-            self.joining.send_offers(min(queued, key=lambda waiting: (owners.count(waiting.owner), waiting.created)))
+
+            runs_by_owner = Counter(record.owner for record in occupying)
+            next_run = min(queued, key=lambda record: (runs_by_owner[record.owner], record.created))
+            self.joining.send_offers(next_run)
         self._update_gauges()
 
     def _update_gauges(self) -> None:
@@ -526,7 +557,7 @@ class Runs:
             self._metrics.runs.set(counts.get(status, 0), status)
 
     def _end(self, run: str, ending: Ending, *, final: bool = True) -> None:
-        """Move a run from any state to a terminal one."""
+        """Move a run from any state to a terminal one. The end is not ``final`` if the hub resumes the run at once."""
         record = self.run_events.get(run)
         self.run_events.unschedule(run)
         self.running.end(run)
@@ -547,33 +578,41 @@ class Runs:
             ended=self.run_events.clock(),
         )
 
-        statement = self.run_events.get(run).described.statement
-        if ending.status == "completed" and statement is not None:
-            for line in statement.summarize():
-                self.run_events.record(run, events.Guarantee(line))
-
-        ended = events.Ended(ending.status, ending.cause, name_party(self.view(record), ending.party), ending.round)
-        self.run_events.record(run, ended, party=ending.party)
-        if ending.status == "failed":
-            self._metrics.failures.add(ending.kind)
+        self._record_end(record, ending)
         if final:
             self.on_finish(run)
 
         self._mailbox.drop(run)
         if self.on_end is not None:
             self.on_end(run)
-
         self._mailbox.end_run(run)
-        for machine in dict.fromkeys(seat.host for seat in self.table.seats(run)):
-            if machine != HUB:
-                self.run_events.withdraw(machine, run)
-                # Truncate the cause: it may quote many parties, and an oversized control message is rejected.
-                self.run_events.send(machine, End(run, record.attempt, ending.status, packets.sentence(ending.cause)))
+        self._notify_nodes(record, ending)
 
         if record.status == "running":
             self.joining.reconsider()
 
         self._begin_next()
+
+    def _record_end(self, record: Record, ending: Ending) -> None:
+        """Record a run's last events: the privacy guarantees if it completed, and how it ended."""
+        statement = record.described.statement
+        if ending.status == "completed" and statement is not None:
+            for line in statement.summarize():
+                self.run_events.record(record.run, events.Guarantee(line))
+
+        ended = events.Ended(ending.status, ending.cause, name_party(self.view(record), ending.party), ending.round)
+        self.run_events.record(record.run, ended, party=ending.party)
+        if ending.status == "failed":
+            self._metrics.failures.add(ending.kind)
+
+    def _notify_nodes(self, record: Record, ending: Ending) -> None:
+        """Tell every invited node that the run has ended, in place of any offer or start that it has not received."""
+        # The cause may quote many parties, and an oversized control message is rejected.
+        end = End(record.run, record.attempt, ending.status, packets.sentence(ending.cause))
+        for machine in dict.fromkeys(seat.host for seat in self.table.seats(record.run)):
+            if machine != HUB:
+                self.run_events.withdraw(machine, record.run)
+                self.run_events.send(machine, end)
 
 
 def _needs_restart(record: Record, doubtful: Sequence[str]) -> Ending | None:
