@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Final, final
 
 import msgspec
@@ -18,7 +18,7 @@ import msgspec
 from hansa.artifacts.round_timing import RoundClock
 from hansa.core.message import encode
 from hansa.core.patterns.progress import decode_progress
-from hansa.core.protocol import OWNER, Release, Withdraw
+from hansa.core.protocol import OWNER, Progress, Release, Withdraw
 from hansa.deployment.hub.lifecycle import causes
 from hansa.deployment.hub.lifecycle.absences import Absentees
 from hansa.deployment.hub.lifecycle.failures import Failures
@@ -29,6 +29,7 @@ from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import ACTIVE, LEFT, Mailbox, Record, Seat
+from hansa.deployment.store.tables.runs import FAILED, SUCCEEDED
 from hansa.deployment.wire import events
 from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, Report, Trouble
 from hansa.deployment.wire.versions import Peer
@@ -37,9 +38,12 @@ from hansa.errors import ConfigError, MessageError, MessageRefused, nearest
 
 LOST_AFTER: Final = 600.0
 """Seconds that a machine may be offline while the run waits for one of its programs."""
-UNASKED = 100
-ANSWERS = 16
-"""A party may send the hub's programs a fixed number of messages, plus a further number per message that it receives."""
+MAX_UNSOLICITED: Final = 100
+"""The number of messages that a party may send to the hub's programs without having received any."""
+MAX_REPLIES: Final = 16
+"""The number of further messages that it may send for each one that it receives."""
+_MAX_ROUND: Final = (1 << 53) - 1
+"""The highest round number in a report."""
 ANY_MACHINE: Final = ""
 """Sentinel machine name for a run that is waiting for any of its machines to reconnect."""
 MAX_METRICS: Final = 1000
@@ -58,7 +62,33 @@ def budget(rounds: int | None, parties: int) -> int:
     >>> budget(10, 4)
     4235264
     """
-    return 4 * MAX_PROGRESS + (rounds or 10_000) * min(MAX_PROGRESS, 2048 + 512 * parties)
+    bytes_per_round = min(MAX_PROGRESS, 2048 + 512 * parties)
+    return 4 * MAX_PROGRESS + (rounds or 10_000) * bytes_per_round
+
+
+@dataclass
+class _RunState:
+    """What the hub keeps in memory about a running run. :meth:`Running.begin` rebuilds it after a restart.
+
+    Args:
+        seats: the parties that take part, as they were when the state was built.
+        tags: the tags of the plan's message classes.
+        round_start: when the current round began, in POSIX seconds.
+        left: the parties that were revoked or have lost their state.
+        failed: those, and the parties whose programs have failed permanently.
+        round_clock: times the parties' replies; None if cohorts are secret, because the times would reveal them.
+        message_names: the name of each message class, by tag.
+        metric_names: the metrics that were reported so far.
+    """
+
+    seats: dict[str, Seat]
+    tags: frozenset[str]
+    round_start: float
+    left: set[str]
+    failed: set[str]
+    round_clock: RoundClock | None
+    message_names: dict[str, str]
+    metric_names: set[str] = field(default_factory=set)
 
 
 @final
@@ -97,16 +127,11 @@ class Running:
         self._rounds = rounds
         self._end = end
         self._peers = peers
-        self._seats: dict[str, dict[str, Seat]] = {}
-        self._round_starts: dict[str, float] = {}
+        self._states: dict[str, _RunState] = {}
+        # By run and party: its control messages and their bytes; the messages that it has received and sent.
         self._quota_used: dict[tuple[str, str], tuple[int, int]] = {}
-        self._metrics_of: dict[str, set[str]] = {}
-        self._classes: dict[str, frozenset[str]] = {}
-        self._left: dict[str, set[str]] = {}
-        self._failed: dict[str, set[str]] = {}
         self._message_counts: dict[tuple[str, str], tuple[int, int]] = {}
-        self._clocks: dict[str, RoundClock] = {}
-        self._names: dict[str, dict[str, str]] = {}
+        # By run and the awaited machine.
         self._reconnect_timers: dict[tuple[str, str], asyncio.TimerHandle] = {}
         self.absentees = Absentees(
             run_events=run_events,
@@ -122,36 +147,36 @@ class Running:
 
     def begin(self, record: Record) -> None:
         """Load a run's in-memory state, and start the hub's own programs."""
+        run = record.run
         plan = record.described
-        seats = {seat.party: seat for seat in self._table.seats(record.run) if seat.answer == "accepted"}
         now = self._run_events.clock()
-        self._seats[record.run] = seats
-        self._classes[record.run] = frozenset(plan.classes)
-        self._round_starts[record.run] = now
-
-        if not plan.summary.secret:
-            self._clocks[record.run] = RoundClock(now)
-            disclosures = () if plan.statement is None else plan.statement.disclosures
-            self._names[record.run] = {disclosure.tag: disclosure.message for disclosure in disclosures}
-
-        for party, used in self._table.sent_since(record.run, record.started or 0.0).items():
-            self._quota_used[record.run, party] = used  # a hub restart must not reset the quota
+        seats = {seat.party: seat for seat in self._list_accepted(run)}
+        disclosures = () if plan.statement is None else plan.statement.disclosures
+        state = _RunState(
+            seats=seats,
+            tags=frozenset(plan.classes),
+            round_start=now,
+            left={party for party, seat in seats.items() if seat.finished == LEFT},
+            failed={party for party, seat in seats.items() if seat.finished in (FAILED, LEFT)},
+            round_clock=None if plan.summary.secret else RoundClock(now),
+            message_names={disclosure.tag: disclosure.message for disclosure in disclosures},
+        )
+        self._states[run] = state
+        for party, used in self._table.sent_since(run, record.started or 0.0).items():
+            self._quota_used[run, party] = used  # a hub restart must not reset the quota
 
         spec = self._spec(record, seats)
         assert self.supervisor is not None
         self.supervisor.begin(spec)
-        self._left[record.run] = {party for party, seat in seats.items() if seat.finished == LEFT}
-        self._failed[record.run] = {party for party, seat in seats.items() if seat.finished >= 2}
-        self.absentees.begin(record.run)
+
+        self.absentees.begin(run)
         for machine in set(spec.hosts.values()):
             if not self._connected(machine):
-                self._await_reconnect(record.run, machine)
+                self._await_reconnect(run, machine)
 
         elapsed = max(0.0, now - (record.started or now))  # a clock may be set back
-        self._run_events.schedule(record.run, max(1.0, self.settings.limits.max_run_time - elapsed), self._time_out)
-        self._failures.recover(
-            record, [party for party in self._failed[record.run] if self._is_indispensable(record.run, party)]
-        )
+        self._run_events.schedule(run, max(1.0, self.settings.limits.max_run_time - elapsed), self._time_out)
+        self._failures.recover(record, [party for party in state.failed if self._is_indispensable(run, party)])
 
     def _spec(self, record: Record, seats: Mapping[str, Seat]) -> RunSpec:
         """Build the supervisor's specification of a run with these participants."""
@@ -159,6 +184,16 @@ class Running:
         hosts = {party: seat.host for party, seat in seats.items()}
         binding = self.settings.data.get(request_of(record).data)
 
+        # An input is an earlier run with its plan, unless that was deleted, or a file that was uploaded with this run.
+        inputs = {}
+        for name, run in plan.earlier.items():
+            earlier = self._table.get(run)
+            if earlier is not None:
+                inputs[name] = (run, earlier.described.plan)
+        for name in plan.files:
+            inputs[name] = (record.run, "")
+
+        outdated = {host for host in hosts.values() if host in self._peers and self._peers[host].protocol < 2}
         return RunSpec(
             run=record.run,
             attempt=record.attempt,
@@ -169,18 +204,11 @@ class Running:
             data={} if binding is None else binding.plain(plan.codebook),
             shape=shape_of(plan, seats.values()),
             vouched=plan.vouched,
-            inputs={
-                name: (run, self._run_events.get(run).described.plan)
-                for name, run in plan.earlier.items()
-                if self._table.get(run)
-            }
-            | dict.fromkeys(plan.files, (record.run, "")),
+            inputs=inputs,
             code=self.settings.policy.allowlist,
             withdraws=Withdraw.tag in plan.classes,
             secret=plan.summary.secret,
-            outdated=tuple(
-                sorted({host for host in hosts.values() if host in self._peers and self._peers[host].protocol < 2})
-            ),
+            outdated=tuple(sorted(outdated)),
         )
 
     async def rehearse(self, record: Record, seats: Collection[Seat]) -> Ending | None:
@@ -201,14 +229,8 @@ class Running:
         cleanup = self.supervisor.end(run)
         self._cleanups.add(cleanup)
         cleanup.add_done_callback(self._cleanups.discard)
-        self._seats.pop(run, None)
-        self._round_starts.pop(run, None)
-        self._clocks.pop(run, None)
-        self._names.pop(run, None)
-        self._metrics_of.pop(run, None)
-        self._classes.pop(run, None)
-        self._left.pop(run, None)
-        self._failed.pop(run, None)
+
+        self._states.pop(run, None)
         self._failures.forget(run)
         self.absentees.forget(run)
         for key in [key for key in self._reconnect_timers if key[0] == run]:
@@ -226,55 +248,73 @@ class Running:
 
     def seat_of(self, run: str, party: str) -> str:
         """Return a party's machine, or an empty string if the party is unknown or has left, or the run is not running."""
-        seat = self._seats.get(run, {}).get(party)
-        return seat.host if seat is not None and party not in self._left.get(run, ()) else ""
+        state = self._states.get(run)
+        if state is None or party not in state.seats or party in state.left:
+            return ""
+        return state.seats[party].host
+
+    def _get_seats(self, run: str) -> Mapping[str, Seat]:
+        """Return the parties that take part in a run; empty if it is not running."""
+        return self._states[run].seats if run in self._states else {}
+
+    def _list_accepted(self, run: str) -> list[Seat]:
+        """Return the parties that take part in a run from the table, which knows whether each has finished."""
+        return [seat for seat in self._table.seats(run) if seat.answer == "accepted"]
 
     # Nodes that connect and disconnect.
 
     def node_connected(self, node: str) -> None:
         """Cancel the reconnection timeouts of a node that has reconnected."""
         for run, awaited in list(self._reconnect_timers):
-            hosts = (seat.host for seat in self._seats[run].values())
+            hosts = (seat.host for seat in self._states[run].seats.values())
             if awaited == node or (awaited == ANY_MACHINE and node in hosts):
                 self._reconnect_timers.pop((run, awaited)).cancel()
         self.absentees.connect(node)
 
     def node_disconnected(self, node: str, *, shut_down: bool = False) -> None:
         """Start reconnection timeouts in the runs that depend on a node."""
-        for run in self._seats:
+        for run in self._states:
             self._await_reconnect(run, node)
         self.absentees.disconnect(node, shut_down=shut_down)
 
     def _has_live_node(self, run: str) -> bool:
         """Return whether any connected node hosts a party of the run that has neither failed nor left."""
-        failed = self._failed.get(run, ())
-        seats = ((party, seat.host) for party, seat in self._seats[run].items() if seat.host != HUB)
-        return any(self._connected(host) and party not in failed for party, host in seats)
+        state = self._states[run]
+        hosts = (seat.host for seat in state.seats.values() if seat.party not in state.failed)
+        return any(host != HUB and self._connected(host) for host in hosts)
 
     def _await_any_node(self, run: str) -> None:
         """Start a timeout for the run if none of its nodes is connected."""
-        if (run, ANY_MACHINE) not in self._reconnect_timers and not self._has_live_node(run):
-            # Wait at least as long as the plan's own timeouts.
-            seconds = max(LOST_AFTER, self._run_events.get(run).described.summary.terms.timeout or 0.0)
-            self._reconnect_timers[run, ANY_MACHINE] = asyncio.get_running_loop().call_later(
-                seconds, self._on_all_offline, run, seconds
-            )
+        if (run, ANY_MACHINE) in self._reconnect_timers or self._has_live_node(run):
+            return
+
+        # Wait at least as long as the plan's own timeouts.
+        seconds = max(LOST_AFTER, self._run_events.get(run).described.summary.terms.wait or 0.0)
+        timer = asyncio.get_running_loop().call_later(seconds, self._on_all_offline, run, seconds)
+        self._reconnect_timers[run, ANY_MACHINE] = timer
 
     def _await_reconnect(self, run: str, node: str) -> None:
+        """Start a timeout for an offline node, if it hosts a self-starting or irreplaceable party of the run."""
         self._await_any_node(run)
-        plan = self._run_events.get(run).described
-        parties = [seat.party for seat in self._seats[run].values() if seat.host == node != HUB]
-        if any(self._starts(run, party) or causes.is_irreplaceable(plan, party) for party in parties):
-            timer = self._reconnect_timers.pop((run, node), None)
-            if timer is not None:
-                timer.cancel()
+        if node == HUB:
+            return
 
-            # Parties that wait for this one have the plan's timeout, which may be longer.
-            is_awaited = causes.needs_everyone(plan) or not any(self._starts(run, party) for party in parties)
-            seconds = max(LOST_AFTER, plan.summary.terms.timeout or 0.0) if is_awaited else LOST_AFTER
-            self._reconnect_timers[run, node] = asyncio.get_running_loop().call_later(
-                seconds, self._on_reconnect_timeout, run, node, seconds
-            )
+        plan = self._run_events.get(run).described
+        parties = [seat.party for seat in self._states[run].seats.values() if seat.host == node]
+        is_self_starting = any(self._starts(run, party) for party in parties)
+        if not is_self_starting and not any(causes.is_irreplaceable(plan, party) for party in parties):
+            return
+
+        # Parties that wait for this one have the plan's timeout, which may be longer.
+        seconds = LOST_AFTER
+        if causes.needs_everyone(plan) or not is_self_starting:
+            seconds = max(LOST_AFTER, plan.summary.terms.wait or 0.0)
+
+        previous_timer = self._reconnect_timers.pop((run, node), None)
+        if previous_timer is not None:
+            previous_timer.cancel()
+        timer = asyncio.get_running_loop().call_later(seconds, self._on_reconnect_timeout, run, node, seconds)
+        self._reconnect_timers[run, node] = timer
 
     def _on_all_offline(self, run: str, seconds: float) -> None:
         self._reconnect_timers.pop((run, ANY_MACHINE), None)
@@ -298,12 +338,11 @@ class Running:
 
     def revoked(self, record: Record, node: str) -> None:
         """Continue without a revoked node, or fail the run."""
-        remedy = f"continue without it: hansa resume {record.run}"
-        if any(
-            seat.host == node and causes.is_irreplaceable(record.described, seat.party)
-            for seat in self._table.seats(record.run)
-        ):
+        parties = [seat.party for seat in self._table.seats(record.run) if seat.host == node]
+        if any(causes.is_irreplaceable(record.described, party) for party in parties):
             remedy = "submit the plan again, with another node in its place"
+        else:
+            remedy = f"continue without it: hansa resume {record.run}"
 
         self._continue_without(record.run, node, "revoked", f"{node} was revoked", remedy, all_programs=True)
 
@@ -311,17 +350,22 @@ class Running:
         self, run: str, node: str, kind: str, cause: str, remedy: str, all_programs: bool = False
     ) -> None:
         """Continue without a node's self-starting programs (all its programs if ``all_programs``), or fail the run."""
-        seats = [s for s in self._table.seats(run) if s.host == node and s.answer == "accepted" and not s.finished]
+        seats = [seat for seat in self._list_accepted(run) if seat.host == node and not seat.finished]
         for seat in seats:
             if self._is_indispensable(run, seat.party):
                 self._end(run, failed(kind, f"{cause}, and the run cannot continue without it", seat.party, remedy))
                 return
 
         for seat in seats:
-            if run in self._seats and (all_programs or self._starts(run, seat.party)):
-                if all_programs:
-                    self._left[run].add(seat.party)
-                self._drop(run, failed(kind, cause, seat.party, remedy), LEFT if all_programs else 2, record=True)
+            if run not in self._states:
+                return  # the loss of the previous party has ended the run
+
+            failure = failed(kind, cause, seat.party, remedy)
+            if all_programs:
+                self._states[run].left.add(seat.party)
+                self._drop(run, failure, LEFT, record=True)
+            elif self._starts(run, seat.party):
+                self._drop(run, failure, FAILED, record=True)
 
     def _drop(self, run: str, failure: Ending, outcome: int, *, record: bool = False) -> None:
         """Continue without a party that has failed or left, or fail the run if no round can reach its quorum any more.
@@ -329,11 +373,15 @@ class Running:
         With ``record``, the loss becomes an event. It precedes the end of a run that was waiting only for this party.
         """
         party = failure.party
+        state = self._states[run]
         self._table.set_finished(run, party, outcome)
-        self._failed[run].add(party)
+        state.failed.add(party)
         self._failures.note(run, failure, permanent=True)
+        if run not in self._states:
+            return  # the run was failing, and only waited for this root cause
+
         plan = self._run_events.get(run).described
-        shortfall = causes.explain_shortfall(plan, list(self._seats[run].values()), self._failed[run])
+        shortfall = causes.explain_shortfall(plan, list(state.seats.values()), state.failed)
         if shortfall:
             self._end(run, replace(failure, cause=f"{failure.cause}, and {shortfall}"))
             return
@@ -363,11 +411,11 @@ class Running:
         elif isinstance(message, Trouble):
             self._apply_trouble(message)
         else:
-            self._finish(record.run, message.party, 1)
+            self._finish(record.run, message.party, SUCCEEDED)
 
     def refused(self, run: str, node: str, reason: str) -> None:
         """Record that a node rejected a message. Rejections are subject to the same quota as its programs' messages."""
-        if any(seat.host == node for seat in self._seats.get(run, {}).values()):
+        if any(seat.host == node for seat in self._get_seats(run).values()):
             with contextlib.suppress(MessageRefused):
                 self._count(self._run_events.get(run), node, len(reason))
                 rejected = events.MessageRejected(reason)
@@ -380,18 +428,18 @@ class Running:
             MessageRefused: the party has exceeded its message or byte quota.
         """
         rounds = record.described.summary.terms.rounds
-        key = (record.run, party)
-        messages, total = self._quota_used.get(key, (0, 0))
-        messages = messages + 1
-        total = total + size
-        if messages > 1000 + 4 * (rounds or 100_000) or total > budget(rounds, len(self._seats.get(record.run, ()))):
-            raise MessageRefused(f"'{party}' has exceeded its control message quota for this run")
+        max_messages = 1000 + 4 * (rounds or 100_000)
+        max_bytes = budget(rounds, len(self._get_seats(record.run)))
 
-        self._quota_used[key] = messages, total
+        n_messages, n_bytes = self._quota_used.get((record.run, party), (0, 0))
+        if n_messages + 1 > max_messages or n_bytes + size > max_bytes:
+            raise MessageRefused(f"'{party}' has exceeded its control message quota for this run")
+        self._quota_used[record.run, party] = (n_messages + 1, n_bytes + size)
 
     def count(self, run: str, body: Body) -> None:
         """Add a message to the run's traffic statistics. Sealed messages and unknown classes are counted without a tag."""
-        self._table.count_message(run, body.tag if body.tag in self._classes.get(run, ()) else "", body.size)
+        is_known = run in self._states and body.tag in self._states[run].tags
+        self._table.count_message(run, body.tag if is_known else "", body.size)
 
     def require_asked(self, run: str, party: str) -> None:
         """Check that a party may send another message to the hub's programs, which normally request every message.
@@ -400,7 +448,7 @@ class Running:
             MessageRefused: the party has sent far more messages than were requested.
         """
         n_requests, n_sent = self._message_counts.get((run, party), (0, 0))
-        if n_sent >= UNASKED + ANSWERS * n_requests:
+        if n_sent >= MAX_UNSOLICITED + MAX_REPLIES * n_requests:
             raise MessageRefused(
                 f"too many unsolicited messages: '{party}' has sent {n_sent} in this run for {n_requests} requests"
             )
@@ -413,7 +461,7 @@ class Running:
         """
         run = record.run
         plan = record.described
-        seats = self._seats.get(record.run, {})
+        seats = self._get_seats(record.run)
         if record.status != "running":
             raise ConfigError(f"run {run} is {record.status}; parties can be released only while it is running")
         if Release.tag not in plan.classes:
@@ -437,10 +485,11 @@ class Running:
         """Count a party's message to the hub's own programs."""
         n_requests, n_sent = self._message_counts.get((run, party), (0, 0))
         self._message_counts[run, party] = n_requests, n_sent + 1
-        clock = self._clocks.get(run)
-        if clock is not None:
-            name = self._names[run].get(tag, "other messages")
-            clock.answered(party, self._run_events.clock(), f"wait for {name}")
+
+        state = self._states.get(run)
+        if state is not None and state.round_clock is not None:
+            name = state.message_names.get(tag, "other messages")
+            state.round_clock.answered(party, self._run_events.clock(), f"wait for {name}")
 
     # The egress of the hub's own programs.
 
@@ -451,15 +500,16 @@ class Running:
 
         n_requests, n_sent = self._message_counts.get((spec.run, receiver), (0, 0))
         self._message_counts[spec.run, receiver] = n_requests + 1, n_sent
-        clock = self._clocks.get(spec.run)
-        if clock is not None:
-            clock.asked(receiver, self._run_events.clock())
+        state = self._states.get(spec.run)
+        if state is not None and state.round_clock is not None:
+            state.round_clock.asked(receiver, self._run_events.clock())
+
         self._mailbox.put(spec.hosts[receiver], spec.run, sender, receiver, body)
 
     def report(self, spec: RunSpec, party: str, body: Body) -> None:
         """Record a progress report from one of the hub's own programs."""
         record = self._table.get(spec.run)
-        if record is not None and spec.run in self._seats:
+        if record is not None and spec.run in self._states:
             frame = self._mailbox.frame(body)
             try:
                 self._count(record, party, len(frame))
@@ -472,7 +522,7 @@ class Running:
         record = self._table.get(spec.run)
         if record is not None and record.status == "running":
             self._table.keep_result(spec.run, result)
-            self._finish(spec.run, party, 1)
+            self._finish(spec.run, party, SUCCEEDED)
 
     def trouble(self, spec: RunSpec, party: str, failed: Failed, fatal: bool) -> None:
         """Handle a failure of one of the hub's own programs."""
@@ -501,86 +551,77 @@ class Running:
         Raises:
             MessageError: the report is malformed, or invalid for this run.
         """
+        state = self._states[run]
+        is_at_hub = self.seat_of(run, party) == HUB
         progress = decode_progress(frame, MAX_PROGRESS)
-        if not 0 <= progress.round < 1 << 53:
-            raise MessageRefused(f"the run has no round {progress.round}")
+        _admit_report(state, progress, is_at_hub=is_at_hub)
 
-        unknown_parties = progress.parties.keys() - self._seats.get(run, {}).keys()
-        if unknown_parties and self.seat_of(run, party) != HUB:
-            raise MessageRefused(
-                f"metrics reported for '{min(unknown_parties)[:100]}', which is not a party of the run"
-            )
+        # Only for a server on the hub does the hub see when the parties were asked, and when they replied.
+        pace = None
+        if is_at_hub and state.round_clock is not None:
+            pace = msgspec.json.encode(state.round_clock.end(self._run_events.clock()))
 
-        known_metrics = self._metrics_of.setdefault(run, set())
-        names = known_metrics.union(progress.metrics, *progress.parties.values())
-        if len(names) > MAX_METRICS:
-            raise MessageRefused(f"the run would have more than {MAX_METRICS} different metrics")
-
-        self._metrics_of[run] = names
         record = self._run_events.get(run)
-        first = record.round is None or progress.round > record.round  # several peers may report the same round
-        clock = self._clocks.get(run) if self.seat_of(run, party) == HUB else None
-        pace = None if clock is None else msgspec.json.encode(clock.end(self._run_events.clock()))
+        is_new_round = record.round is None or progress.round > record.round  # several peers may report the same one
         self._run_events.record_round(run, party, progress, frame, pace)
-        if first:
-            parties = [name for name, seat in self._seats.get(run, {}).items() if seat.host != HUB]
+        if is_new_round:
+            parties = [name for name, seat in state.seats.items() if seat.host != HUB]
             self._rounds.write(record, parties, progress, party)
-
         self._table.set(run, round=progress.round)
         self._failures.end_round(run)
-        self._metrics.rounds.add()
+
         now = self._run_events.clock()
-        round_start = min(now, self._round_starts.get(run, now))
+        round_start = min(now, state.round_start)  # a clock may be set back
+        state.round_start = now
+        self._metrics.rounds.add()
         self._metrics.round_seconds.observe(now - round_start)
-        self._round_starts[run] = now
         assert self.supervisor is not None
-        if self.supervisor.spans is not None and first:
+        if self.supervisor.spans is not None and is_new_round:
             self.supervisor.spans.round(run, record.attempt, progress.round, round_start, now)
 
     def _apply_trouble(self, trouble: Trouble) -> None:
-        raised = events.ProgramRaised(trouble.kind, trouble.cause, trouble.remedy)
-        self._run_events.record(trouble.run, raised, party=trouble.party, round=trouble.round)
+        """Record a program's failure, and end the run or drop the party if the failure is final."""
         run = trouble.run
         party = trouble.party
-        plan = self._run_events.get(trouble.run).described
+        raised = events.ProgramRaised(trouble.kind, trouble.cause, trouble.remedy)
+        self._run_events.record(run, raised, party=party, round=trouble.round)
         if trouble.kind in causes.TRANSIENT_ERRORS and not trouble.fatal:
             return
 
         # An invited program may succeed in the next round, but nothing proceeds without a dealer, arbiter or second server.
-        is_final = trouble.fatal or (
-            causes.is_irreplaceable(plan, party) and trouble.kind not in causes.SECONDARY_ERRORS
-        )
+        is_irreplaceable = causes.is_irreplaceable(self._run_events.get(run).described, party)
+        is_final = trouble.fatal or (is_irreplaceable and trouble.kind not in causes.SECONDARY_ERRORS)
         if is_final and self._is_indispensable(run, party):
-            self._table.set_finished(run, party, 2)
-            self._failures.fail(trouble, self._seats[run].keys())
+            self._table.set_finished(run, party, FAILED)
+            self._failures.fail(trouble, self._states[run].seats.keys())
         elif is_final:
-            self._drop(run, causes.to_ending(trouble), 2)
+            self._drop(run, causes.to_ending(trouble), FAILED)
         else:
             self._failures.note(run, causes.to_ending(trouble), permanent=False)
 
     def _finish(self, run: str, party: str, outcome: int) -> None:
         """Mark a self-starting party as finished, and end the run once all of them are."""
         self._table.set_finished(run, party, outcome)
-        starting = [
-            seat for seat in self._table.seats(run) if self._starts(run, seat.party) and seat.answer == "accepted"
-        ]
+        starting = self._list_starting(run)
         if self._failures.is_failing(run):
             return
 
         if not all(seat.finished for seat in starting):
             self._complete_without_offline(run)
-        elif any(seat.finished == 1 for seat in starting):
+        elif any(seat.finished == SUCCEEDED for seat in starting):
             self._end(run, Ending("completed"))
         else:
             self._end(run, failed("program", "every party's program failed", party, f"see: hansa logs {run}"))
 
     def _complete_without_offline(self, run: str) -> None:
         """Complete a decentralized run once all its peers have finished, except those that are offline."""
-        starting = [s for s in self._table.seats(run) if s.answer == "accepted" and self._starts(run, s.party)]
+        starting = self._list_starting(run)
         unfinished = [seat.party for seat in starting if not seat.finished]
-        if any(seat.finished == 1 for seat in starting) and set(unfinished) <= set(self.absentees.get_offline(run)):
+        if any(seat.finished == SUCCEEDED for seat in starting) and set(unfinished) <= set(
+            self.absentees.get_offline(run)
+        ):
             for party in unfinished:
-                self._table.set_finished(run, party, 2)
+                self._table.set_finished(run, party, FAILED)
                 self._run_events.record(run, events.NoFinalModel(party), party=party)
             self._end(run, Ending("completed"))
 
@@ -590,7 +631,11 @@ class Running:
             run, failed("time-limit", cause, "", f"raise [limits] max_run_time in hub.toml, then: hansa resume {run}")
         )
 
+    def _list_starting(self, run: str) -> list[Seat]:
+        return [seat for seat in self._list_accepted(run) if self._starts(run, seat.party)]
+
     def _starts(self, run: str, party: str) -> bool:
+        """Return whether a party's program is self-starting, as a server's or a peer's is, and not invited by a message."""
         plan = self._run_events.get(run).described
         return plan.roles[plan.role_of(party)].starts
 
@@ -601,5 +646,24 @@ class Running:
         if not self._starts(run, party):
             return False
 
-        seats = [seat for seat in self._table.seats(run) if seat.answer == "accepted" and seat.party != party]
-        return not any(self._starts(run, seat.party) and seat.finished < 2 for seat in seats)
+        others = [seat for seat in self._list_starting(run) if seat.party != party]
+        return all(seat.finished in (FAILED, LEFT) for seat in others)
+
+
+def _admit_report(state: _RunState, progress: Progress, *, is_at_hub: bool) -> None:
+    """Check a progress report, and add its metrics to those of the run.
+
+    Raises:
+        MessageRefused: its round is out of range, a node reports on an unknown party, or there are too many metrics.
+    """
+    if not 0 <= progress.round <= _MAX_ROUND:
+        raise MessageRefused(f"the run has no round {progress.round}")
+
+    unknown_parties = progress.parties.keys() - state.seats.keys()
+    if unknown_parties and not is_at_hub:
+        raise MessageRefused(f"metrics reported for '{min(unknown_parties)[:100]}', which is not a party of the run")
+
+    metric_names = state.metric_names.union(progress.metrics, *progress.parties.values())
+    if len(metric_names) > MAX_METRICS:
+        raise MessageRefused(f"the run would have more than {MAX_METRICS} different metrics")
+    state.metric_names = metric_names

@@ -16,6 +16,7 @@ from hansa.deployment.hub.run_events import RunEvents
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.supervisor import Supervisor
 from hansa.deployment.store import Seat
+from hansa.deployment.store.tables.runs import FAILED, LEFT
 from hansa.deployment.wire import events
 from hansa.deployment.wire.packets import Absences
 from hansa.deployment.wire.versions import Peer
@@ -105,7 +106,7 @@ class Absentees:
         assert supervisor is not None
         plan = record.described
         round = (record.round or 0) + 1
-        gone = [seat.party for seat in seats if seat.finished >= 2]
+        gone = [seat.party for seat in seats if seat.finished in (FAILED, LEFT)]
         offline = [s.party for s in seats if s.host in self._offline and not s.finished]
 
         # Without a quorum among the rest, rounds wait as if nothing were known; none is skipped for lack of parties.

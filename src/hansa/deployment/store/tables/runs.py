@@ -67,6 +67,10 @@ class Record:
     result: Body | None
 
 
+SUCCEEDED: Final = 1
+"""The ``Seat.finished`` value of a self-starting party whose program has ended with a result."""
+FAILED: Final = 2
+"""The ``Seat.finished`` value of a party whose program has failed permanently."""
 LEFT: Final = 3
 """The ``Seat.finished`` value of a party that has left the run permanently: it was revoked or lost its state."""
 
