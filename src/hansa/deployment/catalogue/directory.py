@@ -64,6 +64,8 @@ class Directory:
             return
 
         self._table.put(node, StoredCatalogue(frame, self._mailbox.epoch_of(node), self._clock()))
+
+        # The rate limit returns None if this change must not be audited, and otherwise how many earlier ones were not.
         suppressed = self._audited_changes.take(node)
         if suppressed is not None:
             self._audit.append(
@@ -71,13 +73,13 @@ class Directory:
                 peer=node,
                 datasets=len(catalogue.publications),
                 sha256=sha256(frame).hexdigest(),
-                **({"left_out": suppressed} if suppressed else {}),
+                left_out=suppressed or None,
             )
 
     def list_nodes(self, kind: str, name: str, request: ListNodes) -> NodeList:
         """Return a page of the nodes for an authorized caller. A node is shown only itself."""
         names = sorted(member.name for member in self._members.all() if member.kind == "node" and not member.revoked)
-        entries = list[NodeEntry]()
+        entries: list[NodeEntry] = []
         size = 0
         for node in names:
             if node <= request.after or (kind == "node" and node != name):
@@ -90,6 +92,7 @@ class Directory:
         return NodeList(tuple(entries))
 
     def _describe(self, node: str, kind: str, name: str) -> NodeEntry:
+        """Return a node's entry as the caller sees it. A submitter sees only the datasets that it may use."""
         stored = self._get(node)
         catalogue = Catalogue() if stored is None else decode(stored.frame, Catalogue)
         datasets = tuple(
@@ -97,9 +100,9 @@ class Directory:
             for publication in catalogue.publications
             if kind != "submitter" or {ANY, submitter_name(kind, name)} & set(publication.submitters)
         )
-        if (
-            stored is None or not datasets
-        ):  # the same entry whether the node publishes nothing, or nothing for this caller
+
+        # The entry is the same whether the node publishes nothing, or nothing for this caller.
+        if stored is None or not datasets:
             return NodeEntry(node, self._is_connected(node))
 
         return NodeEntry(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hansa.core.escaping import printable
-from hansa.deployment.wire.catalogue import MAX_DESCRIPTION_CHARS, MAX_LABEL_CHARS, DatasetEntry, NodeEntry
+from hansa.deployment.wire.catalogue import MAX_DESCRIPTION_CHARS, MAX_LABEL_CHARS, ColumnEntry, DatasetEntry, NodeEntry
 from hansa.reporting.svg_charts import text
 
 HEADS = ("node", "state", "dataset", "columns", "target", "ids", "description")
@@ -16,18 +16,13 @@ def list_rows(nodes: Sequence[NodeEntry]) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = []
     for node in nodes:
         state = "connected" if node.connected else "offline"
-        rows += [
-            (
-                node.name,
-                state,
-                data.name,
-                str(len(data.columns) or "-"),
-                data.target,
-                ", ".join(data.ids),
-                data.description,
-            )
-            for data in node.datasets
-        ] or [(node.name, state, "-", "", "", "", "")]
+        if not node.datasets:
+            rows.append((node.name, state, "-", "", "", "", ""))
+
+        for dataset in node.datasets:
+            columns = str(len(dataset.columns)) if dataset.columns else "-"
+            ids = ", ".join(dataset.ids)
+            rows.append((node.name, state, dataset.name, columns, dataset.target, ids, dataset.description))
 
     return [tuple(printable(cell, MAX_DESCRIPTION_CHARS) for cell in row) for row in rows]
 
@@ -46,22 +41,38 @@ def compare_columns(datasets: dict[str, DatasetEntry]) -> tuple[tuple[str, ...],
     cells: dict[str, dict[str, str]] = {}
     for node, dataset in datasets.items():
         for column in dataset.columns:
-            role = "" if column.role == "feature" else f" ({column.role})"
-            classes = f": {', '.join(dataset.classes)}" if column.role == "target" and dataset.classes else ""
-            cells.setdefault(column.name, {})[node] = "id" if column.role == "id" else column.type + role + classes
+            cells.setdefault(column.name, {})[node] = _describe_column(column, dataset)
 
-    described = [node for node, dataset in datasets.items() if dataset.columns]
-    rows = [(name, *(types.get(node, "-") for node in described)) for name, types in cells.items()]
-    heads, *body = [tuple(printable(cell, MAX_LABEL_CHARS) for cell in row) for row in [("column", *described), *rows]]
-    return heads, body
+    nodes = [node for node, dataset in datasets.items() if dataset.columns]
+    heads = _escape(["column", *nodes])
+    rows = [_escape([name, *(by_node.get(node, "-") for node in nodes)]) for name, by_node in cells.items()]
+    return heads, rows
+
+
+def _describe_column(column: ColumnEntry, dataset: DatasetEntry) -> str:
+    """Return a column's type, with its role unless it is a feature, and with the classes if it is the target."""
+    if column.role == "id":
+        return "id"
+
+    description: str = column.type
+    if column.role != "feature":
+        description += f" ({column.role})"
+    if column.role == "target" and dataset.classes:
+        description += f": {', '.join(dataset.classes)}"
+    return description
+
+
+def _escape(labels: Sequence[str]) -> tuple[str, ...]:
+    return tuple(printable(label, MAX_LABEL_CHARS) for label in labels)
 
 
 def render_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Render a plain HTML table for a notebook."""
     head = "".join(f'<th style="text-align: left">{text(cell)}</th>' for cell in heads)
-    body = "".join(
-        "<tr>" + "".join(f'<td style="text-align: left">{text(cell)}</td>' for cell in row) + "</tr>" for row in rows
-    )
+    body = ""
+    for row in rows:
+        cells = "".join(f'<td style="text-align: left">{text(cell)}</td>' for cell in row)
+        body += f"<tr>{cells}</tr>"
 
     # These classes stop Jupyter from typesetting the text between two dollar signs.
     return f'<table class="tex2jax_ignore mathjax_ignore"><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>'

@@ -33,9 +33,13 @@ MAX_AGE = 86400.0
 """Seconds after which a dataset is read again if reading failed, and if it has no files, such as a SQL query."""
 _AUDITED_CHARS: Final = 30_000
 """Maximum size of the columns in one audit record, well below the log's limit for a line."""
+_THIS_NODE: Final = ""
+"""The name under which a node stores the catalogue that it last sent."""
 
 
 class _Described(NamedTuple):
+    """A dataset's cached entry, which is valid until it expires or its binding or files change."""
+
     binding: Binding
     files: list[tuple[str, int, int]]
     expires: float
@@ -88,7 +92,8 @@ class Publisher:
         """Keep the hub's copy current, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL if self._described else None):
+                interval = CHECK_INTERVAL if self._described else None
+                async with asyncio.timeout(interval):
                     await self._due.wait()
 
             self._due.clear()
@@ -102,9 +107,11 @@ class Publisher:
 
             # If the settings changed during a slow read, its result may hold a dataset that is withdrawn by now.
             if not self._due.is_set():
-                self._send(*building.result())
+                catalogue, hub = building.result()
+                self._send(catalogue, hub)
 
     async def _build(self) -> tuple[Catalogue, versions.Peer]:
+        """Read the published datasets, and return their catalogue and the hub's version."""
         settings = self._settings()
         published = {name: binding for name, binding in sorted(settings.data.items()) if binding.publish}
         self._described = {name: cached for name, cached in self._described.items() if name in published}
@@ -115,14 +122,15 @@ class Publisher:
             return self._shrink(Catalogue(tuple(publications), is_complete))
 
         # Reading can take long. Until it ends, the old catalogue would deny a new dataset and show a withdrawn one.
-        stored = self._table.get("")
+        # So a preliminary one is sent first, which reuses the entries whose submitters are unchanged.
+        stored = self._table.get(_THIS_NODE)
         if stored is not None:
-            known = {
-                item.dataset.name: item.dataset
-                for item in decode(stored.frame, Catalogue).publications
-                if item.submitters == _list_submitters(settings.policy, item.dataset.name)
+            reusable = {
+                publication.dataset.name: publication.dataset
+                for publication in decode(stored.frame, Catalogue).publications
+                if publication.submitters == _list_submitters(settings.policy, publication.dataset.name)
             }
-            entries = [self._get_unread(name, binding, known.get(name)) for name, binding in published.items()]
+            entries = [self._get_unread(name, binding, reusable.get(name)) for name, binding in published.items()]
             self._send(assemble(entries), await self._hub_version())
 
         entries = [await self._describe(name, binding) for name, binding in published.items()]
@@ -147,9 +155,9 @@ class Publisher:
         lifetime = math.inf if files else MAX_AGE
         try:
             async with asyncio.timeout(self._settings().limits.data_load_timeout):
-                schema = (await self._workers.measure(binding.plain() | {SCHEMA: True})).schema
-            assert isinstance(schema, DatasetEntry)
-            entry = structs.replace(schema, name=name, description=binding.description)
+                measured = await self._workers.measure(binding.plain() | {SCHEMA: True})
+            assert isinstance(measured.schema, DatasetEntry)
+            entry = structs.replace(measured.schema, name=name, description=binding.description)
         except (HansaError, TimeoutError) as error:
             lifetime = RETRY_DELAY
             self._log.warning("dataset published without columns", data=name, reason=str(error) or "reading timed out")
@@ -160,11 +168,15 @@ class Publisher:
     def _shrink(self, catalogue: Catalogue) -> Catalogue:
         """Omit the columns of the widest datasets until the catalogue fits the limit."""
         publications = list(catalogue.publications)
-        for index in sorted(range(len(publications)), key=lambda index: -len(publications[index].dataset.columns)):
+        widths = [len(publication.dataset.columns) for publication in publications]
+        for index in sorted(range(len(publications)), key=lambda index: -widths[index]):
             if wire_size(catalogue) <= MAX_CATALOGUE_BYTES:
                 break
-            dataset, submitters = structs.astuple(publications[index])
-            publications[index] = Publication(DatasetEntry(dataset.name, dataset.description), submitters)
+
+            dataset = publications[index].dataset
+            publications[index] = Publication(
+                DatasetEntry(dataset.name, dataset.description), publications[index].submitters
+            )
             catalogue = Catalogue(tuple(publications), catalogue.complete)
             if self._must_resend:
                 self._log.warning("dataset published without columns", data=dataset.name, reason="catalogue too large")
@@ -172,9 +184,11 @@ class Publisher:
         return catalogue
 
     def _send(self, catalogue: Catalogue, hub: versions.Peer) -> None:
+        """Send a catalogue to the hub if it has changed, or must be sent again."""
         must_resend = self._must_resend
         self._must_resend = False
-        stored = self._table.get("")
+
+        stored = self._table.get(_THIS_NODE)
         frame = encode(catalogue)
         previous = Catalogue() if stored is None else decode(stored.frame, Catalogue)
         if catalogue == previous and (stored is None or not must_resend):
@@ -188,7 +202,7 @@ class Publisher:
 
         if catalogue != previous:
             self._record(previous, catalogue, sha256(frame).hexdigest())
-            self._table.put("", StoredCatalogue(frame, "", self._clock()))
+            self._table.put(_THIS_NODE, StoredCatalogue(frame, "", self._clock()))
 
         self._mailbox.put(HUB, "", "", "", packets.control(catalogue))
 
@@ -223,7 +237,7 @@ class Publisher:
 
 def _split_lists(lists: dict[str, list[str]]) -> Iterator[dict[str, list[str]]]:
     """Yield the lists in as many parts as audit records are needed for them; at least one."""
-    part = dict[str, list[str]]()
+    part: dict[str, list[str]] = {}
     size = 0
     for key, items in lists.items():
         for item in items:
@@ -241,4 +255,6 @@ def _list_submitters(policy: Policy, data: str) -> tuple[str, ...]:
     """Return the submitters whom the policy allows to use a dataset."""
     named = {*policy.submitters, *(name for rule in policy.rules for name in rule.submitters)}
     allowed = [name for name in named if policy.grants(data, name)]
-    return (ANY,) if ANY in allowed else tuple(sorted(allowed))[:MAX_SUBMITTERS]
+    if ANY in allowed:
+        return (ANY,)
+    return tuple(sorted(allowed)[:MAX_SUBMITTERS])
