@@ -31,27 +31,43 @@ def plot_search(trials: Sequence[Trial], metric: str, space: Mapping[str, Range 
         space: the search space, by setting.
     """
     completed = [(trial, trial.value) for trial in trials if trial.state == "complete" and trial.value is not None]
-    name = metric.replace("_", " ")
-    best = accumulate((value for _, value in completed), min if smaller_is_better(metric) else max)
+    charts = [_plot_progress(completed, metric)]
 
-    steps = [(trial.number, value) for (trial, _), value in zip(completed, best, strict=True)]
-    order = [_scatter("trial", [(trial.number, value) for trial, value in completed]), Series("best so far", steps)]
-    charts = [svg_charts.lines(name, order, "trial", whole=True)]
     for setting, values in space.items():
-        log = isinstance(values, Range) and values.log
         samples = [(trial.settings[setting], value) for trial, value in completed]
-        if len(charts) <= MAX_CHARTED_SETTINGS and samples and all(type(x) in (int, float) for x, _ in samples):
-            points = sorted((math.log10(x) if log else x, value) for x, value in samples)
-            label = setting.rpartition(".")[2].replace("_", " ")
-            charts.append(
-                svg_charts.lines(
-                    f"{name} by {label}", [_scatter("trial", points)], f"{label} (log10)" if log else label
-                )
-            )
+        is_numeric = bool(samples) and all(type(x) in (int, float) for x, _ in samples)  # a bool is no number here
+        if is_numeric and len(charts) <= MAX_CHARTED_SETTINGS:
+            charts.append(_plot_setting(setting, samples, metric, log=isinstance(values, Range) and values.log))
 
     return svg_charts.standalone(*charts)
 
 
+def _plot_progress(completed: Sequence[tuple[Trial, float]], metric: str) -> str:
+    """Chart each trial's value by its number, with the best value so far."""
+    numbers = [trial.number for trial, _ in completed]
+    values = [value for _, value in completed]
+    best_so_far = accumulate(values, min if smaller_is_better(metric) else max)
+
+    series = [
+        _scatter("trial", list(zip(numbers, values, strict=True))),
+        Series("best so far", list(zip(numbers, best_so_far, strict=True))),
+    ]
+    return svg_charts.lines(metric.replace("_", " "), series, "trial", whole=True)
+
+
+def _plot_setting(setting: str, samples: Sequence[tuple[float, float]], metric: str, log: bool) -> str:
+    """Chart the trials' values against one hyperparameter."""
+    label = setting.rpartition(".")[2].replace("_", " ")
+    title = f"{metric.replace('_', ' ')} by {label}"
+    if log:
+        samples = [(math.log10(x), value) for x, value in samples]
+        label += " (log10)"
+    return svg_charts.lines(title, [_scatter("trial", sorted(samples))], label)
+
+
 def _scatter(name: str, points: Sequence[tuple[float, float]]) -> Series:
     """Build a scatter series, with a gap after each point so that no line is drawn."""
-    return Series(name, [point for x, y in points for point in ((x, y), (x, None))])
+    with_gaps: list[tuple[float, float | None]] = []
+    for x, y in points:
+        with_gaps += [(x, y), (x, None)]
+    return Series(name, with_gaps)

@@ -37,7 +37,7 @@ class MedianPruner:
     def __init__(self, search: Search, curves: Sequence[Mapping[int, float]]) -> None:
         self._search = search
         self._curves = curves
-        self._sign = -1.0 if smaller_is_better(search.metric) else 1.0
+        self._sign = -1.0 if smaller_is_better(search.metric) else 1.0  # larger signed values are better
         self._best = -math.inf
         self.pruned = False
         self.last: float | None = None
@@ -51,14 +51,13 @@ class MedianPruner:
         if value is None or not math.isfinite(value):
             return
 
-        self.last, self._best = value, max(self._best, self._sign * value)
+        self.last = value
+        self._best = max(self._best, self._sign * value)
+        if not self._search.prune or record.round <= _WARMUP_ROUNDS:
+            return
+
         peer_values = [self._sign * curve[record.round] for curve in self._curves if record.round in curve]
-        if (
-            self._search.prune
-            and record.round > _WARMUP_ROUNDS
-            and len(peer_values) >= _MIN_TRIALS
-            and self._best < median(peer_values)
-        ):
+        if len(peer_values) >= _MIN_TRIALS and self._best < median(peer_values):
             self.pruned = True
             raise KeyboardInterrupt  # triggers a graceful stop
 

@@ -44,10 +44,11 @@ class Sampler:
         self._folder = folder
         self._values = read(search.space)
         self._space = {name: _to_distribution(values) for name, values in self._values.items()}
+
         direction: Literal["minimize", "maximize"] = "minimize" if smaller_is_better(search.metric) else "maximize"
         self._study = optuna.create_study(direction=direction)
-        self._pending = dict[int, Any]()
-        self.curves = list[Mapping[int, float]]()
+        self._pending: dict[int, Any] = {}  # Optuna's trials that were sampled but have not finished, by number
+        self.curves: list[Mapping[int, float]] = []
         for trial in trials:
             self.learn(trial)
 
@@ -62,13 +63,12 @@ class Sampler:
             self.curves.append(curve)
 
         pending = self._pending.pop(trial.number, None)
-        if pending is None:
+        if pending is None:  # the trial ran before the search was resumed
             settings = {name: _to_choice(value) for name, value in trial.settings.items()}
-            self._study.add_trial(
-                create_trial(
-                    state=state, value=value, params=settings, distributions=self._space, intermediate_values=curve
-                )
+            stored = create_trial(
+                state=state, value=value, params=settings, distributions=self._space, intermediate_values=curve
             )
+            self._study.add_trial(stored)
             return
 
         for round, score in curve.items():
@@ -83,7 +83,10 @@ class Sampler:
         # Seed a fresh sampler per trial, so that a resumed search makes the same proposals.
         seed = hash((self._search.seed, number)) % (1 << 32)
         self._study.sampler = TPESampler(seed=seed, n_startup_trials=8, constant_liar=True)
-        pending = self._pending[number] = self._study.ask(self._space)
+        pending = self._study.ask(self._space)
+        self._pending[number] = pending
+
+        # A list or table was offered to Optuna as a string, so each choice is mapped back to its value.
         settings: dict[str, Any] = dict(pending.params)
         for name, values in self._values.items():
             if isinstance(values, tuple):

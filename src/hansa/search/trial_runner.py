@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, final
 
-from msgspec.structs import replace as changed
+from msgspec import structs
 
 from hansa import plan as plans
 from hansa.config.respell import require_one_spelling
@@ -58,11 +58,13 @@ class TrialRunner:
             ConfigError: the first trial's plan is invalid, which usually means an unknown or unusable setting.
         """
         try:
-            epsilon, delta = get_trial_budget(self.plan(number, settings)[0], self.search)
+            plan, _ = self.plan(number, settings)
+            epsilon, delta = get_trial_budget(plan, self.search)
         except ConfigError as error:
             if number == 1:
                 raise
             return Trial(number, settings, "failed", note=str(error))
+
         return Trial(
             number=number,
             settings=settings,
@@ -76,7 +78,8 @@ class TrialRunner:
     def find_claim(self, trial: Trial) -> DPClaim | None:
         """Return the DP claim that a trial is charged for; None if it has none, or its plan is invalid."""
         try:
-            return _find_charged_claim(self.plan(trial.number, trial.settings)[0])
+            plan, _ = self.plan(trial.number, trial.settings)
+            return _find_charged_claim(plan)
         except ConfigError:
             return None
 
@@ -87,7 +90,7 @@ class TrialRunner:
             provisional: the provisional record.
             curves: the learning curves (metric by round) of the trials completed so far.
         """
-        if provisional.note != INTERRUPTED_NOTE:
+        if provisional.note != INTERRUPTED_NOTE:  # its plan is invalid
             return provisional
 
         plan, tables = self.plan(provisional.number, provisional.settings)
@@ -105,20 +108,20 @@ class TrialRunner:
         except HansaError as error:
             if provisional.number == 1:
                 raise
-            return changed(provisional, note=str(error))
+            return structs.replace(provisional, note=str(error))
 
         spent = min(provisional.epsilon, run.metrics.get("epsilon", provisional.epsilon))
         if pruner.pruned:
-            return changed(provisional, state="pruned", value=pruner.last, epsilon=spent, note="")
-        if run.status == "interrupted":
+            return structs.replace(provisional, state="pruned", value=pruner.last, epsilon=spent, note="")
+        if run.status == "interrupted":  # by the user, since the pruner did not stop it
             raise KeyboardInterrupt
         if run.status != "completed":
-            return changed(provisional, note=run.cause)
+            return structs.replace(provisional, note=run.cause)
 
         value = run.metrics[search.metric]
         if not math.isfinite(value):
-            return changed(provisional, epsilon=spent, note=f"{search.metric} is not finite: training diverged")
-        return changed(provisional, state="complete", value=value, epsilon=spent, note="")
+            return structs.replace(provisional, epsilon=spent, note=f"{search.metric} is not finite: training diverged")
+        return structs.replace(provisional, state="complete", value=value, epsilon=spent, note="")
 
 
 INTERRUPTED_NOTE = "interrupted before it finished"
@@ -156,8 +159,10 @@ def get_trial_budget(plan: Plan, search: Search) -> tuple[float, float]:
 def _find_charged_claim(plan: Plan) -> DPClaim | None:
     """Return the claim of the plan's ``[privacy]`` table, or else that of its ``label_epsilon``."""
     claims = list_claims(plan)
-    budgeted = [claim for claim in claims if claim.budget is not None]
-    return next(iter(budgeted or (claim for claim in claims if claim.unit == "label")), None)
+    candidates = [claim for claim in claims if claim.budget is not None]
+    if not candidates:
+        candidates = [claim for claim in claims if claim.unit == "label"]
+    return candidates[0] if candidates else None
 
 
 def with_settings(data: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
