@@ -32,7 +32,8 @@ _HEADER: Final = "hansa.exchange"
 def write_message(path: Path, header: Mapping[str, Any], tensors: Mapping[str, Any]) -> None:
     """Publish a task or an answer. The tensors must be contiguous NumPy arrays."""
     temporary = path.with_name(f"{path.name}.new")
-    save_file(dict(tensors), str(temporary), {_HEADER: json.dumps({**header, "version": VERSION}, default=str)})
+    metadata = {_HEADER: json.dumps({**header, "version": VERSION}, default=str)}
+    save_file(dict(tensors), str(temporary), metadata)
     temporary.chmod(0o644)  # a container may run as another user; the folder's mode keeps others out
     os.replace(temporary, path)
 

@@ -104,18 +104,39 @@ def call_app(
     """
     from flwr.app import Context, Message, Metadata, RecordDict
 
+    # An app has either a client_fn, for the Client API, or functions that are registered with the Message API.
     uses_client_fn = getattr(app, "_call", None) is not None
     if request.kind == "evaluate" and not uses_client_fn and "evaluate.default" not in app._registered_funcs:
         return Reply({}, 0.0, {})
 
-    state_file = state / _STATE_FILE if state and (state / _STATE_FILE).exists() else None
-    records, counters = (RecordDict(), {}) if state_file is None else _read_state(state_file)
+    records = RecordDict()
+    counters: Arrays = {}
+    has_saved_state = False
+    if state is not None and (state / _STATE_FILE).exists():
+        records, counters = _read_state(state / _STATE_FILE)
+        has_saved_state = True
     arrays = {name: counters.get(name, array) for name, array in arrays.items()}
+
     node_id = int.from_bytes(hashlib.sha256(request.party.encode()).digest()[:7], "big")
-    context = Context(1, node_id, dict(request.node_config), records, dict(request.run_config))
-    metadata = Metadata(
-        1, f"{request.kind}-{request.round}", 1, node_id, "", str(request.round), time.time(), _TTL, request.kind
+    context = Context(
+        run_id=1,
+        node_id=node_id,
+        node_config=dict(request.node_config),
+        state=records,
+        run_config=dict(request.run_config),
     )
+    metadata = Metadata(
+        run_id=1,
+        message_id=f"{request.kind}-{request.round}",
+        src_node_id=1,
+        dst_node_id=node_id,
+        reply_to_message_id="",
+        group_id=str(request.round),
+        created_at=time.time(),
+        ttl=_TTL,
+        message_type=request.kind,
+    )
+
     content = _pack_instructions(request, arrays) if uses_client_fn else _pack_records(request, arrays)
     with seed_globals(request.seed):
         message = app(Message(content=content, metadata=metadata), context)
@@ -133,7 +154,7 @@ def call_app(
     if open_state is not None:
         returned = [name for name in request.counters if name in reply.arrays]
         counters = {name: reply.arrays[name].astype(arrays[name].dtype) for name in returned}
-        if context.state or counters or state_file:
+        if context.state or counters or has_saved_state:
             _write_state(open_state() / _STATE_FILE, context.state, counters)
 
     return reply
@@ -147,22 +168,27 @@ def seed_globals(seed: int | None) -> Iterator[None]:
         return
 
     torch = sys.modules.get("torch")
-    states = random.getstate(), np.random.get_state(), torch and torch.get_rng_state()  # noqa: NPY002
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()  # noqa: NPY002
+    torch_state = torch.get_rng_state() if torch else None
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002 - the app draws from this generator
 
     if torch:
         # manual_seed formats a stack trace for each absent accelerator, which costs as much as a small app's training.
         is_cpu_only = hasattr(torch, "accelerator") and not torch.accelerator.is_available()
-        (torch.default_generator if is_cpu_only else torch).manual_seed(seed)
+        if is_cpu_only:
+            torch.default_generator.manual_seed(seed)
+        else:
+            torch.manual_seed(seed)
 
     try:
         yield
     finally:
-        random.setstate(states[0])
-        np.random.set_state(states[1])  # noqa: NPY002
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002
         if torch:
-            torch.set_rng_state(states[2])
+            torch.set_rng_state(torch_state)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -187,7 +213,7 @@ def _pack_array(array: npt.NDArray[Any]) -> Any:
 def _unpack_array(array: Any, sent: npt.NDArray[Any] | None) -> npt.NDArray[Any]:
     """Read a flwr ``Array``; without a copy if it has the dtype and shape of the one that was ``sent``."""
     if sent is not None and array.stype == _NPY:
-        header = _describe_array(sent.dtype, sent.shape)[1]
+        _, header = _describe_array(sent.dtype, sent.shape)
         if array.data[: len(header)] == header and len(array.data) == len(header) + sent.nbytes:
             return np.frombuffer(array.data, sent.dtype, offset=len(header)).reshape(sent.shape)
 
@@ -220,7 +246,8 @@ def _unpack_records(request: Request, content: Any, sent: Arrays) -> Reply:
 
     returned = models[0] if request.kind == "train" else {}
     arrays = {name: _unpack_array(array, sent.get(name)) for name, array in returned.items()}
-    return Reply(arrays, metrics.pop(request.weight_key), metrics)
+    weight = metrics.pop(request.weight_key)
+    return Reply(arrays, weight, metrics)
 
 
 def _import_compat() -> Any:
@@ -246,7 +273,10 @@ def _unpack_result(request: Request, content: Any, names: list[str]) -> Reply:
 
     compat = _import_compat()
     training = request.kind == "train"
-    result = compat.recorddict_to_fitres(content, False) if training else compat.recorddict_to_evaluateres(content)
+    if training:
+        result = compat.recorddict_to_fitres(content, False)
+    else:
+        result = compat.recorddict_to_evaluateres(content)
     if result.status.code == Code.EVALUATE_NOT_IMPLEMENTED:
         return Reply({}, 0.0, {})
     if result.status.code != Code.OK:
@@ -271,19 +301,22 @@ def _write_state(path: Path, state: Any, counters: Arrays) -> None:
     tensors: Arrays = {f"counter/{name}": np.asarray(array, order="C") for name, array in counters.items()}
 
     def encode(value: Any) -> Any:
+        """Return a value as JSON data, and move its bytes into ``tensors``."""
         if isinstance(value, Array):
             return {"array": [value.dtype, list(value.shape), value.stype, encode(value.data)]}
-
         if isinstance(value, bytes):
-            tensors[key := f"bytes/{len(tensors)}"] = np.frombuffer(value, np.uint8)
+            key = f"bytes/{len(tensors)}"
+            tensors[key] = np.frombuffer(value, np.uint8)
             return {"bytes": key}
-        return [encode(item) for item in value] if isinstance(value, list) else value
+        if isinstance(value, list):
+            return [encode(item) for item in value]
+        return value
 
     kinds = dict.fromkeys(state.array_records, "array") | dict.fromkeys(state.metric_records, "metric")
-    tree = [
-        [name, kinds.get(name, "config"), {key: encode(value) for key, value in record.items()}]
-        for name, record in state.items()
-    ]
+    tree = []
+    for name, record in state.items():
+        values = {key: encode(value) for key, value in record.items()}
+        tree.append([name, kinds.get(name, "config"), values])
     save_file(tensors, path, {"records": json.dumps(tree)})
 
 
@@ -297,10 +330,11 @@ def _read_state(path: Path) -> tuple[Any, Arrays]:
             if isinstance(node, dict) and "array" in node:
                 dtype, shape, stype, data = node["array"]
                 return Array(dtype, tuple(shape), stype, decode(data))
-
             if isinstance(node, dict):
                 return file.get_tensor(node["bytes"]).tobytes()
-            return [decode(item) for item in node] if isinstance(node, list) else node
+            if isinstance(node, list):
+                return [decode(item) for item in node]
+            return node
 
         state = RecordDict()
         for name, kind, values in json.loads(file.metadata()["records"]):

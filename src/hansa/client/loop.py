@@ -59,26 +59,42 @@ def send(
     """
     session = get_session()
     is_delta = False
-    tensors = model if tensors is None else tensors
+    if tensors is None:
+        tensors = model
+
     if isinstance(tensors, FLModel):
         message = tensors
-        tensors = tensors.params or {}
+        tensors = message.params or {}
         is_delta = message.params_type == ParamsType.DIFF
         metrics = message.metrics
-        examples = message.weight if examples is None else examples
+        if examples is None:
+            examples = message.weight
 
     if examples is None:
         raise TypeError("send() needs examples=, the number of examples behind this answer")
 
     if not isinstance(tensors, Mapping):
-        view = session.model if tensors is None else ModelView(tensors)
-        tensors = {} if view is None else view.get_all() if session.model else view.get_exchanged()[0]
+        tensors = _collect_tensors(tensors, session.model)
 
     task = session.task
-    if task is not None and task.header["kind"] == "train" and session.model is not None and not get_rank():
+    if task is not None and task.header["kind"] == "train" and session.model is not None and get_rank() == 0:
         _save_state(task, session.model)
 
     session.answer(tensors, examples, metrics or {}, is_delta=is_delta)
+
+
+def _collect_tensors(module: Any, declared: ModelView | None) -> dict[str, Any]:
+    """Return the tensors of the module that was passed to :func:`send`, or without one those of the declared model."""
+    view = declared if module is None else ModelView(module)
+    if view is None:
+        return {}
+
+    # With a declared model, the session selects the exchanged tensors itself.
+    if declared is not None:
+        return view.get_all()
+
+    tensors, _ = view.get_exchanged()
+    return tensors
 
 
 def rounds(model: Any, *, evaluate: Callable[[], Any] | None = None, keep: Sequence[Any] = ()) -> Iterator[Task]:
@@ -109,7 +125,7 @@ def rounds(model: Any, *, evaluate: Callable[[], Any] | None = None, keep: Seque
         task.kind_was_read = evaluate is not None
         if task.header["kind"] == "train":
             yield task
-            if session.task is task and not get_rank():
+            if session.task is task and get_rank() == 0:
                 raise RuntimeError("the loop over rounds() must call send() in each iteration")
         else:
             answer_evaluation(model, evaluate)
@@ -134,7 +150,10 @@ def answer_evaluation(model: Any, evaluate: Callable[[], Any] | None) -> None:
     """Answer the current task with the result of ``evaluate``, or with no examples."""
     with isolate_evaluation(model):
         result = (0, {}) if evaluate is None else evaluate()
-    examples, metrics = (0, {}) if get_rank() else result
+    if get_rank() != 0:
+        result = (0, {})  # only rank 0's result counts, so the others may return anything
+
+    examples, metrics = result
     send(examples=examples, metrics=metrics)
 
 
@@ -142,8 +161,10 @@ def declare_model(model: Any) -> ModelView:
     """Register the script's model; outside Hansa, write it and exit if ``HANSA_SAVE_MODEL`` asks for that."""
     session = get_session()
     session.model = ModelView(model)
-    if session.folder is None and (path := os.environ.get(SAVE_VARIABLE)):
-        if not get_rank():
+
+    path = os.environ.get(SAVE_VARIABLE)
+    if session.folder is None and path:
+        if get_rank() == 0:
             save_initial_model(path, session.model)
             sys.stderr.write(f'hansa.client: wrote the initial model; use it as [inputs] model = "file:{path}"\n')
         raise SystemExit(0)
@@ -153,7 +174,7 @@ def declare_model(model: Any) -> ModelView:
 
 def announce_local_training() -> None:
     """Tell the user that nothing is federated."""
-    if not get_rank():
+    if get_rank() == 0:
         sys.stderr.write(f"hansa.client: {NOT_LAUNCHED}, so it trains locally and sends nothing\n")
 
 
@@ -177,19 +198,21 @@ def isolate_evaluation(model: Any) -> Iterator[None]:
 
 def save_objects(task: Task, objects: Sequence[Any]) -> None:
     """Save the ``state_dict`` of each object in the task's state folder."""
-    if objects and not get_rank():
+    if objects and get_rank() == 0:
         sys.modules["torch"].save([stateful.state_dict() for stateful in objects], task.state / _KEPT_OBJECTS)
 
 
 def restore_objects(task: Task, objects: Sequence[Any]) -> None:
     """Load what :func:`save_objects` saved in an earlier round, if anything."""
-    if objects and (path := task.state / _KEPT_OBJECTS).exists():
+    path = task.state / _KEPT_OBJECTS
+    if objects and path.exists():
         states = sys.modules["torch"].load(path, map_location="cpu", weights_only=True)
         for stateful, state in zip(objects, states):  # noqa: B905 - the script's Python may be 3.9
             stateful.load_state_dict(state)
 
 
 def _save_state(task: Task, model: ModelView) -> None:
+    """Save what a new process could not get from the next task: the local tensors and the kept objects."""
     local = {name: to_array(tensor)[0] for name, tensor in model.get_mutable().items() if name not in task.tensors}
     if local:
         save_file(local, str(task.state / _LOCAL_TENSORS))

@@ -45,7 +45,8 @@ class Task:
         self.party: str = header["party"]
         self.config: dict[str, Any] = header["config"]
         self.options: dict[str, Any] = header["options"]
-        self.kind_was_read = self.proximal_was_read = False
+        self.kind_was_read = False
+        self.proximal_was_read = False
         self.origins: dict[Any, Any] = {}  # w0 of the proximal term, by parameter
 
         # The remaining attributes of NVFlare's FLModel. Its rounds count from 0.
@@ -86,7 +87,11 @@ def get_rank() -> int:
     distributed = sys.modules.get("torch.distributed")
     if distributed is not None and distributed.is_available() and distributed.is_initialized():
         return int(distributed.get_rank())
-    return next((int(os.environ[name]) for name in RANK_VARIABLES if os.environ.get(name)), 0)
+
+    for name in RANK_VARIABLES:
+        if os.environ.get(name):
+            return int(os.environ[name])
+    return 0
 
 
 class Session:
@@ -110,7 +115,7 @@ class Session:
         self.polls = False
         self.kept: Sequence[Any] = ()
         self.is_restored = False
-        self._number = 0
+        self._number = 0  # of the latest task
         if folder is not None:
             threading.Thread(target=_exit_with_node, args=(folder,), name="hansa heartbeat", daemon=True).start()
 
@@ -128,11 +133,17 @@ class Session:
                 f"{NOT_LAUNCHED}, so it has no task to receive; run it with hs.learners.Script, in a simulation or on a node"
             )
 
-        if advance and get_rank():
+        if advance and get_rank() != 0:
             self.task = None
 
-        while self.task is None and (task := self._wait(self.folder)) is not None:
-            self.task = self.last = task
+        # A request for the initial model is answered here, and the script gets the task after it.
+        while self.task is None:
+            task = self._wait(self.folder)
+            if task is None:
+                break
+
+            self.task = task
+            self.last = task
             if task.header["kind"] == "initialize":
                 self._send_initial_model()
 
@@ -146,7 +157,7 @@ class Session:
         """
         task = self.task
         self.task = None
-        if self.folder is None or get_rank():
+        if self.folder is None or get_rank() != 0:
             return
         if task is None:
             raise RuntimeError("send() has no task to answer; call it once after each receive()")
@@ -170,6 +181,7 @@ class Session:
         exchange.write_message(self.folder / f"{self._number}.answer", header, arrays)
 
     def _wait(self, folder: Path) -> Task | None:
+        """Wait for the next task's file and read it; return None if the node sends no more."""
         while True:
             stopped = (folder / exchange.STOP).exists()  # read first: the last task is written before it
             numbers = [number for number in _list_tasks(folder) if number > self._number]
@@ -212,7 +224,9 @@ def _list_tasks(folder: Path) -> Sequence[int]:
 def _drop_unexchanged(tensors: Mapping[str, Any], model: ModelView, task: Task) -> dict[str, Any]:
     """Remove the frozen parameters, counters and aliases that a whole ``state_dict`` includes."""
     own = model.get_all()
-    unexchanged = own.keys() - model.get_exchanged()[0].keys() - task.tensors.keys()
+    exchanged, _ = model.get_exchanged()
+    unexchanged = own.keys() - exchanged.keys() - task.tensors.keys()
+
     if not own.keys() & tensors.keys():  # the state_dict of a wrapper, such as DistributedDataParallel
         tensors = {name.removeprefix("_orig_mod.").removeprefix("module."): value for name, value in tensors.items()}
     return {name: tensor for name, tensor in tensors.items() if name not in unexchanged}
@@ -226,7 +240,8 @@ def _exit_with_node(folder: Path) -> None:
         try:
             current = (folder / exchange.HEARTBEAT).read_text()
             if current != heartbeat:
-                heartbeat, changed = current, time.monotonic()
+                heartbeat = current
+                changed = time.monotonic()
         except FileNotFoundError:
             break
         except OSError:

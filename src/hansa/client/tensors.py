@@ -15,11 +15,18 @@ def to_array(tensor: Any) -> tuple[Any, str]:
     """Return a tensor as a contiguous array, and its dtype. bfloat16, which NumPy lacks, is widened to float32."""
     if hasattr(tensor, "detach"):
         dtype = str(tensor.dtype).removeprefix("torch.")
-        tensor = (tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor).detach().cpu()
-        return np.asarray((tensor.float() if dtype == "bfloat16" else tensor).numpy(), order="C"), dtype
+        if hasattr(tensor, "full_tensor"):  # a DTensor, which is sharded across ranks
+            tensor = tensor.full_tensor()
+        tensor = tensor.detach().cpu()
+        if dtype == "bfloat16":
+            tensor = tensor.float()
+        return np.asarray(tensor.numpy(), order="C"), dtype
 
     array = np.asarray(tensor, order="C")
-    return array.astype(np.float32) if array.dtype.name == "bfloat16" else array, array.dtype.name
+    dtype = array.dtype.name
+    if dtype == "bfloat16":
+        array = array.astype(np.float32)
+    return array, dtype
 
 
 def to_torch(arrays: Mapping[str, Any]) -> dict[str, Any]:

@@ -25,7 +25,10 @@ class AnalyticsDataType(Enum):
 
 def log(key: str, value: Any, data_type: Any = None, global_step: int | None = None, **_: Any) -> None:
     """Write a value to the party's log."""
-    sys.stdout.write(f"{key} = {value}{'' if global_step is None else f' at step {global_step}'}\n")
+    line = f"{key} = {value}"
+    if global_step is not None:
+        line += f" at step {global_step}"
+    sys.stdout.write(f"{line}\n")
 
 
 class SummaryWriter:
