@@ -129,10 +129,12 @@ def _order_of(params: Mapping[str, Any] | None) -> BufferOrder | None:
     if not params or not params["buffers"]:
         return None
 
-    is_buffer = np.repeat(
-        [name in params["buffers"] for name in params["names"]], [math.prod(shape) for shape in params["shapes"]]
-    )
-    return BufferOrder(np.argsort(is_buffer, kind="stable"), int(np.count_nonzero(~is_buffer)))
+    tensor_is_buffer = [name in params["buffers"] for name in params["names"]]
+    tensor_sizes = [math.prod(shape) for shape in params["shapes"]]
+    is_buffer = np.repeat(tensor_is_buffer, tensor_sizes)
+
+    # A stable sort moves the buffers to the end, and keeps the order within both groups.
+    return BufferOrder(index=np.argsort(is_buffer, kind="stable"), trained=int(np.count_nonzero(~is_buffer)))
 
 
 def _reorder(fields: Fields, order: BufferOrder) -> None:
@@ -143,12 +145,10 @@ def _reorder(fields: Fields, order: BufferOrder) -> None:
         params["names"] = [name for name, _ in tensors]
         params["shapes"] = [shape for _, shape in tensors]
 
-    for holder in (
-        fields,
-        params,
-        *(fields.get(name) for name in ("slots", "before", "shared")),
-        *fields.get("ahead", ()),
-    ):
+    # These are the places at which the messages of 0.1.0 held vectors.
+    holders = [fields, params, fields.get("slots"), fields.get("before"), fields.get("shared")]
+    holders += fields.get("ahead", ())
+    for holder in holders:
         if isinstance(holder, dict):
             holder.update({name: order.apply(value) for name, value in holder.items() if isinstance(value, Tensor)})
 
@@ -179,7 +179,10 @@ def _convert_peer_state(fields: Fields, order: BufferOrder | None) -> Fields:
 
 
 def _convert_progress(fields: Fields, order: BufferOrder | None) -> Fields:
-    return {**fields, "progress": fields["progress"] and upgrade_frame(fields["progress"])}
+    progress = fields["progress"]
+    if progress:
+        progress = upgrade_frame(progress)
+    return {**fields, "progress": progress}
 
 
 def _convert_sending(fields: Fields, order: BufferOrder | None) -> Fields:
@@ -190,7 +193,8 @@ def _convert_sending(fields: Fields, order: BufferOrder | None) -> Fields:
 
 
 def _convert_kept_list(fields: Fields, order: BufferOrder | None) -> Fields:
-    for body in (kept["body"] for kept in fields["results"]):
+    for result in fields["results"]:
+        body = result["body"]
         if body["inline"] is not None:
             body["inline"] = upgrade_frame(body["inline"])
             body["size"] = len(body["inline"])
@@ -199,7 +203,10 @@ def _convert_kept_list(fields: Fields, order: BufferOrder | None) -> Fields:
 
 def _convert_snapshot(fields: Fields, order: BufferOrder | None) -> Fields:
     frames = fields["letters"]
-    order = next(filter(None, map(buffer_order, frames)), None)
+
+    # Any frame with a model gives the order for those without one.
+    orders = (buffer_order(frame) for frame in frames)
+    order = next((candidate for candidate in orders if candidate is not None), None)
     return {**fields, "letters": [upgrade_frame(frame, order=order) for frame in frames]}
 
 

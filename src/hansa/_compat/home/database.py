@@ -107,21 +107,25 @@ def _copy_tables(connection: sqlite3.Connection, source: Path) -> None:
             continue
 
         former = RENAMED_TABLES.get(table, table)
-        before = [row[1] for row in connection.execute(f"PRAGMA old.table_info({former})")]
-        after = [row[1] for row in connection.execute(f"PRAGMA main.table_info({table})")]
-        if not before:
+        former_columns = _list_columns(connection, "old", former)
+        columns = _list_columns(connection, "main", table)
+        if not former_columns:
             raise sqlite3.DatabaseError(f"no such table: {former}")
 
-        count = min(len(before), len(after))
-        connection.execute(
-            f"INSERT INTO main.{table} ({', '.join(after[:count])})"  # noqa: S608 - names from the schema
-            f" SELECT {', '.join(map(_quote, before[:count]))} FROM old.{former} ORDER BY rowid"
-        )
+        # All names come from the two schemas.
+        count = min(len(former_columns), len(columns))
+        targets = ", ".join(columns[:count])
+        sources = ", ".join(map(_quote, former_columns[:count]))
+        connection.execute(f"INSERT INTO main.{table} ({targets}) SELECT {sources} FROM old.{former} ORDER BY rowid")  # noqa: S608
 
     # Clients page through events by number, so the numbers of deleted events must not be used again.
     connection.execute("DELETE FROM main.sqlite_sequence")
     connection.execute("INSERT INTO main.sqlite_sequence SELECT * FROM old.sqlite_sequence WHERE name = 'events'")
     connection.execute("COMMIT")
+
+
+def _list_columns(connection: sqlite3.Connection, schema: str, table: str) -> list[str]:
+    return [name for _, name, *_ in connection.execute(f"PRAGMA {schema}.table_info({table})")]
 
 
 def _quote(name: str) -> str:
@@ -198,8 +202,10 @@ class _RowConverter:
         # A client's state has no model, so it takes the order of the buffers from another frame of its run.
         for table, rowid, run in bodies:
             with _validating(table, run):
-                if run not in self._orders and (order := buffer_order(self._body(table, rowid))) is not None:
-                    self._orders[run] = order
+                if run not in self._orders:
+                    order = buffer_order(self._body(table, rowid))
+                    if order is not None:
+                        self._orders[run] = order
 
         for table, rowid, run in bodies:
             with _validating(table, run):
@@ -225,8 +231,10 @@ class _RowConverter:
         old = self._body(table, rowid)
         open_fields(old)  # the only check of a state whose class belongs to a user's protocol
         frame = upgrade_frame(old, order=self._orders.get(run))
-        if table != "states":
-            decode(frame, (*packets.TO_NODE, *packets.TO_HUB) if table == "outbox" else (Result,))
+        if table == "outbox":
+            decode(frame, (*packets.TO_NODE, *packets.TO_HUB))
+        elif table != "states":
+            decode(frame, (Result,))
 
         if frame == old:
             return
@@ -242,11 +250,18 @@ class _RowConverter:
         )
 
     def _body(self, table: str, rowid: int) -> bytes:
+        """Return the frame of a row, which is inline or in a file of the old spool."""
         ((size, inline, blob),) = self._db.read(f"SELECT size, inline, blob FROM {table} WHERE rowid = ?", rowid)  # noqa: S608
-        name = self._new_spool.path(blob).name if blob else ""  # rejects a name that leads out of the folder
-        frame: bytes = (self._old_spool / name).read_bytes() if blob else inline
+
+        frame: bytes = inline
+        place = "it"
+        if blob:
+            name = self._new_spool.path(blob).name  # This rejects a name that leads out of the folder.
+            frame = (self._old_spool / name).read_bytes()
+            place = f"spool/{name}"
+
         if len(frame) != size:
-            raise ValueError(f"{f'spool/{name}' if blob else 'it'} has {len(frame)} bytes instead of {size}")
+            raise ValueError(f"{place} has {len(frame)} bytes instead of {size}")
 
         return frame
 
@@ -264,5 +279,7 @@ def _validating(table: str, run: str) -> Iterator[None]:
     try:
         yield
     except (MessageError, msgspec.MsgspecError, FileNotFoundError, LookupError, TypeError, ValueError) as error:
-        where = f"table {RENAMED_TABLES.get(table, table)}{f', run {run}' if run else ''}"
+        where = f"table {RENAMED_TABLES.get(table, table)}"
+        if run:
+            where += f", run {run}"
         raise StoreError(f"a stored message is damaged ({where}): {error}") from None

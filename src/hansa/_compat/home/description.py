@@ -31,22 +31,26 @@ def upgrade_description(frame: bytes, parties: Iterable[str]) -> Described:
     roles: dict[str, dict[str, bool]] = old["roles"]
     owners = [name for name, role in roles.items() if role["many"]]
 
+    role_summaries = {}
+    for name, role in roles.items():
+        # A role verified the signatures of all other roles, and those of its own if its parties were peers.
+        vouched = tuple(other for other in roles if other != name or role["peers"])
+        role_summaries[name] = RoleSummary(
+            role["many"], role["starts"], role["peers"], vouched=vouched, owns=role["many"]
+        )
+
+    party_roles = {}
+    for party in parties:
+        is_named_after_role = party in roles and party not in owners
+        party_roles[party] = party if is_named_after_role else owners[0]
+
     return Described(
         plan=old["plan"],
         name=old["name"],
         summary=_summary(old),
-        roles={
-            name: RoleSummary(
-                role["many"],
-                role["starts"],
-                role["peers"],
-                vouched=tuple(other for other in roles if other != name or role["peers"]),
-                owns=role["many"],
-            )
-            for name, role in roles.items()
-        },
+        roles=role_summaries,
         classes={_NEW_TAGS.get(tag, tag): disclosure for tag, disclosure in old["classes"].items()},
-        cast={party: party if party in roles and party not in owners else owners[0] for party in parties},
+        cast=party_roles,
     )
 
 

@@ -77,24 +77,24 @@ def _filling_senders(roles: Function, owner: str) -> Function:
 
     @wraps(roles)
     def fill(*args: Any, **kwargs: Any) -> Any:
-        found = roles(*args, **kwargs)
-        if not isinstance(found, Mapping) or not any(type(role.receives) is _FromAnyRole for role in found.values()):
-            return found
+        by_name = roles(*args, **kwargs)
+        if not isinstance(by_name, Mapping) or not any(
+            type(role.receives) is _FromAnyRole for role in by_name.values()
+        ):
+            return by_name
 
         # Built-in roles name their senders, which a protocol of 0.1.0 was free to call otherwise.
-        names = tuple(found)
-        known = {*found, owner}
+        every_role = tuple(by_name)
+        valid_senders = {*by_name, owner}
 
-        return {
-            name: replace(
-                role,
-                receives={
-                    kind: senders if senders and known.issuperset(senders) else names
-                    for kind, senders in role.receives.items()
-                },
-            )
-            for name, role in found.items()
-        }
+        filled = {}
+        for name, role in by_name.items():
+            receives = {
+                kind: senders if senders and valid_senders.issuperset(senders) else every_role
+                for kind, senders in role.receives.items()
+            }
+            filled[name] = replace(role, receives=receives)
+        return filled
 
     vars(fill)["fills_senders"] = True
     return fill
@@ -125,12 +125,12 @@ def _default_terms(self: object) -> Any:
     quorum = number("quorum")
 
     return resolve("hansa.core.terms:Terms")(
-        None if rounds is None else int(rounds),
-        number("deadline"),
-        min(sizes) if sizes and named is None else None,
-        1.0 if quorum is None else quorum,
-        drawing,
-        named,
+        rounds=None if rounds is None else int(rounds),
+        timeout=number("deadline"),
+        cohort=min(sizes) if sizes and named is None else None,
+        quorum=1.0 if quorum is None else quorum,
+        sampling=drawing,
+        named=named,
     )
 
 

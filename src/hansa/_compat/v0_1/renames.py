@@ -177,35 +177,47 @@ def _has_type(value: object, marker: type | str) -> bool:
 
 
 def _accept_order(kind: Any, order: list[str], markers: Mapping[str, type | str]) -> None:
-    """Make a dataclass take positional arguments in the former ``order``, where the type of one shows that the call means it."""
+    """Make a dataclass take positional arguments in their former ``order`` too.
+
+    ``markers`` gives the former type of some parameters. Today another type stands in their positions, so an argument of
+    the former type shows that a call means the former order.
+    """
     current = kind.__init__
     signature = inspect.signature(current)
-    shared = next(
-        n for n, (old, new) in enumerate(zip(order, list(signature.parameters)[1:], strict=False)) if old != new
-    )
+    current_order = list(signature.parameters)[1:]
+
+    # The two orders agree on the first `shared` parameters.
+    shared = next(index for index, (old, new) in enumerate(zip(order, current_order, strict=False)) if old != new)
+    first_marker = min(order.index(name) for name in markers)
 
     @wraps(current)
     def initialize(self: object, *args: Any, **kwargs: Any) -> None:
-        if len(args) > shared:
-            given = dict(zip(order, args, strict=False))
-            if len(args) <= len(order) and any(
-                name in given and _has_type(given[name], markers[name]) for name in markers
-            ):
-                warn_deprecated(
-                    f"the positional order of {kind.__name__} in 0.1.0", f"keywords from {order[shared]}= on"
-                )
-                return current(self, **given, **kwargs)  # type: ignore[no-any-return]
+        if len(args) <= shared:
+            current(self, *args, **kwargs)
+            return
 
-            if len(args) <= min(map(order.index, markers)) + 1 and order[shared] not in markers:
-                warn_deprecated(
-                    f"argument {shared + 1} of {kind.__name__} by position, which was {order[shared]} in 0.1.0 and is"
-                    f" {list(signature.parameters)[shared + 1]} now,",
-                    "keywords",
-                )
-        return current(self, *args, **kwargs)  # type: ignore[no-any-return]
+        by_former_name = dict(zip(order, args, strict=False))
+        has_marker = any(
+            name in by_former_name and _has_type(by_former_name[name], marker) for name, marker in markers.items()
+        )
+        if len(args) <= len(order) and has_marker:
+            warn_deprecated(f"the positional order of {kind.__name__} in 0.1.0", f"keywords from {order[shared]}= on")
+            current(self, **by_former_name, **kwargs)
+            return
 
-    if order[shared] in markers:  # otherwise the shortest former calls cannot be told from current ones
-        declare_former(initialize, signature.replace(parameters=[signature.parameters[n] for n in ("self", *order)]))
+        is_ambiguous = len(args) <= first_marker + 1 and order[shared] not in markers
+        if is_ambiguous:
+            warn_deprecated(
+                f"argument {shared + 1} of {kind.__name__} by position, which was {order[shared]} in 0.1.0 and is"
+                f" {current_order[shared]} now,",
+                "keywords",
+            )
+        current(self, *args, **kwargs)
+
+    # Without a marker in the first differing position, the shortest former calls cannot be told from current ones.
+    if order[shared] in markers:
+        former_parameters = [signature.parameters[name] for name in ("self", *order)]
+        declare_former(initialize, signature.replace(parameters=former_parameters))
 
     kind.__init__ = initialize
 

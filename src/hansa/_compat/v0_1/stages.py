@@ -72,7 +72,8 @@ def _adapt_subclass(kind: Any, calls: Mapping[str, Function]) -> bool:
         if inspect.isfunction(method) and _takes(method, len(former)) and not _takes(method, len(current)):
             warn_deprecated(f"{kind.__name__}.{name}({', '.join(former)})", f"{name}({', '.join(current)})")
             setattr(kind, name, _in_both_forms(method, current, call))
-            adapted = kind._has_former_methods = True
+            kind._has_former_methods = True
+            adapted = True
 
     return adapted
 
@@ -221,7 +222,10 @@ def _require_stateless(pipeline: object) -> list[Any]:
 def _call_on_client(stage: Any, value: Any, rng: Any) -> Any:
     context = resolve("hansa.core.pipeline:StageContext")(_round_context(0), None)
     for part in _require_stateless(stage):
-        value = part.on_client(value, rng) if _is_former(part) else part.on_client(value, context, {})[0]
+        if _is_former(part):
+            value = part.on_client(value, rng)
+        else:
+            value, _ = part.on_client(value, context, {})
     return value
 
 
@@ -321,8 +325,10 @@ def _flow_of(kind: type) -> dict[str, str]:
     flow = {}
     for value, form in forms.items():
         variables: dict[Any, Any] = {}
-        if typing._fits(takes, value, variables) and (result := typing._filled(gives, variables)) in forms:
-            flow[form] = forms[result]
+        if typing._fits(takes, value, variables):
+            result = typing._filled(gives, variables)
+            if result in forms:
+                flow[form] = forms[result]
 
     return flow
 
@@ -369,4 +375,6 @@ def _check_flow(parts: Sequence[Any], names: Sequence[str]) -> None:
             raise ConfigError(
                 f"'{name}' cannot follow {giver}: it takes {takes}, but {giver} gives {FORMS[form]}; {part.ordering_hint}"
             )
-        form, giver = flow[form], f"'{name}'"  # type: ignore[assignment]
+
+        form = flow[form]  # type: ignore[assignment]
+        giver = f"'{name}'"
