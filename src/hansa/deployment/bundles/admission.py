@@ -48,13 +48,16 @@ def require_acceptable(
         raise PolicyRefused(f"node.toml: [bundles] deny lists the code bundle {plan.bundle[:19]}")
 
     bundle = Bundle.decode(offer.bundle, plan.bundle)
-    for setting, limit, value, unit in (
-        ("max_size", settings.max_size, len(offer.bundle), "bytes"),
-        ("max_files", settings.max_files, len(bundle.files), "files"),
-    ):
-        if value > limit:
-            raise PolicyRefused(f"node.toml: [bundles] {setting} = {limit} does not allow a bundle of {value} {unit}")
-
+    size = len(offer.bundle)
+    files = len(bundle.files)
+    if size > settings.max_size:
+        raise PolicyRefused(
+            f"node.toml: [bundles] max_size = {settings.max_size} does not allow a bundle of {size} bytes"
+        )
+    if files > settings.max_files:
+        raise PolicyRefused(
+            f"node.toml: [bundles] max_files = {settings.max_files} does not allow a bundle of {files} files"
+        )
     if min_batch_size > 1:
         raise PolicyRefused(
             f"node.toml: [policy] min_batch_size = {min_batch_size} cannot be enforced on a code bundle"
@@ -76,17 +79,19 @@ def explain_review(
 
     approved = table.read_approval(offer.submitter, offer.data, plan.bundle)
     unlisted = _list_unlisted(plan, code)
-    if plan.bundle in settings.allow:
+    if plan.bundle in settings.allow:  # this covers all of the bundle's code, but no initial model
         unlisted = [reference for reference in unlisted if reference.startswith(SCHEME)]
     elif approved is None:
         return "this bundle has not been approved for this submitter and dataset"
 
-    for reference in sorted(set(unlisted) - (approved or set())):
-        if reference.startswith(SCHEME):
-            return f"the initial model {reference} has not been approved with this bundle, and is not in [policy] allowed_models"
-        return f"{reference[:80]!a} has not been approved as an entry point of this bundle"
+    unapproved = set(unlisted) - (approved or set())
+    if not unapproved:
+        return ""
 
-    return ""
+    reference = min(unapproved)
+    if reference.startswith(SCHEME):
+        return f"the initial model {reference} has not been approved with this bundle, and is not in [policy] allowed_models"
+    return f"{reference[:80]!a} has not been approved as an entry point of this bundle"
 
 
 def record_approval(table: BundleTable, offer: Offer, plan: Described | None) -> None:
@@ -109,5 +114,6 @@ def make_entries(settings: BundleSettings, offer: Offer) -> dict[str, Any]:
 
 
 def _list_unlisted(plan: Described, code: Collection[str]) -> list[str]:
+    """Return the plan's references that the allowlist ``code`` does not cover."""
     references = () if plan.summary.safeguards is None else plan.summary.safeguards.references
     return [reference for reference in references if not registry.is_listed(reference, code)]

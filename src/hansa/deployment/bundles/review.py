@@ -29,6 +29,8 @@ _MAX_COMPARISONS: Final = 4_000_000
 _TOKEN: Final = re.compile(r"\w+|[^\t -~]")
 _PADDING: Final = re.compile(r"[ \t]{12,}")
 _MAX_GAP: Final = 80
+"""The widest run of white space, in columns, that is shown as it is."""
+_MAX_LISTED_LINES: Final = 10
 
 Status = Literal["added", "changed", "removed", "unchanged"]
 
@@ -101,10 +103,11 @@ class FileReview:
     @property
     def summary(self) -> str:
         """The status, with the numbers of added and removed lines."""
-        added, removed = (sum(line.mark == mark for line in self.lines) for mark in "+-")
         if self.status == "unchanged":
             return self.status
-        return f"{self.status}, +{added} -{removed}"
+
+        marks = [line.mark for line in self.lines]
+        return f"{self.status}, +{marks.count('+')} -{marks.count('-')}"
 
 
 @final
@@ -133,9 +136,8 @@ def find_pending_bundle(
     if not isinstance(offer, OfferWithBundle) or plan is None:
         return PendingBundle()
 
-    reason = explain_review(
-        settings, runs.bundles, offer, plan, code=list_code(offer.data, offer.submitter, plan.summary.protocol)
-    )
+    allowlist = list_code(offer.data, offer.submitter, plan.summary.protocol)
+    reason = explain_review(settings, runs.bundles, offer, plan, code=allowlist)
     launcher = () if settings.launcher is None else settings.launcher.command
     return PendingBundle(offer.bundle, reason, launcher, *runs.bundles.find_baseline(offer.submitter, offer.data))
 
@@ -146,16 +148,17 @@ def build_review(pending: PendingBundle) -> Review | None:
         return None
 
     bundle = Bundle.decode(pending.bundle)
-    compared = "nothing: this node has not accepted a bundle before"
-    baseline = Bundle.decode(pending.baseline) if pending.baseline else None
-    if baseline is not None:
+    new = bundle.files
+    if pending.baseline:
+        baseline = Bundle.decode(pending.baseline)
+        old = baseline.files
         compared = (
             f"{baseline.digest[:19]}, accepted from {unmistakable(pending.submitter)} for {unmistakable(pending.data)}"
             f" on {time.strftime('%Y-%m-%d %H:%M', time.gmtime(pending.accepted))} UTC"
         )
-
-    old = {} if baseline is None else baseline.files
-    new = bundle.files
+    else:
+        old = {}
+        compared = "nothing: this node has not accepted a bundle before"
     facts = (
         ("Code bundle", bundle.digest),
         ("Approval", pending.reason or "its code is already approved"),
@@ -196,29 +199,56 @@ def _escape_token(match: re.Match[str]) -> str:
     # Python normalizes identifiers to NFKC, so two different spellings can be one name.
     is_confusable = is_mixed or (token.isidentifier() and unicodedata.normalize("NFKC", token) != token)
 
-    def is_plain(c: str) -> bool:
-        reorders = unicodedata.bidirectional(c) in ("R", "AL", "AN")
-        return is_visible(c) and (c.isascii() or not (is_confusable or reorders or unicodedata.combining(c)))
+    def is_plain(character: str) -> bool:
+        if not is_visible(character):
+            return False
+        if character.isascii():
+            return True
+
+        is_right_to_left = unicodedata.bidirectional(character) in ("R", "AL", "AN")
+        return not (is_confusable or is_right_to_left or unicodedata.combining(character))
 
     return "".join(c if is_plain(c) else f"<U+{ord(c):04X}>" for c in token)
 
 
 def _compare(path: str, old: str | None, new: str | None) -> FileReview:
-    before = _split(old)
-    after = _split(new)
-    status: Status = "added" if old is None else "removed" if new is None else "unchanged" if old == new else "changed"
-    shown = [escape_source(line) for line in after]
-    escaped = [number for number, pair in enumerate(zip(after, shown, strict=True), 1) if pair[0] != pair[1]]
-    warning = ", ".join(map(str, escaped[:10])) + ", ..." * (len(escaped) > 10)
-    lines = (Line(" ", number, text) for number, text in enumerate(shown, 1)) if old == new else _diff(before, after)
+    """Compare a file's text in the baseline and in the pending bundle; None means that it is absent there."""
+    status: Status
+    if old is None:
+        status = "added"
+    elif new is None:
+        status = "removed"
+    elif old == new:
+        status = "unchanged"
+    else:
+        status = "changed"
+
+    new_lines = _split(new)
+    shown = [escape_source(line) for line in new_lines]
+    if status == "unchanged":
+        lines = [Line(" ", number, text) for number, text in enumerate(shown, 1)]
+    else:
+        lines = list(_diff(_split(old), new_lines))
 
     return FileReview(
         path=escape_source(path),
         status=status,
         size=len((new or "").encode()),
         lines=tuple(lines),
-        warning=warning and f"invisible or confusable characters are shown in <angle brackets>, on line {warning}",
+        warning=_describe_escapes(new_lines, shown),
     )
+
+
+def _describe_escapes(lines: Sequence[str], shown: Sequence[str]) -> str:
+    """Return a warning that lists the lines which are not shown as they are; empty if there are none."""
+    numbers = [str(index + 1) for index, line in enumerate(lines) if line != shown[index]]
+    if not numbers:
+        return ""
+
+    listed = ", ".join(numbers[:_MAX_LISTED_LINES])
+    if len(numbers) > _MAX_LISTED_LINES:
+        listed += ", ..."
+    return f"invisible or confusable characters are shown in <angle brackets>, on line {listed}"
 
 
 def _split(text: str | None) -> list[str]:
@@ -227,25 +257,50 @@ def _split(text: str | None) -> list[str]:
 
 
 def _diff(before: Sequence[str], after: Sequence[str]) -> Iterator[Line]:
-    shortest = min(len(before), len(after))
-    same_start = next((i for i in range(shortest) if before[i] != after[i]), shortest)
-    same_end = next((i for i in range(shortest - same_start) if before[~i] != after[~i]), shortest - same_start)
-    skip = max(0, same_start - _CONTEXT)
-    drop = max(0, same_end - _CONTEXT)
-    old = before[skip : len(before) - drop]
-    new = after[skip : len(after) - drop]
-    hunks: Sequence[Sequence[tuple[str, int, int, int, int]]] = [[("replace", 0, len(old), 0, len(new))]]
+    """Yield a unified diff. If the changed parts are too long to compare, one replaces the other as a whole."""
+    # Trim the common start and end, but for their context, so that difflib compares only the middle.
+    same_start = _count_common_lines(before, after)
+    same_end = _count_common_lines(before[same_start:][::-1], after[same_start:][::-1])
+    offset = max(0, same_start - _CONTEXT)
+    trimmed_end = max(0, same_end - _CONTEXT)
+    old = before[offset : len(before) - trimmed_end]
+    new = after[offset : len(after) - trimmed_end]
+
+    # A hunk is a list of difflib's opcodes.
+    hunks: Sequence[Sequence[tuple[str, int, int, int, int]]]
     if len(old) * len(new) <= _MAX_COMPARISONS:
         hunks = list(difflib.SequenceMatcher(None, old, new).get_grouped_opcodes(_CONTEXT))
+    else:
+        hunks = [[("replace", 0, len(old), 0, len(new))]]
 
     for hunk in hunks:
-        _, i1, _, j1, _ = hunk[0]
-        _, _, i2, _, j2 = hunk[-1]
-        yield Line("@", 0, f"@@ -{skip + i1 + (i2 > i1)},{i2 - i1} +{skip + j1 + (j2 > j1)},{j2 - j1} @@")
+        _, old_start, _, new_start, _ = hunk[0]
+        _, _, old_end, _, new_end = hunk[-1]
+        old_range = _format_range(offset + old_start, offset + old_end)
+        new_range = _format_range(offset + new_start, offset + new_end)
+        yield Line("@", 0, f"@@ -{old_range} +{new_range} @@")
 
-        for kind, i1, i2, j1, j2 in hunk:
+        for kind, old_start, old_end, new_start, new_end in hunk:
             if kind != "equal":
-                yield from (Line("-", skip + i + 1, escape_source(old[i])) for i in range(i1, i2))
-            yield from (
-                Line(" " if kind == "equal" else "+", skip + j + 1, escape_source(new[j])) for j in range(j1, j2)
-            )
+                for index in range(old_start, old_end):
+                    yield Line("-", offset + index + 1, escape_source(old[index]))
+
+            mark = " " if kind == "equal" else "+"
+            for index in range(new_start, new_end):
+                yield Line(mark, offset + index + 1, escape_source(new[index]))
+
+
+def _count_common_lines(first: Sequence[str], second: Sequence[str]) -> int:
+    """Return the number of equal lines with which both sequences start."""
+    count = 0
+    for first_line, second_line in zip(first, second, strict=False):
+        if first_line != second_line:
+            break
+        count += 1
+    return count
+
+
+def _format_range(start: int, end: int) -> str:
+    """Format zero-based line indices for a hunk's header. An empty range names the line before it."""
+    first_line = start + 1 if end > start else start
+    return f"{first_line},{end - start}"

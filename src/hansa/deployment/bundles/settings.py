@@ -34,26 +34,23 @@ class BundleSettings:
     max_files: int = MAX_FILES
 
     def __post_init__(self) -> None:
-        errors = [
-            f"{setting} contains {digest[:80]!r}, but a bundle's digest is sha256: and 64 hexadecimal digits"
-            for setting, digests in (("allow", self.allow), ("deny", self.deny))
-            for digest in digests
-            if not DIGEST.fullmatch(digest)
-        ]
+        errors = []
+        for setting, digests in (("allow", self.allow), ("deny", self.deny)):
+            for digest in digests:
+                if not DIGEST.fullmatch(digest):
+                    errors.append(
+                        f"{setting} contains {digest[:80]!r}, but a bundle's digest is sha256: and 64 hexadecimal digits"
+                    )
         example = f'launcher = {{ command = ["python", "{ENTRY}"] }}'
         if self.enabled and self.launcher is None:
             errors.append(f"enabled = true needs a launcher, such as {example}")
         if self.launcher is not None and not any(ENTRY in argument for argument in self.launcher.command):
             errors.append(f"launcher must pass {ENTRY} to Python, as in {example}")
 
-        errors += [
-            f"{setting} must be between 1 and {limit}, not {value}"
-            for setting, value, limit in (
-                ("max_size", self.max_size, MAX_BYTES),
-                ("max_files", self.max_files, MAX_FILES),
-            )
-            if not 1 <= value <= limit
-        ]
+        if not 1 <= self.max_size <= MAX_BYTES:
+            errors.append(f"max_size must be between 1 and {MAX_BYTES}, not {self.max_size}")
+        if not 1 <= self.max_files <= MAX_FILES:
+            errors.append(f"max_files must be between 1 and {MAX_FILES}, not {self.max_files}")
         if errors:
             raise ConfigError("\n".join(errors))
 
