@@ -15,11 +15,11 @@ from hashlib import sha256
 from typing import Any
 
 from hansa import plan as plans
-from hansa._compat.digests import digest_table, former_table
 from hansa.config import schema
 from hansa.config.toml import tables_of
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
+from hansa.plan.digests import digest_table, former_table
 from hansa.simulation.fingerprint import without_stopping
 from hansa.simulation.settings import Simulation
 

@@ -8,7 +8,6 @@ import warnings
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from hansa._compat import digests
 from hansa.config import registry, schema
 from hansa.config.settings import shown
 from hansa.core.initial_model import SCHEME, files_of
@@ -16,6 +15,7 @@ from hansa.core.learner import TreeLearner
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol
+from hansa.plan import digests
 from hansa.plan.defaults import NoLearner, make_plain_mean
 
 if TYPE_CHECKING:

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, final
 
-from hansa._compat import digests
 from hansa.config import schema
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.bundles.format import Bundle
@@ -29,7 +28,7 @@ from hansa.core.privacy.events import Mechanism
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError
-from hansa.plan import checks
+from hansa.plan import checks, digests
 from hansa.plan.bundled_code import bind_learner, resolve_code
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import NoLearner, make_plain_mean

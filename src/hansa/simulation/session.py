@@ -10,9 +10,7 @@ from itertools import chain, islice
 from time import perf_counter, time
 from typing import Any, Final
 
-import hansa.reporting.compare as comparing
-from hansa._compat import fingerprints, run_folder
-from hansa.artifacts import party_states, result_table, saved_run
+from hansa.artifacts import party_states, result_table
 from hansa.artifacts.records import (
     MAX_MEMBERS,
     BatchTracker,
@@ -42,7 +40,6 @@ from hansa.errors import (
     HansaError,
     MissingExtra,
     QuorumNotReached,
-    ResumeError,
     RunError,
     nearest,
 )
@@ -57,10 +54,11 @@ from hansa.simulation.engine.message_log import MessageLog
 from hansa.simulation.engine.network import Devices, FaultPlan, Network
 from hansa.simulation.engine.placement import Placement
 from hansa.simulation.engine.scheduler import Failure, Scheduler
-from hansa.simulation.fingerprint import STOPPING, fingerprint
+from hansa.simulation.fingerprint import fingerprint
 from hansa.simulation.model_files import defer_signature, write_classification, write_models
 from hansa.simulation.parties import Earlier, build_federation
 from hansa.simulation.provenance import Provenance, fingerprint_data
+from hansa.simulation.resume import Resumption
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
 from hansa.simulation.sites import SitedData, Sites, open_sites
@@ -124,7 +122,7 @@ class Session:
         self.phases: dict[str, float] = {}
         self.log = MessageLog(self.settings.record, digest=self.settings.digest)
         self.scheduler: Scheduler | None = None
-        self.origin = ""
+        self.resumption: Resumption | None = None
         self.counted = PooledProgress(0, {})  # the latest report with the parties' pooled counts
         self.provenance = Provenance()
         if self.folder is not None:
@@ -145,9 +143,12 @@ class Session:
         if expected and "expected_fits" in getattr(learner, "__dataclass_fields__", {}):
             learner = replaced(learner, expected_fits=expected)  # type: ignore[type-var]
 
-        self.origin = run_folder.find_origin(self.folder.path) if resume and self.folder is not None else ""
-        if self.origin == "0.1.0":
-            learner = run_folder.learner_of_0_1(learner)
+        if resume:
+            assert self.folder is not None
+            self.resumption = Resumption(
+                self.folder, self.plan, self.data, self.settings, has_one_data_role=len(self.role_data) == 1
+            )
+            learner = self.resumption.adapt_learner(learner)
 
         aggregation = self.plan.aggregation
         settings = self.settings
@@ -240,55 +241,14 @@ class Session:
         return 0
 
     def _restore(self, scheduler: Scheduler) -> int:
-        assert self.folder is not None
-        frame, self.history = self.folder.checkpoint()
-        path = self.folder.path
-        rounds = self.plan.protocol.terms().last
-        saved = saved_run.read_run(path)
-        completed_rounds = self.history[-1].round if self.history else 0
-        if rounds is not None and rounds < completed_rounds:
-            raise ResumeError(
-                f"the run in {path} has completed {completed_rounds} rounds, so it cannot be resumed with rounds={rounds}"
-            )
+        """Continue from the folder's checkpoint, and return the number of rounds that were completed."""
+        assert self.resumption is not None
+        self.history, recorded_ancestors = self.resumption.restore(scheduler)
 
-        if saved.statement is not None and saved.statement.ancestors:  # the inputs' folders may have changed since
-            self.ancestors = saved.statement.ancestors
-
-        difference = self._explain_difference(saved)
-        model = f"from its model: inputs={{'model': 'run:{path.name}'}}"
-        mismatch_message = (
-            f"the run in {path} has {difference}; resume with its original settings, or start a new run {model}"
-        )
-        run = self.plan, self.data, self.settings
-        scheduler.runtime.former_secure_sums = self.origin == "0.2.0" and self.plan.aggregation.is_secure
-        checkpoint.restore(
-            scheduler,
-            frame,
-            fingerprint(*run),
-            mismatch_message,
-            accepts=lambda old: old == fingerprint(*run, tables=False) or fingerprints.matches(old, saved.plan, *run),
-        )
-        if scheduler.results and saved.number("rounds") != rounds:
-            raise ResumeError(
-                f"parties of the run in {path} have finished, so it cannot be extended; start a new run {model}"
-            )
-
-        return completed_rounds
-
-    def _explain_difference(self, saved: saved_run.SavedRun) -> str:
-        """Return what differs from the run in the folder, if its checkpoint has another fingerprint."""
-        names = [name for name in comparing.diff_settings(saved.plan, self.plan.to_toml()) if name not in STOPPING]
-        if names:
-            return f"a different plan ({', '.join(names[:5])})"
-
-        parties = saved.number("parties")
-        examples = saved.status.get("examples")
-        if len(self.role_data) == 1 and parties not in (None, len(self.data)):
-            return f"different data ({parties:.0f} parties, not {len(self.data)})"
-        if examples not in (None, self.data.source_examples):
-            return f"different data ({examples} training rows, not {self.data.source_examples})"
-
-        return "different data, faults or devices"
+        # The folders of the run's inputs may have changed since it began.
+        if recorded_ancestors:
+            self.ancestors = recorded_ancestors
+        return self.history[-1].round if self.history else 0
 
     def _begin(self, first_round: int) -> None:
         assert self.scheduler is not None
@@ -329,8 +289,8 @@ class Session:
             "workers": 0 if self.settings.backend else self.settings.processes,
             "faults": asdict(self.settings.faults),
         }
-        if self.origin:
-            settings[run_folder.BEGUN_BY] = self.origin
+        if self.resumption is not None:
+            settings |= self.resumption.describe_origin()
 
         if self.settings.attacks:
             return {**settings, "attacks": write(self.settings.attacks)}

@@ -8,11 +8,12 @@ from __future__ import annotations
 import operator
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, final
 
 from hansa.artifacts.strict_json import finite
+from hansa.config import spellings
 from hansa.console.run_rows import RunRow
 from hansa.errors import ConfigError, nearest
 
@@ -129,11 +130,21 @@ def _resolve(rows: Sequence[RunRow], name: str) -> str:
         return keys[name]
 
     endings = sorted(setting for setting in settings if setting.endswith(f".{name}"))
+    if not endings:
+        endings = _find_renamed(settings, name)
     if len(endings) > 1:
         raise ConfigError(f"{name!r} is ambiguous; write {' or '.join(endings[:5])}")
     if not endings:
         raise ConfigError(f"no run has a metric or setting {name!r}; {nearest(name, keys)}")
     return f"setting:{endings[0]}"
+
+
+def _find_renamed(settings: Iterable[str], name: str) -> list[str]:
+    """Return the settings that ``name`` denotes in a former spelling, as a saved link to the table may have it."""
+    parent, dot, last_part = name.rpartition(".")
+    candidates = {parent + dot + renames.standard(last_part) for renames in spellings.COMPONENTS.values()}
+    endings = tuple(f".{candidate}" for candidate in candidates)
+    return sorted(setting for setting in settings if f".{setting}".endswith(endings))
 
 
 def _holds(value: Any, compare: Callable[[Any, Any], bool], wanted: str) -> bool:

@@ -12,7 +12,6 @@ from typing import Any, ClassVar, Final, final
 import torch
 from torch import nn
 
-from hansa._compat import lightning as duck_typed
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples, LocalData, count_examples
@@ -39,6 +38,7 @@ from hansa.learners.torch.model.exchange import compute_delta, read_params
 from hansa.learners.torch.model.loading import ModelSpec, build, import_object, name_of, with_roles
 from hansa.learners.torch.model.module import CachedModule, get_frozen_seed
 from hansa.learners.torch.model.roles import list_module_tensors
+from hansa.learners.torch.trainers import duck_typed
 from hansa.learners.torch.trainers.continuation import Continuation
 from hansa.learners.torch.trainers.lightning_callbacks import EvaluationCallback, RoundCallback
 from hansa.learners.torch.trainers.lightning_layers import REMEDY, WithLateLayers, preserve_weights

@@ -1,4 +1,8 @@
-"""The plan digests of 0.1.0, whose canonical form of a ``dpsgd`` plan included the unused aggregation."""
+"""A plan's digest: the SHA-256 of its canonical table.
+
+A D-PSGD plan has two digests, because 0.1.0 included its unused aggregation in that table. Policies and programs may have
+recorded either.
+"""
 
 from __future__ import annotations
 

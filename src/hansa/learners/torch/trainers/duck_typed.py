@@ -1,7 +1,7 @@
-"""Training of a plain ``torch.nn.Module`` that has Lightning's methods, which 0.2.0 ran without Lightning.
+"""Training of a plain ``torch.nn.Module`` that has Lightning's methods, which needs no Lightning.
 
 The module needs ``training_step`` and ``configure_optimizers``, and may have ``validation_step`` and call ``self.log``.
-As in that release, no other hook runs, and the optimizer and its schedulers start anew in each round.
+No other hook runs, and the optimizer and its schedulers start again in each round.
 """
 
 from __future__ import annotations
