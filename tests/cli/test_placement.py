@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from hansa.cli.federation.submit import load_submission
 from hansa.deployment.placement import Deployment
 from hansa.errors import ConfigError
 from hansa.plan import Plan, parse
+from tests.cli.submission import load_submission
 
 VALID_PLAN = """
 name = "hearts"

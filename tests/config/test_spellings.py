@@ -14,7 +14,6 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Statistics
-from hansa.cli.federation.submit import load_submission
 from hansa.cli.plan_file import read_plan
 from hansa.cli.plan_summary import explanation
 from hansa.config import registry, respell, spellings
@@ -31,6 +30,7 @@ from hansa.plan import parse
 from hansa.reporting.compare import compare
 from hansa.search.trial_runner import with_settings
 from hansa.vertical import PSI, FeatureSelection, InformationValue, PredictionService, SplitLearning
+from tests.cli.submission import load_submission
 from tests.config.spelling_cases import ALIAS, PLANS, spelled
 
 ROOT = Path(__file__).parents[2]

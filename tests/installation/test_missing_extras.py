@@ -109,7 +109,7 @@ def test_secure_aggregation_runs_with_the_cryptography_of_another_extra(tmp_path
 
 
 def test_submitter_does_not_need_the_libraries_of_the_plan(tmp_path, monkeypatch, capsys):
-    from hansa.cli.federation.submit import load_submission
+    from tests.cli.submission import load_submission
 
     (tmp_path / "plan.toml").write_text(FEDAVG + SOFTMAX + '[[aggregation]]\nname = "zstd"\n')
     monkeypatch.setitem(sys.modules, "zstandard", None)

@@ -205,7 +205,7 @@ def test_result_holds_only_adapters_and_exports_for_peft_and_transformers(progra
 @pytest.mark.parametrize(("setting", "build_model"), [("server_builds = false", False), ("", True)])
 @pytest.mark.extended
 def test_submission_builds_the_initial_model(programs, tmp_path, setting, build_model):
-    from hansa.cli.federation.submit import load_submission
+    from tests.cli.submission import load_submission
 
     (tmp_path / "plan.toml").write_text(f"""
         protocol = {{ name = "fedavg", rounds = 1, cohort = 1 }}

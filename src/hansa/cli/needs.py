@@ -44,7 +44,9 @@ def require_for_plan(file: Path, *needs: Need) -> None:
 def simulation_needs(table: Mapping[str, Any], backend: str, trackers: Sequence[str], console: bool) -> Iterator[Need]:
     """Yield the extras that ``hansa simulate`` requires for a plan and its options."""
     yield from plan_needs(table)
-    if str(backend or subtable(to_standard(table), "simulation").get("backend")).partition(":")[0] == "ray":
+
+    chosen_backend = str(backend or subtable(to_standard(table), "simulation").get("backend"))
+    if chosen_backend.partition(":")[0] == "ray":
         yield Need("ray")
 
     yield from (Need(name) for name in trackers if name in MODULES)

@@ -11,7 +11,6 @@ import pytest
 from safetensors.numpy import load_file
 
 import hansa as hs
-from hansa.cli.federation.submit import load_submission
 from hansa.config.bundles.folder import collect_bundle
 from hansa.config.bundles.format import MAX_FILE_BYTES, Bundle
 from hansa.config.programs import Program
@@ -23,6 +22,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.worker.binding import Binding, load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError
+from tests.cli.submission import load_submission
 from tests.config.test_bundles import write
 from tests.deployment.federation import ANYTHING, DATA, TWO, drive, federation
 

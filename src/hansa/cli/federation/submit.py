@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,9 +12,6 @@ from hansa.cli.home import Home, hint, home_of, same_home
 from hansa.cli.output import Json, emit, show
 from hansa.cli.plan_file import CodeFolder, Overrides, override_code
 from hansa.errors import ConfigError
-
-if TYPE_CHECKING:
-    from hansa.deployment.placement import Deployment
 
 
 def submit(
@@ -78,14 +74,3 @@ def submit(
     else:
         show(run)
         hint(f"watch it: hansa watch {run[:6]}{same_home(home)}")
-
-
-def load_submission(
-    file: Path, overrides: Sequence[str], *, scratch: Path | None = None, build_model: bool = False
-) -> tuple[str, str, Deployment, dict[str, Path]]:
-    """Return a plan's text, its name, its placement, and the files to upload: initial models and the code bundle."""
-    from hansa.remote import plan_source
-
-    source = plan_source.read_source(file, overrides, hint)
-    text, files = plan_source.pack(source, scratch, build_model, hint)
-    return text, source.name, source.deployment, files

@@ -78,31 +78,18 @@ def simulate(
     if seed is not None:
         plan = plan.with_seed(seed)
 
-    settings = replace(
-        settings, workers=settings.workers if workers is None else workers, backend=backend or settings.backend
-    )
+    if workers is None:
+        workers = settings.workers
+    settings = replace(settings, workers=workers, backend=backend or settings.backend)
+
     data = load_role_data(plan)
     if isinstance(data, FederatedData):
-        for line in describe_record(data.recipe):
-            hint(f"detected in {line}")
-
-        simulating.check(plan, data)
-        forecast = plan.protocol.forecast(len(data))
-        if forecast:
-            hint(forecast)
-
-        spec = plan.data
-        if (
-            spec is not None
-            and "*" in spec.source.partition("?")[0]
-            and not isinstance(spec.partition, ByColumn | None)
-        ):
-            hint(
-                f"the rows of all files are pooled and split into {len(data)} parties; without partition and parties, each file is a party"
-            )
+        _check_data(plan, data)
 
     folder = resume or numbered(out or Path("runs", f"{plan.name or file.stem}-*"))
-    trackers = [progress(json), *(create_tracker(name, plan.name, folder) for name in tracker or [])]
+    trackers = [progress(json)]
+    for name in tracker or []:
+        trackers.append(create_tracker(name, plan.name, folder))
     console = _start_console(folder.parent) if with_console else None
     run = simulating.simulate(
         plan,
@@ -114,17 +101,48 @@ def simulate(
         trackers=trackers,
         progress=False,
     )
-    resume_command = ["hansa", "simulate", str(file), "--resume", str(folder)]
-    resume_command += [] if seed is None else ["--seed", str(seed)]
-    resume_command += [part for override in overrides for part in ("--set", override)]
 
+    resume_command = _build_resume_command(file, folder, seed, overrides)
     try:
-        finish(run, folder, json, join_command(resume_command), resume is not None)
+        finish(run, folder, json, resume_command, resumed=resume is not None)
     finally:
         if console is not None:
             hint("the console stays open until Ctrl-C")
             with suppress(KeyboardInterrupt):
                 console.wait()
+
+
+def _check_data(plan: Plan, data: FederatedData) -> None:
+    """Check that the plan fits its data, and print what the user should know about the data before the run starts."""
+    for line in describe_record(data.recipe):
+        hint(f"detected in {line}")
+
+    simulating.check(plan, data)
+    forecast = plan.protocol.forecast(len(data))
+    if forecast:
+        hint(forecast)
+
+    spec = plan.data
+    if spec is None:
+        return
+
+    has_several_files = "*" in spec.source.partition("?")[0]
+    is_repartitioned = not isinstance(spec.partition, ByColumn | None)
+    if has_several_files and is_repartitioned:
+        hint(
+            f"the rows of all files are pooled and split into {len(data)} parties; "
+            "without partition and parties, each file is a party"
+        )
+
+
+def _build_resume_command(file: Path, folder: Path, seed: int | None, overrides: Sequence[str]) -> str:
+    """Return the command line that resumes a run. It repeats the options that changed the plan."""
+    words = ["hansa", "simulate", str(file), "--resume", str(folder)]
+    if seed is not None:
+        words += ["--seed", str(seed)]
+    for override in overrides:
+        words += ["--set", override]
+    return join_command(words)
 
 
 def _start_console(folder: Path) -> subprocess.Popen[bytes]:
@@ -151,14 +169,23 @@ def analyze(
     run = simulating.simulate(plan, settings=settings, progress=False).raise_if_failed()
     answer: Any = run.results["server"]
     if plot is not None:
-        write(plot, svg_charts.standalone(*(svg_charts.bars(name, answer[name]) for name in answer.names)))
+        charts = [svg_charts.bars(name, answer[name]) for name in answer.names]
+        write(plot, svg_charts.standalone(*charts))
 
     if json:
-        texts = {name: dict(zip(answer.rows, column, strict=True)) for name, column in (answer.texts or {}).items()}
-        extras = {name: value for name, value in (("remarks", answer.sentences), ("texts", texts)) if value}
-        emit({"columns": {name: answer[name] for name in answer.names}, "notes": answer.notes, **extras})
+        emit(_answer_to_json(answer))
     else:
         show(str(answer))
+
+
+def _answer_to_json(answer: Any) -> dict[str, Any]:
+    """Return a query's result table as plain data. Remarks and text columns appear only if it has some."""
+    data = {"columns": {name: answer[name] for name in answer.names}, "notes": answer.notes}
+    if answer.sentences:
+        data["remarks"] = answer.sentences
+    if answer.texts:
+        data["texts"] = {name: dict(zip(answer.rows, column, strict=True)) for name, column in answer.texts.items()}
+    return data
 
 
 def _load_plan(
@@ -189,7 +216,6 @@ def finish(run: Run, folder: Path, json: bool, resume_command: str = "", resumed
         if resume_command and run.status != "completed" and (folder / "checkpoint.bin").exists():
             show(f"  resume from the last checkpoint: {resume_command}")
         elif resume_command and resumed and run.status == "completed":
-            show(
-                f"  train longer: {resume_command} --set protocol.rounds={2 * max(record.round for record in run.history)}"
-            )
+            last_round = max(record.round for record in run.history)
+            show(f"  train longer: {resume_command} --set protocol.rounds={2 * last_round}")
     raise typer.Exit(_EXIT_CODES[run.status])
