@@ -26,6 +26,7 @@ from hansa.core.examples import Examples, Shard
 from hansa.core.platforms import require_posix
 from hansa.core.protocol import Aggregation
 from hansa.core.rng import Key
+from hansa.core.tensor import Array
 from hansa.core.update import Mean, Update
 from hansa.data import Dirichlet, FederatedData, arrays, from_parties, load
 from hansa.errors import ConfigError, RunError
@@ -108,7 +109,9 @@ class _HorizontalDemo:
         self.folder = folder
         self.json = json
         self.plan = _build_plan(private)
-        self.policy = _POLICY + ('require = ["secure_sum"]\n' if private else "")
+        self.policy = _POLICY
+        if private:
+            self.policy += 'require_stages = ["secure_sum"]\n'
 
     def run(self) -> None:
         start_time = time.monotonic()
@@ -145,12 +148,11 @@ class _HorizontalDemo:
             keys = client.join(home, token).certificate.sealing
             text = _BINDING.format(file=self.work_dir / f"{name}.npz") + self.policy
             (home / daemon.NODE_FILE).write_text(text, encoding="utf-8")
+
             assert keys is not None
             labels = data.shard(HOSPITALS.index(name)).train.y
-            frequent_digits = " ".join(
-                str(digit) for digit in np.flatnonzero(np.bincount(labels, minlength=10) > 0.1 * len(labels))
-            )
-            self._print(f"  {name:<11} {len(labels)} images, mostly {frequent_digits:<13} keys {keys.fingerprint[:19]}")
+            digits = _format_frequent_digits(labels)
+            self._print(f"  {name:<11} {len(labels)} images, mostly {digits:<13} keys {keys.fingerprint[:19]}")
 
         nodes = [
             start(children, self.work_dir / name, "node", "--home", str(self.work_dir / name)) for name in HOSPITALS
@@ -182,25 +184,34 @@ class _HorizontalDemo:
         """Print the federated model's metrics next to the baselines, and the messages that each hospital sent."""
         from hansa.deployment.audit_log import reader as audit
 
-        run = simulate(self.plan, _pool_node_datasets(self.work_dir, data.central_test), baselines=True, progress=False)
+        pooled = _pool_node_datasets(self.work_dir, data.central_test)
+        run = simulate(self.plan, pooled, baselines=True, progress=False)
         max_difference = _max_weight_difference(run, self.folder)
         add_baselines(self.folder, run.baselines)
-        flows = {name: audit.summary(self.work_dir / name / "audit.log") for name in HOSPITALS}
-        record_counts = {name: audit.verify(self.work_dir / name / "audit.log") for name in HOSPITALS}
         rows: dict[str, Mapping[str, float]] = {
             "federated": {name: metrics[f"test_{name}"] for name in ("loss", "accuracy")},
             **run.baselines,
         }
+
+        flows = {name: audit.summary(self.work_dir / name / "audit.log") for name in HOSPITALS}
+        record_counts = {name: audit.verify(self.work_dir / name / "audit.log") for name in HOSPITALS}
         if self.json:
-            outbound = {
-                n: [
-                    {"what": f.discloses, "to": f.receiver, "messages": f.messages, "bytes": f.bytes}
-                    for f in party_flows
+            outbound = {}
+            for name in HOSPITALS:
+                outbound[name] = [
+                    {"what": flow.discloses, "to": flow.receiver, "messages": flow.messages, "bytes": flow.bytes}
+                    for flow in flows[name]
                 ]
-                for n, party_flows in flows.items()
+            end_event = {
+                "event": "end",
+                "status": "completed",
+                "seconds": seconds,
+                "test": rows,
+                "left": outbound,
+                "apart_from_simulation": max_difference,
+                "folder": str(self.folder),
             }
-            end_event = {"event": "end", "status": "completed", "seconds": seconds, "test": rows, "left": outbound}
-            print(dumps({**end_event, "apart_from_simulation": max_difference, "folder": str(self.folder)}), flush=True)
+            print(dumps(end_event), flush=True)
             return
 
         show("\n  on the public test set         loss  accuracy")
@@ -210,20 +221,26 @@ class _HorizontalDemo:
         agreement = "bit for bit" if max_difference == 0.0 else f"to within {max_difference:.0e} per weight"
         show(f"  simulating the plan in one process gives the same model {agreement}")
         show(f"\n  privacy: {statement(self.plan, len(HOSPITALS)).guarantee}")
-        show("\n  data sent by each hospital, from its verified audit log")
 
+        show("\n  data sent by each hospital, from its verified audit log")
         for name in HOSPITALS:
             show(f"    {name}, {record_counts[name]:,} records")
             for flow in flows[name]:
-                show(
-                    f"      {flow.messages:>4} messages {flow.bytes / 1e3:>8,.1f} kB to {flow.receiver}: {flow.discloses}"
-                )
+                kilobytes = flow.bytes / 1e3
+                show(f"      {flow.messages:>4} messages {kilobytes:>8,.1f} kB to {flow.receiver}: {flow.discloses}")
 
         show(f"\n  report: {self.folder / 'report.html'}    total time {seconds:.1f} s")
 
     def _print(self, text: str) -> None:
         if not self.json:
             show(text)
+
+
+def _format_frequent_digits(labels: Array) -> str:
+    """Return the digits that make up more than a tenth of the labels."""
+    counts = np.bincount(labels, minlength=10)
+    frequent = np.flatnonzero(counts > 0.1 * len(labels))
+    return " ".join(str(digit) for digit in frequent)
 
 
 def _build_plan(private: bool) -> Plan:
@@ -275,12 +292,14 @@ def _pool_node_datasets(work_dir: Path, public: Examples) -> FederatedData:
     from hansa.deployment import daemon
     from hansa.deployment.worker import binding
 
-    shards: dict[str, Shard] = {}
-    for name in HOSPITALS:
+    # The central test set is the union of the parties' test sets, so the first party holds all of it.
+    no_examples = Examples(public.x[:0], public.y[:0])
+    shards = {}
+    for index, name in enumerate(HOSPITALS):
         dataset = daemon.node_settings(work_dir / name).data["digits"]
-        shards[name] = Shard(
-            binding.load(dataset, many=True).train, public if not shards else Examples(public.x[:0], public.y[:0])
-        )
+        train = binding.load(dataset, many=True).train
+        test = public if index == 0 else no_examples
+        shards[name] = Shard(train, test)
 
     return from_parties(shards)
 
