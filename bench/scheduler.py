@@ -57,7 +57,7 @@ class Idle:
         """Return a loss of 0 for each party."""
         return [self.evaluate(params, data) for data in datas]
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         """Return the size of the cohort: all parties train in one call."""
         return len(_ZEROS)
 

@@ -96,8 +96,8 @@ class FineTune(Protocol):
                 client,
                 {TuneTask: ("server",)},
                 invitations=(TuneTask,),
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 saves=PersonalizedModel,
             ),
         }

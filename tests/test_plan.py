@@ -36,7 +36,7 @@ samplings = st.one_of(
 )
 evaluations = st.builds(hs.Evaluation, st.integers(0, 9), st.integers(0, 99), st.integers(0, 9))
 stops = st.builds(
-    hs.Stop, words, st.none() | st.floats(-10, 10), st.none() | counts, st.sampled_from(["auto", "max", "min"])
+    hs.EarlyStopping, words, st.none() | st.floats(-10, 10), st.none() | counts, st.sampled_from(["auto", "max", "min"])
 )
 settings = {
     "rounds": counts,
@@ -378,7 +378,7 @@ class StartTracker:
             "no party is named 'clint-1'",
         ),
         (
-            {"faults": hs.simulation.FaultPlan(partitions=(hs.simulation.Partition(("x",), 0.0, 1.0),))},
+            {"faults": hs.simulation.FaultPlan(partitions=(hs.simulation.NetworkPartition(("x",), 0.0, 1.0),))},
             "no party is named 'x'",
         ),
         ({"faults": hs.simulation.FaultPlan(drop=0.5, only=("TrainTsk",))}, "did you mean 'TrainTask'"),
@@ -392,13 +392,13 @@ def test_invalid_simulation_settings_are_rejected(changes: dict[str, Any], patte
 
 
 def test_faults_and_devices_reject_invalid_settings() -> None:
-    from hansa.simulation import Crash, Device, Devices, FaultPlan, Partition
+    from hansa.simulation import Crash, Device, Devices, FaultPlan, NetworkPartition
 
     makers: list[Any] = [
         lambda: FaultPlan(drop=1.1), lambda: FaultPlan(duplicate=-0.1), lambda: FaultPlan(delay=(2.0, 1.0)),
         lambda: FaultPlan(delay=(-1.0, 1.0)), lambda: FaultPlan(delay=(0.0, float("inf"))), lambda: FaultPlan(drop=float("nan")),
         lambda: Crash("a", -1.0), lambda: Crash("a", float("nan")), lambda: Crash("a", 1.0, -1.0),
-        lambda: Partition(("a",), 2.0, 1.0), lambda: Partition(("a",), -2.0, 1.0),
+        lambda: NetworkPartition(("a",), 2.0, 1.0), lambda: NetworkPartition(("a",), -2.0, 1.0),
         lambda: Device(examples_per_second=0.0), lambda: Device(up=-1.0), lambda: Device(latency=-1.0),
         lambda: Device(latency=float("nan")), lambda: Device(down=float("nan")), lambda: Device(available=((3.0, 2.0),)),
         lambda: Device(available=((20.0, 30.0),), period=24.0), lambda: Devices(kinds=((0.0, Device()),)),

@@ -71,7 +71,7 @@ def test_gbdt_supports_unlearning(tmp_path: Path) -> None:
     trees = hs.learners.BoostedTrees(loss="squared_error", min_samples_leaf=3)
     after = []
     for name, data in (("a", DATA), ("b", with_other_rows("client-2"))):
-        plan = hs.Plan(hs.Boosting(rounds=1, shown=True), trees)
+        plan = hs.Plan(hs.FederatedGBDT(rounds=1, shown=True), trees)
         hs.simulate(plan, data, folder=tmp_path / name, progress=False).raise_if_failed()
         after.append(unlearn_party(tmp_path / name, "client-2", data, out=tmp_path / f"{name}-without"))
     assert after[0].run.params is not None

@@ -17,7 +17,7 @@ import numpy as np
 import hansa as hs
 from bench.figure import Disagreement, Figure, Size
 from bench.peers import FLOWER_SUM, TORCH, Peer, ensure_environment, run
-from hansa.aggregation.robust import Comparison, Vectors
+from hansa.aggregation.robust import RuleContext, Vectors
 from hansa.core.protocol import NOTHING
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -74,8 +74,8 @@ def measure_flower_rules(size: Size) -> Iterator[Figure]:
 def aggregate(stages: Sequence[Any], rows: Array) -> tuple[Array, float]:
     """Return a pipeline's aggregate, and its fastest time over a few repeats."""
     *mixing, last = stages
-    comparison = Comparison(
-        [f"party-{number}" for number in range(len(rows))], last.faulty(len(rows)), Key.root(0), NOTHING
+    comparison = RuleContext(
+        [f"party-{number}" for number in range(len(rows))], last.count_byzantine(len(rows)), Key.root(0), NOTHING
     )
     times = []
     delta = rows[0]

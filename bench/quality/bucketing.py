@@ -30,7 +30,7 @@ import hansa as hs
 from bench.figure import Figure, Figures, Size, Unavailable
 from bench.quality.bucketing_network import Network, add_gradients, add_gradients_batched, compile_kernels
 from bench.quality.mnist import DATA
-from hansa.aggregation.robust import Comparison, Rule, Vectors
+from hansa.aggregation.robust import Rule, RuleContext, Vectors
 from hansa.aggregation.robust.vectors import BLOCK
 from hansa.attacks.poisoning.alie import compute_z_max
 from hansa.core.protocol import NOTHING
@@ -168,12 +168,12 @@ class Training:
         poisoned = self.corrupt.poison(sent[:HONEST], sent[HONEST:])
         vectors = Vectors([*sent[:HONEST].numpy(), *poisoned.reshape(-1, sent.shape[1]).numpy()])
         if poisoned.ndim == 1:  # all Byzantine clients send this one vector
-            vectors = vectors.mixed(np.eye(HONEST + 1)[np.minimum(range(HONEST + BYZANTINE), HONEST)])
+            vectors = vectors.mix(np.eye(HONEST + 1)[np.minimum(range(HONEST + BYZANTINE), HONEST)])
 
         names = [f"party-{number}" for number in range(HONEST + BYZANTINE)]
         mixing: Any = [hs.bucketing(cell.bucket)] if cell.bucket else []
         combined, _ = make_rule(cell.rule, cell.momentum).judged(
-            vectors, Comparison(names, BYZANTINE, key, self.memory), mixing
+            vectors, RuleContext(names, BYZANTINE, key, self.memory), mixing
         )
         self.memory = combined.memory
         self.iteration += 1

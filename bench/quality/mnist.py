@@ -118,7 +118,7 @@ def plan(model: str, *, rate: float, epochs: int, rounds: int, every: int = 1) -
             rounds=rounds,
             cohort=COHORT,
             evaluation=hs.Evaluation(every=every, parties=0),
-            stop=hs.Stop(target=MODELS[model].target),
+            stop=hs.EarlyStopping(target=MODELS[model].target),
         ),
         learner=hs.learners.Torch(
             model=MODELS[model].make, optimizer=hs.SGD(rate), batch_size=BATCH, epochs=epochs, loss="cross_entropy"

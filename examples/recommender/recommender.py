@@ -64,12 +64,12 @@ class Factorization:
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Return the update to the user's ridge solution, or one gradient descent step on the film factors."""
-        params = params if work.start is None else params.replaced(work.start)
+        params = params if work.initial_params is None else params.replaced(work.initial_params)
         rated, errors, delta = data.x[:, 0], self._errors(params, data), np.zeros_like(params.flat)
         films, user = params["films"][rated], params["user"]
         design = np.column_stack([np.ones(len(rated)), films[:, 1:]])
         parts = params.layout.views(delta)
-        if work.trains == USER:
+        if work.trainable == USER:
             normal = design.T @ design + self.ridge * np.eye(len(user))
             parts["user"][:] = np.linalg.solve(normal, design.T @ (errors + design @ user)) - user
         else:
@@ -90,8 +90,8 @@ class PrivateFactors(Synchronous):
     """The protocol: a user solves for its factors, then sends the film gradient. The server applies Adagrad."""
 
     def algorithm(self, learner: Learner) -> Algorithm:
-        user_work = LocalWork(trains=USER)
-        passes = Pass(user_work, sends=False), Pass(LocalWork(trains=FILMS), follows=True)
+        user_work = LocalWork(trainable=USER)
+        passes = Pass(user_work, sends=False), Pass(LocalWork(trainable=FILMS), follows=True)
         server = stepping(ServerAdagrad(0.2, tau=0.05))
         return replace(server, passes=lambda _: passes, layers=lambda _: USER, tune=lambda _: user_work)
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.aggregation import Averaging, Clip, Coded, Contribution, Expected, Projection, compose
+from hansa.aggregation import Clip, Coded, Contribution, Expected, Projection, WeightedMean, compose
 from hansa.aggregation.compression.hadamard import restore, rotate
 from hansa.aggregation.compression.quantization import pack_codes, unpack_codes
 from hansa.aggregation.secure.messages import Keys, Masked, Opened, Shares, Witnessed
@@ -69,9 +69,9 @@ def vector(seed: int, dtype: Any = np.float32) -> Array:
     return np.random.default_rng(seed).standard_normal(SIZE).astype(dtype) * np.linspace(0.01, 1, SIZE, dtype=dtype)
 
 
-def round_trip(stage: Any, value: Any, turn: Any, memory: StageState = NOTHING) -> tuple[Array, StageState]:
+def round_trip(stage: Any, value: Any, turn: Any, state: StageState = NOTHING) -> tuple[Array, StageState]:
     """Encode and decode an update; return the decoded vector and the client's new state."""
-    result, retained = stage.on_client(value, turn, memory)
+    result, retained = stage.on_client(value, turn, state)
     layout = turn.occasion.params.layout
     if isinstance(stage, Projection):
         projected = (result.update if isinstance(result, Bounded) else result).delta.cast(dtype_of(layout.dtype)).array
@@ -153,7 +153,7 @@ def test_random_k_rescales_without_feedback() -> None:
     trained = decoded_runs[:, :-STATISTICS]
     assert ((trained > 0).sum(axis=1) == 110).all() and abs(trained.mean() - 1) < 1e-6
     assert abs(trained.mean(axis=0) - 1).max() < 5 * np.sqrt(9 / 200)
-    assert not stage.remembers and hs.random_k(0.1, feedback=True).remembers
+    assert not stage.is_stateful and hs.random_k(0.1, feedback=True).is_stateful
 
 
 def test_count_sketch_recovers_top_coordinates_and_accumulates_the_rest() -> None:
@@ -413,12 +413,12 @@ def test_runs_over_network(name: str) -> None:
         (lambda: compose([Clip(1.0), hs.quantize(8), hs.secure_sum()]), "cannot be summed.*'random_k'"),
         (lambda: compose([hs.top_k(0.1), hs.secure_sum()]), "cannot be summed"),
         (lambda: compose([hs.random_k(0.1), hs.secure_sum()]), "must be clipped first"),
-        (lambda: compose([hs.quantize(8), Clip(1.0), Averaging()]), "'clip' cannot follow 'quantize'"),
-        (lambda: compose([hs.quantize(8), hs.top_k(0.1), Averaging()]), "it takes one party's update or"),
-        (lambda: compose([hs.quantize(8), hs.random_k(0.1), Averaging()]), "'randomk' cannot follow 'quantize'"),
-        (lambda: reduce(or_, [Averaging(), hs.quantize(8)]), "cannot follow 'Averaging'"),
+        (lambda: compose([hs.quantize(8), Clip(1.0), WeightedMean()]), "'clip' cannot follow 'quantize'"),
+        (lambda: compose([hs.quantize(8), hs.top_k(0.1), WeightedMean()]), "it takes one party's update or"),
+        (lambda: compose([hs.quantize(8), hs.random_k(0.1), WeightedMean()]), "'randomk' cannot follow 'quantize'"),
+        (lambda: reduce(or_, [WeightedMean(), hs.quantize(8)]), "cannot follow 'Averaging'"),
         (
-            lambda: compose([hs.zstd(), Averaging()]),
+            lambda: compose([hs.zstd(), WeightedMean()]),
             "'zstd' cannot follow the learner.*'quantize'",
         ),
         (
@@ -426,7 +426,7 @@ def test_runs_over_network(name: str) -> None:
             "'gaussian' cannot follow 'countsketch'.*'skellam'",
         ),
         (
-            lambda: compose([hs.random_k(0.1), hs.powersgd(), Averaging()]),
+            lambda: compose([hs.random_k(0.1), hs.powersgd(), WeightedMean()]),
             "'powersgd' cannot follow a stage that changes the length",
         ),
         (lambda: hs.powersgd(0), "rank must be at least 1"),

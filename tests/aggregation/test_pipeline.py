@@ -62,15 +62,15 @@ class RecordingStage(ClientStage[Update, Update]):
     keeps_bound: bool = True
     seen: list[tuple[bytes, bytes]] = field(default_factory=list, compare=False)
 
-    needs: ClassVar[str] = "the test requires it"
-    remembers: ClassVar[bool] = True
+    ordering_hint: ClassVar[str] = "the test requires it"
+    is_stateful: ClassVar[bool] = True
 
     def bound_after(self, before: float | None) -> float | None:
         return before if self.keeps_bound else None
 
-    def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Update, StageState]:
-        self.seen.append((turn.draws.public.digest, turn.draws.secret))
-        times = memory["times"].array[0] if "times" in memory else 0
+    def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
+        self.seen.append((context.draws.public.digest, context.draws.secret))
+        times = state["times"].array[0] if "times" in state else 0
         return value, {"times": Tensor(np.array([times + 1]))}
 
 
@@ -78,13 +78,13 @@ class RecordingStage(ClientStage[Update, Update]):
 class RoundCounter(ServerStage[Any, Any]):
     """A server stage that counts rounds and broadcasts the count."""
 
-    needs: ClassVar[str] = "the test requires it"
+    ordering_hint: ClassVar[str] = "the test requires it"
 
-    def tell(self, memory: StageState) -> StageState:
-        return {"rounds": memory["rounds"]} if memory else NOTHING
+    def get_broadcast_settings(self, state: StageState) -> StageState:
+        return {"rounds": state["rounds"]} if state else NOTHING
 
-    def on_server(self, value: Any, turn: StageContext, memory: StageState) -> tuple[Any, StageState]:
-        before = memory["rounds"].array[0] if memory else 0
+    def on_server(self, value: Any, context: StageContext, state: StageState) -> tuple[Any, StageState]:
+        before = state["rounds"].array[0] if state else 0
         return value, {"rounds": Tensor(np.array([before + 1]))}
 
 

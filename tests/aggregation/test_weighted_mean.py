@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import hansa as hs
-from hansa.aggregation import Averaging, Coded, Contribution
+from hansa.aggregation import Coded, Contribution, WeightedMean
 from hansa.aggregation.clipping import clip_update as clipped
 from hansa.aggregation.weighted_mean import Summation
 from hansa.core.examples import Examples, Shard
@@ -77,7 +77,7 @@ def collect(
 
     roles = {
         "server": Role(server, sent_by("client", kinds=pipeline.messages), starts=True),
-        "client": Role(client, {Go: ("server",)}, invitations=(Go,), several=True, owns=True),
+        "client": Role(client, {Go: ("server",)}, invitations=(Go,), multi_party=True, owns_data=True),
     }
     scheduler = Scheduler(
         roles, {"server": ["server"], "client": Roster("client", 6)}, lambda role, index: Shard(EMPTY, EMPTY), Key.root(0),
@@ -361,7 +361,7 @@ def test_batch_is_summed_once_and_released() -> None:
 
     roles = {
         "server": Role(server, sent_by("client", kinds=pipeline.messages), starts=True),
-        "client": Role(client, {Go: ("server",)}, invitations=(Go,), several=True, owns=True),
+        "client": Role(client, {Go: ("server",)}, invitations=(Go,), multi_party=True, owns_data=True),
     }
     scheduler = Scheduler(
         roles, {"server": ["server"], "client": names}, lambda role, index: Shard(EMPTY, EMPTY), Key.root(0),
@@ -424,10 +424,10 @@ def test_invalid_weights_are_rejected() -> None:
     invalid: list[Any] = ["size", {}, None, 0.5]
     for bad in invalid:
         with pytest.raises(ConfigError, match=r"'examples'.* 'uniform' or a (table|number for each party)"):
-            Averaging(bad)
+            WeightedMean(bad)
     for weight in (0, -1.0, math.nan, math.inf, True, "much"):
         with pytest.raises(ConfigError, match="weight"):
-            Averaging({"north": 1.0, "south": weight})  # type: ignore[dict-item]
+            WeightedMean({"north": 1.0, "south": weight})  # type: ignore[dict-item]
 
 
 def test_per_client_weights_from_plan() -> None:

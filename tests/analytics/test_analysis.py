@@ -15,9 +15,9 @@ from hansa.aggregation.statistics.limb_encoding import LimbEncoding
 from hansa.analytics import (
     Analysis,
     Answer,
-    Comparison,
     Contingency,
     Cox,
+    GroupComparison,
     Histogram,
     KMeans,
     Quantiles,
@@ -165,7 +165,7 @@ NON_FINITE: Any = [
     lambda: Histogram("age", (NAN,)),
     lambda: Histogram("age", (1.0, float("inf"))),
     lambda: Contingency("a", "b", (1.0, NAN), (0.0, 1.0)),
-    lambda: Comparison("a", "b", (1.0, NAN)),
+    lambda: GroupComparison("a", "b", (1.0, NAN)),
     lambda: Survival("time", (NAN,)),
     lambda: Cox(("age",), "time", (NAN,)),
     lambda: KMeans(("age",), 2, (0.0,), (float("inf"),)),
@@ -178,7 +178,7 @@ NON_FINITE: Any = [
         (lambda: plan(Quantiles(("age",))), "reveal individual rows.*'secure_sum'"),
         (lambda: plan(KMeans(("age",), 2, (40.0,), (80.0,))), "KMeans jointly reveal individual rows"),
         (
-            lambda: plan(Comparison("age", "ward", (0.0, 1.0)), NOISY),
+            lambda: plan(GroupComparison("age", "ward", (0.0, 1.0)), NOISY),
             "invalidate the p-values .* of Comparison",
         ),
         (lambda: plan(Statistics(("age",)), hs.quantize(8) | hs.mean()), "'Quantize' would change the sums"),

@@ -9,7 +9,7 @@ import pytest
 from scipy import optimize, stats
 
 import hansa as hs
-from hansa.analytics import Analysis, Comparison, Contingency, Cox, Regression, Survival
+from hansa.analytics import Analysis, Contingency, Cox, GroupComparison, Regression, Survival
 from hansa.analytics.inference import event_times
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError, DataError, RunError
@@ -161,7 +161,7 @@ def test_kaplan_meier_and_log_rank_match_lifelines(ask, seed):
         Cox(("age",), "days", event="died"),
         Cox(("age",), "days", (10, 30, 60), "died", ties="breslow"),
         Survival("days", event="died", by="ward", groups=(2, 10)),
-        Comparison("bmi", "ward", (2, 10, 41000121)),
+        GroupComparison("bmi", "ward", (2, 10, 41000121)),
         Contingency("arm", "died", ("drug", "placebo"), (0, 1)),
     ],
     ids=lambda query: type(query).__name__,
@@ -183,7 +183,7 @@ def test_results_do_not_depend_on_units(ask, scale, shift):
         unit = 1 if query is queries[0] else scale
         expected, answer = ask(query, base)["coefficient"]["age"], ask(query, frame, secure=True)
         assert answer["coefficient"]["age"] * unit == pytest.approx(expected, rel=1e-6)
-    query = Comparison("pressure", "died", (0, 1))
+    query = GroupComparison("pressure", "died", (0, 1))
     assert ask(query, frame, secure=True).notes == pytest.approx(ask(query, base).notes, rel=1e-6)
 
 
@@ -309,17 +309,17 @@ def test_groups_are_named_by_their_own_values(ask, values, options):
     frame = COHORT.assign(group=[values[died] for died in COHORT.died])
     expected = stats.ttest_ind(*(frame.age[frame.died == died] for died in (0, 1)), equal_var=False)
     for groups in (values, ()):
-        answer = ask(Comparison("age", "group", groups), frame, options)
+        answer = ask(GroupComparison("age", "group", groups), frame, options)
         assert answer.rows == [f"group {value}" for value in values]
         assert answer.notes["p_value"] == pytest.approx(expected.pvalue)
 
 
 def test_comparison_handles_empty_and_constant_groups(ask):
     frame = COHORT.assign(age=COHORT.age.mask(COHORT.ward == 2, 0.1), flat=0.1)
-    answer = ask(Comparison("age", "ward", (2, 3, 10, 41000121)), frame)
+    answer = ask(GroupComparison("age", "ward", (2, 3, 10, 41000121)), frame)
     expected = stats.f_oneway(*(rows.age for _, rows in frame.groupby("ward")))
     assert answer.notes["f"] == pytest.approx(expected.statistic) and answer["deviation"]["ward 2"] == 0
-    flat = ask(Comparison("flat", "ward", (2, 10, 41000121)), frame)
+    flat = ask(GroupComparison("flat", "ward", (2, 10, 41000121)), frame)
     assert np.isnan(flat.notes["p_value"]) and "constant" in str(flat) and "ward = 3 has no" in str(answer)
 
 
@@ -346,7 +346,7 @@ def test_settings_round_trip_and_are_validated():
 
 def test_codes_among_words_are_matched(ask):
     frame = COHORT.assign(ward=COHORT.ward.astype(str).replace("41000121", "other"))
-    answer = ask(Comparison("age", "ward", (2, "other")), frame, "&encode=ward")
+    answer = ask(GroupComparison("age", "ward", (2, "other")), frame, "&encode=ward")
     assert answer.columns["count"] == [(frame.ward == label).sum() for label in ("2", "other")]
 
 

@@ -10,18 +10,18 @@ import hansa as hs
 from hansa.analytics import (
     Analysis,
     Correlation,
+    DataQuality,
     DistinctValues,
     Drift,
     FrequencySketch,
-    FrequentValues,
     GaussianMixture,
+    HeavyHitters,
     Histogram,
     KMeans,
     PrincipalComponents,
-    Quality,
     Quantiles,
     QuantileSketch,
-    RowNoise,
+    RecordLevelDP,
     Statistics,
 )  # fmt: skip
 from hansa.errors import ConfigError, DataError
@@ -84,7 +84,7 @@ WEIGHTED_QUERIES = [
     Statistics(("x", "gappy")), Statistics(("x",), (-5,), (11,), bins=4), Correlation(("x", "y", "gappy")),
     PrincipalComponents(("x", "gappy")), Histogram("x", (0, 5)), Quantiles(("gappy",)), Quantiles(("x",), method="linear"),
     QuantileSketch(("x",)), KMeans(("x", "y"), 2, (-5, -5), (11, 11)), GaussianMixture(("x",), 2, (-5,), (11,)),
-    FrequentValues("ward"), pytest.param(FrequencySketch("code", 5, width=64), marks=pytest.mark.slow), DistinctValues(("x",)), Quality(("gappy",), (0,), (6,)),
+    HeavyHitters("ward"), pytest.param(FrequencySketch("code", 5, width=64), marks=pytest.mark.slow), DistinctValues(("x",)), DataQuality(("gappy",), (0,), (6,)),
     Drift("x", (3,)),
 ]  # fmt: skip
 
@@ -106,7 +106,7 @@ def test_suppression_counts_rows_and_not_weights():
 
 def test_weights_are_rejected_where_they_cannot_apply(monkeypatch):
     with pytest.raises(ConfigError, match="weight=, but row_noise"):
-        ask(Histogram("x", (0,)), options={"weight": "w"}, row_noise=RowNoise(1.0))
+        ask(Histogram("x", (0,)), options={"weight": "w"}, row_noise=RecordLevelDP(1.0))
     monkeypatch.setattr(Histogram, "supports_weights", False)
     with pytest.raises(ConfigError, match="weight=, but the query Histogram"):
         ask(Histogram("x", (0,)), options={"weight": "w"})
@@ -117,24 +117,24 @@ def test_weights_are_rejected_where_they_cannot_apply(monkeypatch):
 def test_frequency_table_equals_value_counts(column):
     expected = {str(value).removesuffix(".0"): count for value, count in FRAME[column].value_counts().items()}
     options = {"parse_dates": "day"}
-    assert ask(FrequentValues(column), options=options)["count"] == expected
+    assert ask(HeavyHitters(column), options=options)["count"] == expected
     assert ask(FrequencySketch(column, 5, width=256), options=options)["count"] == expected
-    assert ask(FrequentValues(column, values=(*expected,)), options=options)["count"] == expected
+    assert ask(HeavyHitters(column, values=(*expected,)), options=options)["count"] == expected
     assert round(ask(DistinctValues((column,)), options=options)["distinct"][column]) == len(expected)
 
 
 def test_rare_category_is_never_named():
     frame = FRAME.assign(ward=["Ada's room"] * 4 + [*FRAME.ward[4:]])
-    answer = ask(FrequentValues("ward"), frame, aggregation=SECURE, min_rows=5)
+    answer = ask(HeavyHitters("ward"), frame, aggregation=SECURE, min_rows=5)
     assert answer["count"] == FRAME.ward[4:].value_counts().to_dict() and "min_rows" in str(answer)
     with pytest.raises(DataError, match="values="):
-        ask(FrequentValues("ward"), row_noise=RowNoise(1.0))
+        ask(HeavyHitters("ward"), row_noise=RecordLevelDP(1.0))
 
 
 def test_code_is_one_value_whether_a_party_reads_it_as_number_or_text():
     parts = {"a": pd.DataFrame({"icd": [250] * 3}), "b": pd.DataFrame({"icd": ["250", "E11", "E11"]})}
     data = hs.data.from_parties({"a": hs.data.load(parts["a"]), "b": hs.data.load(parts["b"], encode="icd")})
-    run = hs.simulate(hs.Plan(Analysis(query=FrequentValues("icd"), min_rows=1)), data)
+    run = hs.simulate(hs.Plan(Analysis(query=HeavyHitters("icd"), min_rows=1)), data)
     assert run.results["server"]["count"] == {"250": 4, "E11": 2}
 
 
@@ -156,7 +156,7 @@ def test_large_integers_and_dates_are_exact():
 
 def test_missing_values_are_handled_per_column():
     frame = FRAME.assign(empty=np.nan, ward=[None] * 7 + [*FRAME.ward[7:]])
-    assert ask(Quality(("ward", "gappy")), frame)["missing"] == {"ward": 7, "gappy": FRAME.gappy.isna().sum()}
+    assert ask(DataQuality(("ward", "gappy")), frame)["missing"] == {"ward": 7, "gappy": FRAME.gappy.isna().sum()}
     np.testing.assert_allclose(ask(Statistics(("empty", "x")), frame).columns["deviation"], [np.nan, FRAME.x.std()])
     medians = ask(Quantiles(("empty", "gappy"), (0.5,), method="linear"), frame).values[0]
     np.testing.assert_allclose(medians, [np.nan, FRAME.gappy.median()])
@@ -170,7 +170,7 @@ def test_missing_values_are_handled_per_column():
     (GaussianMixture(("x",), 2, (-5,), (11,), rounds=2), "did not converge"),
     (QuantileSketch(("x",), largest=2), "'x' is clipped"),
     (Statistics(("x",), (0,), (1e12,)), "inexact"),
-    (FrequentValues("ward", most=2), "3 further values"),
+    (HeavyHitters("ward", most=2), "3 further values"),
 ])  # fmt: skip
 def test_binding_limits_are_stated(query, remark):
     assert remark in str(ask(query))
@@ -179,5 +179,5 @@ def test_binding_limits_are_stated(query, remark):
 def test_booleans_and_float32_keep_their_meaning():
     frame = FRAME.assign(flag=np.resize(["TRUE", "FALSE", "FALSE"], ROWS), dose=np.resize(np.float32([0.1, 0.7]), ROWS))
     assert ask(Statistics(("flag",)), frame)["mean"]["flag"] == pytest.approx(1 / 3)
-    assert ask(FrequentValues("dose"), frame)["count"] == {"0.1": 75, "0.7": 75}
+    assert ask(HeavyHitters("dose"), frame)["count"] == {"0.1": 75, "0.7": 75}
     assert ask(Histogram("dose", (0.7,)), frame)["count"]["from 0.7"] == 75

@@ -13,11 +13,11 @@ import hansa as hs
 from hansa.analytics import (
     Analysis,
     Answer,
-    Comparison,
     Contingency,
     Correlation,
     Cox,
     GaussianMixture,
+    GroupComparison,
     Histogram,
     KMeans,
     PrincipalComponents,
@@ -163,7 +163,7 @@ def test_quantiles_are_values_of_the_column() -> None:
 
 def test_group_comparison_matches_scipy() -> None:
     groups = [AGE[ward == WARD] for ward in range(3)]
-    two, three = (answer(Comparison("age", "ward", tuple(map(float, range(count))))) for count in (2, 3))
+    two, three = (answer(GroupComparison("age", "ward", tuple(map(float, range(count))))) for count in (2, 3))
     welch, anova = stats.ttest_ind(*groups[:2], equal_var=False), stats.f_oneway(*groups)
     assert [two.notes["t"], two.notes["p_value"]] == pytest.approx([welch.statistic, welch.pvalue])
     assert [three.notes["f"], three.notes["p_value"]] == pytest.approx([anova.statistic, anova.pvalue])
@@ -276,7 +276,7 @@ def test_gaussian_mixture_recovers_components() -> None:
         (Regression(("target",), "target", "logistic"), "perfect separation.*'target'"),
         (Regression(("age",), "time", "logistic"), "invalid for logistic regression"),
         (Survival("time", GRID, by="ward", groups=(0.0, 7.0)), "a group has too few rows"),
-        (Comparison("age", "ward", (0.0, 7.0)), "a group has too few rows"),
+        (GroupComparison("age", "ward", (0.0, 7.0)), "a group has too few rows"),
     ],
 )
 def test_degenerate_data_fails_with_reason(query: Query, error_text: str) -> None:

@@ -16,15 +16,15 @@ from hansa.analytics import (
     Analysis,
     Answer,
     Contingency,
+    DataQuality,
     FrequencySketch,
-    FrequentValues,
+    HeavyHitters,
     Histogram,
     KMeans,
-    Quality,
     Quantiles,
     QuantileSketch,
     Query,
-    RowNoise,
+    RecordLevelDP,
     Statistics,
     Table,
 )
@@ -37,7 +37,7 @@ from hansa.privacy.statement import statement
 from hansa.testing import FakeParty, laws
 from tests.analytics.test_queries import AGE, DATA, TIME, X, answer
 
-NOISE = RowNoise(epsilon=1.0, delta=1e-6)
+NOISE = RecordLevelDP(epsilon=1.0, delta=1e-6)
 BOUNDED_QUERIES: Any = [
     Histogram("age", (50.0, 60.0)),
     Quantiles(("age", "time"), (0.5,)),
@@ -45,9 +45,9 @@ BOUNDED_QUERIES: Any = [
     Statistics(("age", "dose"), (30.0, 9990.0), (90.0, 10010.0)),
     Statistics(("age", "dose"), (30.0, 9990.0), (90.0, 10010.0), bins=7),
     KMeans(("age", "time"), 2, (30.0, 1.0), (90.0, 20.0), clipped=True),
-    FrequentValues("time", 10),
+    HeavyHitters("time", 10),
     FrequencySketch("time", 10, width=64),
-    Quality(("age", "ward"), (40.0, 0.0), (70.0, 1.0)),
+    DataQuality(("age", "ward"), (40.0, 0.0), (70.0, 1.0)),
 ]
 
 
@@ -61,7 +61,7 @@ def gaussian_delta(std: float, epsilon: float) -> float:
 def test_noise_calibration_is_sufficient_and_tight(epsilon: float) -> None:
     for rounds in (1, 2, 18):
         # k Gaussian releases compose to one release with the standard deviation divided by sqrt(k).
-        effective_std = RowNoise(epsilon).deviation(3.0, rounds) / 3.0 / math.sqrt(rounds)
+        effective_std = RecordLevelDP(epsilon).deviation(3.0, rounds) / 3.0 / math.sqrt(rounds)
         assert gaussian_delta(effective_std, epsilon) <= 1e-6 < gaussian_delta(effective_std / 1.6, epsilon)
 
 
@@ -94,7 +94,7 @@ def test_declared_sensitivity_bounds_every_row(query: Query) -> None:
 
 
 def test_answers_are_accurate_and_noise_is_added_locally() -> None:
-    low_noise = answer(BOUNDED_QUERIES[3], row_noise=RowNoise(50.0))
+    low_noise = answer(BOUNDED_QUERIES[3], row_noise=RecordLevelDP(50.0))
     assert low_noise["mean"]["age"] == pytest.approx(AGE.clip(30, 90).mean(), abs=0.5)
     assert low_noise["mean"]["age"] != AGE.clip(30, 90).mean()
     plan = hs.Plan(Analysis(query=BOUNDED_QUERIES[0], row_noise=NOISE))
@@ -112,9 +112,9 @@ def test_answers_are_accurate_and_noise_is_added_locally() -> None:
 def test_clusters_and_heavy_hitters_survive_noise() -> None:
     x = np.concatenate([np.random.default_rng(1).normal(m, 0.3, (900, 1)) for m in (2, 8)]).astype(np.float32)
     data = hs.data.arrays(x, np.zeros(1800, int), features=["x"]).partition(hs.data.IID(), parties=3)
-    centres = answer(KMeans(("x",), 2, (0.0,), (10.0,), clipped=True, rounds=8), data, row_noise=RowNoise(4.0))
+    centres = answer(KMeans(("x",), 2, (0.0,), (10.0,), clipped=True, rounds=8), data, row_noise=RecordLevelDP(4.0))
     assert sorted(centres["x"].values()) == pytest.approx([2, 8], abs=0.6)
-    result = answer(FrequentValues("time", 30), row_noise=RowNoise(20.0))
+    result = answer(HeavyHitters("time", 30), row_noise=RecordLevelDP(20.0))
     values, counts = np.unique(TIME, return_counts=True)
     assert f"{values[counts.argmax()]:g}" in result["count"]
 
@@ -209,7 +209,7 @@ def test_statement_claims_no_norm_bound_for_exact_secure_sums() -> None:
     query, noise = Analysis(query=BOUNDED_QUERIES[0]), hs.skellam(1.0)
     for plan, bounded in (
         (hs.Plan(query, aggregation=hs.clip(1.0) | hs.secure_sum()), False),
-        (hs.Plan(hs.Boosting(rounds=1), hs.learners.BoostedTrees(), hs.clip(1.0) | hs.secure_sum()), False),
+        (hs.Plan(hs.FederatedGBDT(rounds=1), hs.learners.BoostedTrees(), hs.clip(1.0) | hs.secure_sum()), False),
         (hs.Plan(query, aggregation=hs.clip(1.0) | noise | hs.secure_sum()), True),
         (hs.Plan(query, aggregation=hs.clip(1.0) | hs.mean()), True),
     ):

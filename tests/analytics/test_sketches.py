@@ -9,27 +9,35 @@ import pytest
 from scipy import stats
 
 import hansa as hs
-from hansa.analytics import DistinctValues, Drift, FrequencySketch, FrequentValues, Quality, QuantileSketch, RowNoise
+from hansa.analytics import (
+    DataQuality,
+    DistinctValues,
+    Drift,
+    FrequencySketch,
+    HeavyHitters,
+    QuantileSketch,
+    RecordLevelDP,
+)
 from hansa.errors import ConfigError, RunError
 from tests.analytics.test_queries import AGE, DATA, SECURE, TIME, WARD, answer
 
 
 def test_heavy_hitters_match_pooled_counts() -> None:
     values, counts = np.unique(TIME, return_counts=True)
-    result = answer(FrequentValues("time", 15))["count"]
+    result = answer(HeavyHitters("time", 15))["count"]
     expected = {f"{value:g}": count for value, count in zip(values, counts, strict=True) if count >= 15}
     assert result == expected and len(result) > 3
     assert [*result.values()] == sorted(result.values(), reverse=True)
-    few = answer(FrequentValues("time", 15, most=2), aggregation=SECURE, min_rows=5)["count"]
+    few = answer(HeavyHitters("time", 15, most=2), aggregation=SECURE, min_rows=5)["count"]
     assert few == dict([*result.items()][:2])
     with pytest.raises(RunError, match="no value of 'age' is in 300 rows"):
-        answer(FrequentValues("age", 300))
+        answer(HeavyHitters("age", 300))
 
 
 @pytest.mark.parametrize("value", [0.0, -1.5, 3e38, -1e-40])
 def test_any_float_can_be_a_heavy_hitter(value: float) -> None:
     data = hs.data.arrays([[value]] * 9 + [[1.0]], [0, 1] * 5, features=["x"]).partition(hs.data.IID(), parties=2)
-    assert answer(FrequentValues("x", 9), data)["count"] == {f"{value:g}": 9}
+    assert answer(HeavyHitters("x", 9), data)["count"] == {f"{value:g}": 9}
 
 
 def zipf() -> Any:
@@ -37,7 +45,9 @@ def zipf() -> Any:
     return np.random.default_rng(2).zipf(1.3, 20_000).clip(max=10**6).astype(np.float32)
 
 
-@pytest.mark.parametrize("settings", [{"aggregation": SECURE}, {"row_noise": RowNoise(20.0)}], ids=["secure", "noise"])
+@pytest.mark.parametrize(
+    "settings", [{"aggregation": SECURE}, {"row_noise": RecordLevelDP(20.0)}], ids=["secure", "noise"]
+)
 def test_sketch_finds_heavy_hitters_in_two_rounds(settings: Any) -> None:
     numbers = zipf()
     data = hs.data.arrays(numbers[:, None], np.zeros(len(numbers), int), features=["x"]).partition(
@@ -117,12 +127,12 @@ def test_extreme_sketched_quantiles_are_suppressed() -> None:
 
 
 def test_out_of_range_and_missing_values_are_counted() -> None:
-    result = answer(Quality(("age", "ward"), (40.0, 0.0), (70.0, 1.0)))
+    result = answer(DataQuality(("age", "ward"), (40.0, 0.0), (70.0, 1.0)))
     assert result["below"] == {"age": (AGE < 40).sum(), "ward": 0}
     assert result["above"] == {"age": (AGE > 70).sum(), "ward": (WARD == 2).sum()}
     assert result["rows"] == {"age": 400, "ward": 400} and result["missing"] == {"age": 0, "ward": 0}
     with_missing = hs.data.arrays([[np.nan], [1.0], [np.nan], [9.0]] * 5, [0, 1] * 10, features=["x"], missing="keep")
-    result = answer(Quality(("x",), (0.0,), (5.0,)), with_missing.partition(hs.data.IID(), parties=2))
+    result = answer(DataQuality(("x",), (0.0,), (5.0,)), with_missing.partition(hs.data.IID(), parties=2))
     assert {name: column["x"] for name in result.names for column in [result[name]]} == {
         "rows": 20,
         "missing": 10,
@@ -134,14 +144,14 @@ def test_out_of_range_and_missing_values_are_counted() -> None:
 def test_complementary_suppression_in_quality_report() -> None:
     data = hs.data.arrays([[0.0]] * 40 + [[1.0]] * 3 + [[2.0]] * 57, [0, 1] * 50, features=["x"])
     parts = data.partition(hs.data.IID(), parties=3)
-    result = answer(Quality(("x",), (1.0,), (1.0,)), parts, aggregation=SECURE, min_rows=5)
+    result = answer(DataQuality(("x",), (1.0,), (1.0,)), parts, aggregation=SECURE, min_rows=5)
     assert result["rows"]["x"] == 100 and np.isnan(result["below"]["x"]) and result["above"]["x"] == 57
 
 
 def test_large_values_get_distinct_labels() -> None:
     codes = np.array([[1234567.0], [1234568.0]] * 10, np.float32)
     data = hs.data.arrays(codes, [0, 1] * 10, features=["code"]).partition(hs.data.IID(), parties=2)
-    assert answer(FrequentValues("code", 5), data)["count"] == {"1234567": 10, "1234568": 10}
+    assert answer(HeavyHitters("code", 5), data)["count"] == {"1234567": 10, "1234568": 10}
 
 
 def test_drift_matches_chi_squared_homogeneity_test() -> None:
@@ -162,8 +172,8 @@ def test_drift_matches_chi_squared_homogeneity_test() -> None:
 def test_invalid_settings_are_rejected() -> None:
     for make, error_text in (
         (lambda: Drift("age", ()), "edges must be non-empty"),
-        (lambda: Quality(("age",), (1.0,), (0.0,)), "low <= high"),
-        (lambda: FrequentValues("age", 0), "least must be an integer of at least 1"),
+        (lambda: DataQuality(("age",), (1.0,), (0.0,)), "low <= high"),
+        (lambda: HeavyHitters("age", 0), "least must be an integer of at least 1"),
     ):
         with pytest.raises(ConfigError, match=error_text):
             make()

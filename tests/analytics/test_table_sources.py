@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa.analytics import Analysis, FrequentValues, Histogram, RowNoise, Statistics
+from hansa.analytics import Analysis, HeavyHitters, Histogram, RecordLevelDP, Statistics
 from hansa.data.memory_mapped import write
 from hansa.deployment.wire.plan_summary import _resolve_columns
 from hansa.deployment.worker import binding, setup
@@ -91,7 +91,7 @@ def test_node_refuses_without_quoting_its_table(tmp_path):
     FRAME.to_csv(file := tmp_path / "a.csv", index=False)
     public, private = measure(file, Statistics(("tim",))).refusal
     assert "'time'" in private and "'time'" not in public
-    assert "no query may read" in measure(file, FrequentValues("id"), "&split_by=group:id").refusal[0]
+    assert "no query may read" in measure(file, HeavyHitters("id"), "&split_by=group:id").refusal[0]
     assert _resolve_columns(["ill=yes"], "ill") == _resolve_columns(["target"], "ill")
 
 
@@ -100,7 +100,7 @@ def test_one_row_changes_nothing_else_under_row_noise(tmp_path):
     frame = FRAME.astype({"age": object}).assign(code=[str(2**60 + row) for row in range(ROWS)])
     frame.loc[1, ["age", "stage", "ill", "code"]] = ["old", "IV", "maybe", "1.5"]
     frame.to_csv(file := tmp_path / "a.csv", index=False)
-    noise, options = {"row_noise": RowNoise(1.0)}, "&standardize=party&missing=mean&categories=ordinal"
+    noise, options = {"row_noise": RecordLevelDP(1.0)}, "&standardize=party&missing=mean&categories=ordinal"
     for column in ("age", "ill"):
         measured = measure(file, Histogram(column, (1,)), options, {binding.SCREEN: "example"}, **noise)
         assert (measured.train_rows, measured.mixed_by) == (ROWS, "")

@@ -52,7 +52,7 @@ def get_probabilities(model, table):
 PERSONALIZED = [H.Ditto, H.IFCA, H.APFL, H.FedPer, H.FedRep, H.LGFedAvg, H.FedBABU, H.PFedMe, H.PerFedAvg]
 
 
-@pytest.mark.parametrize("kind", [*PERSONALIZED, hs.decentralized.DPSGD])
+@pytest.mark.parametrize("kind", [*PERSONALIZED, hs.decentralized.DecentralizedSGD])
 def test_party_selects_its_personalized_model(kind, tmp_path, capsys):
     table, learner = make_table(), hs.learners.MLP(hidden=(4,))
     data = load(table, standardize="global")

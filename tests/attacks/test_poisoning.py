@@ -242,8 +242,8 @@ def test_invalid_attacks_are_rejected(tmp_path: Path) -> None:
         bad.SignFlip(scale=-1.0)
     with pytest.raises(ConfigError, match=r"ALIE: with 2 corrupt parties of 12 .* z_max"):
         run(bad.ALIE(parties=("client-1", "client-2")))
-    with pytest.raises(ConfigError, match="DPSGD has no server-aggregated rounds"):
-        hs.simulate(hs.Plan(hs.DPSGD(rounds=1), LEARNER), clinics(), attacks=(bad.SignFlip(),))
+    with pytest.raises(ConfigError, match="DecentralizedSGD has no server-aggregated rounds"):
+        hs.simulate(hs.Plan(hs.decentralized.DecentralizedSGD(rounds=1), LEARNER), clinics(), attacks=(bad.SignFlip(),))
 
 
 def test_semantic_backdoor_poisons_all_if_all_have_the_feature() -> None:

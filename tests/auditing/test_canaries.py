@@ -13,7 +13,7 @@ from hansa.auditing.canaries import CanaryStage
 from hansa.auditing.membership_inference import _derive_claim
 from hansa.errors import AuditError, ConfigError
 from hansa.horizontal import Poisson
-from hansa.privacy import Gaussian, SelfComposed, account
+from hansa.privacy import GaussianEvent, SelfComposed, account
 from hansa.testing import LeastSquares, regression
 
 NOISED = hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0)
@@ -47,7 +47,7 @@ def test_missing_poisson_sampling_is_detected(monkeypatch: pytest.MonkeyPatch) -
 
 def test_secure_sum_claim_does_not_use_amplification_by_sampling() -> None:
     secure = plan(hs.clip(1.0) | hs.secure_sum() | hs.gaussian(4.0), rounds=1, cohort=10)
-    data, all_parties = regression((3,) * 20), account(SelfComposed(Gaussian(4.0), 1))
+    data, all_parties = regression((3,) * 20), account(SelfComposed(GaussianEvent(4.0), 1))
     assert audit_run(secure, data, share=1.0).claim == all_parties
     example = _derive_claim(secure, data, 1e-5)
     assert example is not None and example.epsilon == 2 * all_parties.epsilon

@@ -10,12 +10,12 @@ import pytest
 from typer.testing import CliRunner
 
 import hansa as hs
-from hansa.analytics import Analysis, Histogram, RowNoise
+from hansa.analytics import Analysis, Histogram, RecordLevelDP
 from hansa.auditing import audit_end_to_end
 from hansa.cli.privacy_audit.command import privacy_audit
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.privacy import Privacy
+from hansa.privacy import PrivacyBudget
 
 PLAN = """
 [protocol]
@@ -58,9 +58,9 @@ def make_banks(rows, first=1.0):
     return hs.data.from_parties(tables, features=["debt", "age"], test=0.0)
 
 
-QUERY = hs.Plan(Analysis(query=Histogram(column="debt", edges=(0.5,)), row_noise=RowNoise(1.0)))
+QUERY = hs.Plan(Analysis(query=Histogram(column="debt", edges=(0.5,)), row_noise=RecordLevelDP(1.0)))
 CENTRAL = hs.Plan(
-    hs.FedAvg(rounds=1, cohort=4), hs.learners.Linear(batch_size=10, epochs=10), hs.clip(1.0) | hs.mean("uniform"), privacy=Privacy(3.0)
+    hs.FedAvg(rounds=1, cohort=4), hs.learners.Linear(batch_size=10, epochs=10), hs.clip(1.0) | hs.mean("uniform"), privacy=PrivacyBudget(3.0)
 )  # fmt: skip
 
 

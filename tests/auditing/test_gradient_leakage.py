@@ -112,5 +112,5 @@ def test_grid_shows_originals_above_reconstructions() -> None:
 
 
 def test_decentralized_protocol_is_rejected() -> None:
-    with pytest.raises(ConfigError, match="DPSGD has no rounds in which a server collects updates"):
-        audit_leak(hs.Plan(hs.DPSGD(rounds=1), LeastSquares()), regression((3, 3, 3)))
+    with pytest.raises(ConfigError, match="DecentralizedSGD has no rounds in which a server collects updates"):
+        audit_leak(hs.Plan(hs.decentralized.DecentralizedSGD(rounds=1), LeastSquares()), regression((3, 3, 3)))

@@ -69,5 +69,7 @@ def test_uninformed_attacker_has_tpr_equal_to_fpr() -> None:
 def test_too_few_runs_and_decentralized_protocol_are_rejected() -> None:
     with pytest.raises(ConfigError, match="runs must be at least 4"):
         audit_membership(plan(Softmax()), clinics(9, 2), runs=3)
-    with pytest.raises(ConfigError, match="DPSGD"):
-        audit_membership(hs.Plan(hs.DPSGD(rounds=1), Softmax(classes=2)), clinics(9, 2), runs=4)
+    with pytest.raises(ConfigError, match="DecentralizedSGD"):
+        audit_membership(
+            hs.Plan(hs.decentralized.DecentralizedSGD(rounds=1), Softmax(classes=2)), clinics(9, 2), runs=4
+        )

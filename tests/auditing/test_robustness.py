@@ -50,8 +50,8 @@ def test_robust_plan_is_compared_only_with_the_mean() -> None:
 
 
 def test_decentralized_protocol_is_rejected() -> None:
-    with pytest.raises(ConfigError, match=r"DPSGD has no .*rounds"):
-        next(audit_attacks(hs.Plan(hs.DPSGD(rounds=1), PLAN.learner), digits()))
+    with pytest.raises(ConfigError, match=r"DecentralizedSGD has no .*rounds"):
+        next(audit_attacks(hs.Plan(hs.decentralized.DecentralizedSGD(rounds=1), PLAN.learner), digits()))
 
 
 @pytest.mark.slow

@@ -104,7 +104,7 @@ def test_none_is_written_as_valid_toml_and_read_back():
 
 
 def test_plan_with_none_keeps_its_digest_in_both_spellings():
-    plan = hs.Plan(hs.DPSGD(rounds=1, steps=None), hs.learners.Softmax())
+    plan = hs.Plan(hs.decentralized.DecentralizedSGD(rounds=1, steps=None), hs.learners.Softmax())
     text = plan.to_toml()
     assert tomllib.loads(text)["protocol"]["steps"] == {"none": True}
     for spelling in (text, text.replace("{ none = true }", "null")):

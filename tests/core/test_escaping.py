@@ -20,7 +20,7 @@ from hansa.cli.output import show
 from hansa.core.escaping import printable, printable_lines, unmistakable
 from hansa.core.message import encode
 from hansa.core.protocol import Progress
-from hansa.deployment.doctor import Finding, post_mortem
+from hansa.deployment.doctor import Diagnostic, post_mortem
 from hansa.deployment.node.owner_socket import PendingRun
 from hansa.deployment.wire.api import Event, Participant, RunView
 from hansa.monitoring import run_folder
@@ -67,7 +67,7 @@ def render_post_mortem(text: str) -> None:
 RENDERERS: dict[str, tuple[Callable[[str], None], int]] = {
     "a table": (lambda text: show(table([(text, text)], ("a", "b"))), 2),
     "an event": (lambda text: show(format_event(event(text))), 1),
-    "a finding": (lambda text: show(str(Finding("ok", text, text))), 1),
+    "a finding": (lambda text: show(str(Diagnostic("ok", text, text))), 1),
     "a post-mortem": (render_post_mortem, 3),
     "a watched run": (render_watch, 4),
 }

@@ -16,7 +16,7 @@ import hansa
 from hansa import FedAvg, Plan
 from hansa import plan as plans
 from hansa.artifacts import model_file
-from hansa.decentralized.d_psgd import DPSGD, PeerModel
+from hansa.decentralized.d_psgd import DecentralizedSGD, PeerModel
 from hansa.distillation import FedMD
 from hansa.errors import ConfigError, PlanError
 from hansa.horizontal.engine.evaluation import Evaluation
@@ -88,7 +88,7 @@ def test_bfloat16_is_read_exactly(tmp_path: Path) -> None:
 
 
 def test_every_peer_starts_from_initial_model(tmp_path: Path) -> None:
-    plan = Plan(DPSGD(rounds=1), Softmax(batch_size=8, optimizer=SGD(1e-30)))
+    plan = Plan(DecentralizedSGD(rounds=1), Softmax(batch_size=8, optimizer=SGD(1e-30)))
     inputs = {"model": write_model(tmp_path / "start.safetensors")}
     run = hansa.simulate(plan, iris(), inputs=inputs, record=("node-0",)).raise_if_failed()
     sent = [message.model.array for _, message in run.view("node-0").messages if isinstance(message, PeerModel)]

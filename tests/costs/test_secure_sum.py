@@ -32,7 +32,7 @@ def test_copies_of_a_gradient_histogram():
 
     def count_copies(aggregation):
         def run(rounds):
-            plan = hs.Plan(hs.Boosting(rounds=rounds, shown=True, evaluation=QUIET), trees, aggregation)
+            plan = hs.Plan(hs.FederatedGBDT(rounds=rounds, shown=True, evaluation=QUIET), trees, aggregation)
             hs.simulate(plan, data, progress=False).raise_if_failed()
 
         return measure_per_unit(run, 1, 2).copied / (8 * 256 * 3 * 8)

@@ -42,7 +42,7 @@ class NoOp:
     def evaluate_many(self, params, datas):
         return [{"loss": 0.0} for _ in datas]
 
-    def chunk(self, params):
+    def clients_per_batch(self, params):
         return COHORT
 
 

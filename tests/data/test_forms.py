@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa.analytics import Analysis, Quality, Statistics
+from hansa.analytics import Analysis, DataQuality, Statistics
 from hansa.data.forms import convert_form
 from hansa.errors import DataError
 
@@ -50,7 +50,7 @@ def test_queries_read_the_source(frame, how, options):
         return hs.simulate(hs.Plan(Analysis(query=query, min_rows=1)), data).raise_if_failed().results["server"]
 
     assert ask(Statistics(columns=("age",)))["mean"]["age"] == pytest.approx(frame.age.mean())
-    assert ask(Quality(columns=("age",), low=(0,), high=(120,)))["missing"]["age"] == frame.age.isna().sum()
+    assert ask(DataQuality(columns=("age",), low=(0,), high=(120,)))["missing"]["age"] == frame.age.isna().sum()
     tables = pickle.loads(pickle.dumps(convert_form(data, "table")))
     codes = [tables.shard(party).table["code"].to_list() for party in range(3)]
     assert sorted(code for part in codes for code in part) == frame.code.tolist()

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.analytics import Analysis, RowNoise, Statistics
+from hansa.analytics import Analysis, RecordLevelDP, Statistics
 from hansa.data import IID, ByColumn, split_for_unit
 from hansa.deployment.worker import binding
 from hansa.errors import ConfigError
@@ -297,7 +297,7 @@ def test_screening_leaves_wrong_options_to_the_reader(tmp_path):
 
 def test_queries_accept_any_split(tmp_path):
     data = hs.data.load(write_csv(tmp_path, make_rows()), **make_options(split_by="time")).partition(IID(), parties=3)
-    plan = hs.Plan(Analysis(query=Statistics(("age",), low=(0.0,), high=(3.0,)), row_noise=RowNoise(1.0)))
+    plan = hs.Plan(Analysis(query=Statistics(("age",), low=(0.0,), high=(3.0,)), row_noise=RecordLevelDP(1.0)))
     assert hs.simulate(plan, data).status == "completed"
 
 

@@ -23,7 +23,7 @@ from hansa.core.protocol import Protocol
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
-from hansa.decentralized.d_psgd import DPSGD, PeerModel
+from hansa.decentralized.d_psgd import DecentralizedSGD, PeerModel
 from hansa.decentralized.mixing import mixing_matrix
 from hansa.decentralized.rounds import PeerScores, PeerState
 from hansa.decentralized.topology import (
@@ -40,7 +40,7 @@ from hansa.decentralized.topology import (
 from hansa.errors import ConfigError, PartyFailed
 from hansa.learners.optimizers import SGD
 from hansa.simulation import Run
-from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, Partition
+from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
 from hansa.testing import (
     Effect,
     Intercepted,
@@ -70,8 +70,8 @@ def data() -> SmallData:
     return regression(SIZES, names=PEERS)
 
 
-def d_psgd(**more: Any) -> DPSGD:
-    return DPSGD(**{"rounds": ROUNDS, "deadline": DEADLINE, **more})
+def d_psgd(**more: Any) -> DecentralizedSGD:
+    return DecentralizedSGD(**{"rounds": ROUNDS, "deadline": DEADLINE, **more})
 
 
 def run(protocol: Protocol, data: SmallData, learner: Any = LEARNER, **settings: Any) -> Run:
@@ -266,7 +266,7 @@ FAULTS: Mapping[str, tuple[FaultPlan, frozenset[str]]] = {
     ),
     "reporter crashes": (FaultPlan(delay=(0.1, 1.0), crashes=(Crash("peer-0", 2.0),)), frozenset({"peer-0"})),
     "network partition": (
-        FaultPlan(delay=(0.1, 1.0), partitions=(Partition(("peer-0", "peer-1", "peer-2"), 1.0, 25.0),)),
+        FaultPlan(delay=(0.1, 1.0), partitions=(NetworkPartition(("peer-0", "peer-1", "peer-2"), 1.0, 25.0),)),
         frozenset(),
     ),
 }
@@ -452,5 +452,5 @@ def test_settings_out_of_range_are_rejected(changes: dict[str, Any]) -> None:
 def test_has_no_aggregator_role() -> None:
     roles = d_psgd().roles(LeastSquares(), mean())
     assert list(roles) == ["peer"]
-    assert roles["peer"].several
+    assert roles["peer"].multi_party
     assert roles["peer"].starts

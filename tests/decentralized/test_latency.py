@@ -13,14 +13,14 @@ from hypothesis import strategies as st
 
 from hansa import Plan
 from hansa.core.tensor import Tensor
-from hansa.decentralized.d_psgd import DPSGD
+from hansa.decentralized.d_psgd import DecentralizedSGD
 from hansa.decentralized.latency import PeerLinks, PeerPlaces, optimize_placement, place_by_latency
 from hansa.decentralized.mixing import mixing_matrix
 from hansa.decentralized.push_sum import PushSum
 from hansa.decentralized.topology import Complete, MixedRadix, RandomPairs, Ring
 from hansa.errors import ConfigError, MessageRefused
 from hansa.learners import Linear
-from hansa.simulation.engine.network import Device, Devices, FaultPlan, Partition
+from hansa.simulation.engine.network import Device, Devices, FaultPlan, NetworkPartition
 from hansa.testing import FakeParty, SmallData, laws, regression
 from tests.decentralized.helpers import PEERS, gradient_steps, initial_models, models, run
 
@@ -33,7 +33,9 @@ def test_placement_keeps_most_edges_within_site() -> None:
     """Six peers alternate between pairs and triples; only the round of pairs has to cross sites."""
     runs = {
         placement: run(
-            DPSGD(rounds=10, topology=NEIGHBOURS, deadline=60.0, places=placement), devices=TWO_SITES, amnesia=True
+            DecentralizedSGD(rounds=10, topology=NEIGHBOURS, deadline=60.0, places=placement),
+            devices=TWO_SITES,
+            amnesia=True,
         )
         for placement in ("order", "links")
     }
@@ -58,13 +60,15 @@ def test_placement_is_permutation_despite_byzantine_reports(peers: int, seed: in
 
 
 def test_peer_that_echoes_no_probe_is_still_placed() -> None:
-    faults = FaultPlan(partitions=(Partition(("peer-2",), 0.0, 9.0),))
+    faults = FaultPlan(partitions=(NetworkPartition(("peer-2",), 0.0, 9.0),))
     outcome = run(PushSum(rounds=3, deadline=8.0, places="links"), faults=faults, devices=TWO_SITES).raise_if_failed()
     assert all(outcome.history[0].note.count(name) == 1 for name in PEERS), outcome.history[0].note
 
 
 def test_missing_placement_raises_error() -> None:
-    outcome = run(DPSGD(rounds=3, deadline=8.0, places="links"), faults=FaultPlan(drop=1.0, only=("PeerPlaces",)))
+    outcome = run(
+        DecentralizedSGD(rounds=3, deadline=8.0, places="links"), faults=FaultPlan(drop=1.0, only=("PeerPlaces",))
+    )
     assert {failure.party for failure in outcome.failures} == {*PEERS[1:]}
     assert "timed out waiting for the peer placement from peer-0" in str(outcome.failures[0].error)
 
@@ -98,7 +102,7 @@ def test_implausible_latencies_count_as_unmeasured(links: Any) -> None:
 )
 def test_useless_latency_placement_is_rejected(settings: Mapping[str, Any], pattern: str) -> None:
     with pytest.raises(ConfigError, match=pattern):
-        run(DPSGD(**{"rounds": 2, "places": "links", **settings})).raise_if_failed()
+        run(DecentralizedSGD(**{"rounds": 2, "places": "links", **settings})).raise_if_failed()
 
 
 @pytest.mark.slow
@@ -106,4 +110,4 @@ def test_latency_placement_runs_over_network() -> None:
     """With identical data on a ring, the models do not depend on the placement."""
     (x, y), names = regression((8,)).arrays[0], PEERS[:4]
     data = SmallData([(x, y)] * 4, names)
-    laws.runs_over_a_network(Plan(DPSGD(rounds=2, places="links", deadline=20.0), Linear()), data)
+    laws.runs_over_a_network(Plan(DecentralizedSGD(rounds=2, places="links", deadline=20.0), Linear()), data)

@@ -23,7 +23,7 @@ from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.decentralized.choco import Choco, ChocoState, CodedModel
 from hansa.decentralized.d2 import D2
-from hansa.decentralized.d_psgd import DPSGD
+from hansa.decentralized.d_psgd import DecentralizedSGD
 from hansa.decentralized.exact_diffusion import CorrectedModel, ExactDiffusion
 from hansa.decentralized.gosgd import GoSGD, RoundsMade
 from hansa.decentralized.gradient_tracking import GradientTracking, TrackedModel, TrackingState
@@ -41,7 +41,7 @@ from hansa.decentralized.topology import (
 )
 from hansa.errors import ConfigError, PartyFailed
 from hansa.simulation import Run
-from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, Partition
+from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
 from hansa.testing import FakeParty, LeastSquares, laws, loopback, regression, schedules
 from hansa.testing.laws import TOLERANCE
 from hansa.testing.small_data import Vector
@@ -195,7 +195,7 @@ def test_no_schedule_deadlocks(faults: FaultPlan, case: Case, index: int) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gradient tracking", "exact diffusion", "d2"])
 def test_non_iid_peers_reach_global_optimum_unlike_dpsgd(name: str) -> None:
-    biased = models(run(DPSGD(rounds=220, deadline=DEADLINE)))
+    biased = models(run(DecentralizedSGD(rounds=220, deadline=DEADLINE)))
     topology = Ring(2) if name == "d2" else Ring()
     actual = models(run(CASES[name].method(rounds=220, topology=topology, deadline=DEADLINE)))
     assert np.abs(biased - optimum()).max() > 0.1
@@ -204,11 +204,11 @@ def test_non_iid_peers_reach_global_optimum_unlike_dpsgd(name: str) -> None:
 
 def test_forecast_uses_each_methods_mixing_matrix() -> None:
     """A ring of six has second eigenvalue 2/3; lazy mixing with (I + W) / 2 halves the spectral gap."""
-    assert "at least 33 %" in DPSGD(rounds=1).forecast(6) == GradientTracking(rounds=1).forecast(6)
+    assert "at least 33 %" in DecentralizedSGD(rounds=1).forecast(6) == GradientTracking(rounds=1).forecast(6)
     assert "at least 17 %" in ExactDiffusion(rounds=1).forecast(6)
     assert "at least 6.7 %" in (slow := choco(rounds=1, pace=0.2).forecast(6))
     assert "slows that down" in slow
-    assert DPSGD(rounds=1, byzantine=1).forecast(6) == ""
+    assert DecentralizedSGD(rounds=1, byzantine=1).forecast(6) == ""
     assert "exact mean of their models after 3 rounds" in PushSum(
         rounds=1, topology=Exponential(one_at_a_time=True)
     ).forecast(8)
@@ -256,8 +256,8 @@ def test_dp_update_is_not_released_twice_after_restart(method: Any, kind: Any, p
 
 def test_interrupted_peer_rejoins() -> None:
     """It must not race through all rounds alone because it has no neighbour left to wait for."""
-    faults = FaultPlan(delay=(0.1, 0.1), partitions=(Partition(("peer-0",), 0.25, 5.0),))
-    history = run(DPSGD(rounds=7, deadline=DEADLINE), faults=faults).raise_if_failed().history
+    faults = FaultPlan(delay=(0.1, 0.1), partitions=(NetworkPartition(("peer-0",), 0.25, 5.0),))
+    history = run(DecentralizedSGD(rounds=7, deadline=DEADLINE), faults=faults).raise_if_failed().history
     assert [record.metrics["neighbours"] for record in history] == [2, 2, 2, 0, 2, 2, 2]
 
 
@@ -320,7 +320,7 @@ def test_consensus_is_unbiased_under_message_loss_unlike_dpsgd() -> None:
     biased, unbiased = (
         models(hs.simulate(Plan(protocol, TrainsOnce()), DATA, faults=faults, seed=3))
         for protocol in (
-            DPSGD(rounds=60, topology=Complete(), deadline=DEADLINE),
+            DecentralizedSGD(rounds=60, topology=Complete(), deadline=DEADLINE),
             PushSum(rounds=60, topology=Complete(), deadline=DEADLINE),
         )
     )
@@ -352,10 +352,12 @@ def test_crashed_peer_takes_little_mass() -> None:
 
 def test_fast_peers_do_not_wait_for_stragglers() -> None:
     slow = Devices(kinds=((1.0, Device(examples_per_second=100.0)),), named={"peer-3": Device(examples_per_second=1.0)})
-    synchronous, asynchronous = (run(method(rounds=20), devices=slow).raise_if_failed() for method in (DPSGD, GoSGD))
+    synchronous, asynchronous = (
+        run(method(rounds=20), devices=slow).raise_if_failed() for method in (DecentralizedSGD, GoSGD)
+    )
     assert asynchronous.time < synchronous.time / 5, (asynchronous.time, synchronous.time)
     actual = models(asynchronous)
-    assert np.abs(actual - optimum()).max() < np.abs(models(run(DPSGD(rounds=4))) - optimum()).max(), (
+    assert np.abs(actual - optimum()).max() < np.abs(models(run(DecentralizedSGD(rounds=4))) - optimum()).max(), (
         "they hardly learned"
     )
 
@@ -368,7 +370,7 @@ def test_gosgd_reaches_mean_with_unequal_speeds() -> None:
 
 
 def test_lost_push_is_retransmitted() -> None:
-    faults = FaultPlan(partitions=(Partition(("peer-0",), 0.0, 1.0),))
+    faults = FaultPlan(partitions=(NetworkPartition(("peer-0",), 0.0, 1.0),))
     speed = Devices(kinds=((1.0, Device(examples_per_second=20.0)),))
     plan = Plan(GoSGD(rounds=60, quorum=1.0, deadline=2.0), TrainsOnce())
     actual = models(hs.simulate(plan, DATA, faults=faults, devices=speed, seed=3))
@@ -380,7 +382,7 @@ def test_lost_push_is_retransmitted() -> None:
 
 @pytest.mark.parametrize("since", [0.0, 0.35], ids=["the first model", "changes"])
 def test_replicas_resynchronize_after_message_loss(since: float) -> None:
-    faults = FaultPlan(delay=(0.1, 0.1), partitions=(Partition(("peer-0", "peer-1"), since, since + 0.1),))
+    faults = FaultPlan(delay=(0.1, 0.1), partitions=(NetworkPartition(("peer-0", "peer-1"), since, since + 0.1),))
     protocol = choco(codec=hs.quantize(4), pace=0.8, rounds=25, deadline=DEADLINE)
     data = regression([6] * len(PEERS), features=600, names=PEERS)
     plan = Plan(protocol, LeastSquares(hs.SGD(1e-3)))

@@ -13,8 +13,10 @@ from tests.deployment.federation import drive, federation
 
 ROUNDS = 6
 METHODS = {
-    "d_psgd": lambda rounds: hs.DPSGD(rounds=rounds, evaluate_every=1),
-    "d_psgd, one peer per round": lambda rounds: hs.DPSGD(rounds=rounds, topology=Exponential(one_at_a_time=True)),
+    "d_psgd": lambda rounds: hs.decentralized.DecentralizedSGD(rounds=rounds, evaluate_every=1),
+    "d_psgd, one peer per round": lambda rounds: hs.decentralized.DecentralizedSGD(
+        rounds=rounds, topology=Exponential(one_at_a_time=True)
+    ),
     "gradient_tracking": lambda rounds: GradientTracking(rounds=rounds),
     "exact_diffusion": lambda rounds: ExactDiffusion(rounds=rounds),
     "d2": lambda rounds: D2(rounds=rounds, topology=Ring(2)),

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hansa import DPSGD, Plan, simulate
+from hansa import DecentralizedSGD, Plan, simulate
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
 from hansa.decentralized import Complete, PeerModel
@@ -20,8 +20,8 @@ DATA = regression((9, 12, 9, 8, 11, 9, 10), names=PEERS)
 OPTIMUM = np.linalg.lstsq(np.concatenate([x for x, _ in DATA.arrays]), np.concatenate([y for _, y in DATA.arrays]))[0]
 
 
-def gossip(**settings: Any) -> DPSGD:
-    return DPSGD(rounds=20, topology=Complete(), **settings)
+def gossip(**settings: Any) -> DecentralizedSGD:
+    return DecentralizedSGD(rounds=20, topology=Complete(), **settings)
 
 
 def error(protocol: Any) -> float:

@@ -10,7 +10,7 @@ import pytest
 
 from hansa.core.message import encode
 from hansa.deployment.catalogue import directory
-from hansa.deployment.machine.policy import Rule
+from hansa.deployment.machine.policy import PolicyRule
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, parse
 from hansa.deployment.transport.hub_client import Caller
@@ -34,7 +34,7 @@ TABLE = """patient,name,ward,age,bmi,smoker,city,seen,sick
 p1,Ann Secret,w1,63,22.5,true,Ghent,2020-01-02,yes
 p2,Bob Secret,w2,41,30.1,false,Oslo,2021-03-04,no
 """
-RULES = (Rule(submitters=("ada",), data=("hearts",)), Rule(submitters=("bob",), data=("private",)))
+RULES = (PolicyRule(submitters=("ada",), data=("hearts",)), PolicyRule(submitters=("bob",), data=("private",)))
 OPTIONS = {"target": "sick", "drop": "name", "party": "ward", "parse_dates": "seen"}
 
 

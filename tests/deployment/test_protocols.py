@@ -131,8 +131,8 @@ class UnbatchedLearner:
     def represent(self, params: Params, x: Array) -> Array:
         return cast(SupportsRepresentations, self.learner).represent(params, x)
 
-    def pulled(self, params: Params, x: Array, slope: Array) -> Array:
-        return cast(SupportsRepresentations, self.learner).pulled(params, x, slope)
+    def representation_vjp(self, params: Params, x: Array, cotangent: Array) -> Array:
+        return cast(SupportsRepresentations, self.learner).pulled(params, x, cotangent)
 
 
 @cache

@@ -177,15 +177,15 @@ class CorruptLogits(ClientStage[Update, Update]):
     """A stage that makes client-0 Byzantine by corrupting its logits."""
 
     lie: str
-    needs: ClassVar[str] = "the corruption must come first"
+    ordering_hint: ClassVar[str] = "the corruption must come first"
     effect: ClassVar[str] = "corrupts one party's logits"
 
-    def on_client(self, value: Update, turn: StageContext, memory: StageState) -> tuple[Update, StageState]:
-        if turn.draws.party.name != "client-0":
-            return value, memory
+    def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
+        if context.draws.party.name != "client-0":
+            return value, state
         return Update(
             Tensor(CORRUPTIONS[self.lie](value.delta.array).astype(np.float32)), value.weight, value.scalars
-        ), memory
+        ), state
 
 
 @pytest.mark.parametrize("lie", CORRUPTIONS)
@@ -213,7 +213,7 @@ def test_logit_noise_matches_accounting() -> None:
     scores = simulate(protocol, noisy).states["server"].scores.array  # type: ignore[attr-defined]
     # The sensitivity is the clip norm over four parties, and logits are scaled back by the square root of 400 rows.
     assert scores.std() == pytest.approx(100.0 * 2.0 / 4 * 400**0.5, rel=0.1)
-    counted = FedMD(rounds=7).terms().event(events.Gaussian(100.0), 4)
+    counted = FedMD(rounds=7).terms().event(events.GaussianEvent(100.0), 4)
     assert str(counted) == "Gaussian noise with multiplier 100, 7 times"
 
 

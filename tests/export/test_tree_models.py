@@ -65,7 +65,9 @@ def test_exported_trees_accept_unscaled_features(tmp_path: Path) -> None:
     data = hs.data.load(f"csv:{tmp_path / 'table.csv'}?target=late&standardize=global").partition(
         hs.data.IID(), parties=2
     )
-    plan = hs.Plan(hs.Boosting(rounds=3, bagging=True, shown=True), BoostedTrees(depth=2, bins=8, learning_rate=0.5))
+    plan = hs.Plan(
+        hs.FederatedGBDT(rounds=3, bagging=True, shown=True), BoostedTrees(depth=2, bins=8, learning_rate=0.5)
+    )
     hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
     saved = hs.read_run(tmp_path / "run")
     export(saved, tmp_path / "trees.json")

@@ -21,7 +21,7 @@ SUBJECTS = {}
 
 def train(plan, table, folder, target="event", features=FEATURES, **options):
     """Return the saved run. Trees keep missing values; other learners impute and standardize."""
-    if not isinstance(plan.protocol, hs.Boosting):
+    if not isinstance(plan.protocol, hs.FederatedGBDT):
         options = {"missing": "mean", "standardize": "global"} | options
     data = table.load_parties(folder, [*features, target], target=target, **{"missing": "keep"} | options)
     hs.simulate(plan, data, folder=folder / "run").raise_if_failed()
@@ -269,14 +269,14 @@ def plan_trees(learner, parties=3):
     rate, depth = TREES["learning_rate"], TREES["depth"]
     if learner in ("log_loss", "squared_error"):
         trees = hs.learners.BoostedTrees(loss=learner, depth=depth, learning_rate=rate, least_rows=2)
-        return hs.Plan(hs.Boosting(rounds=TREES["rounds"], shown=True), trees)
+        return hs.Plan(hs.FederatedGBDT(rounds=TREES["rounds"], shown=True), trees)
     if learner == "xgboost":
         trees = hs.learners.XGBoost({"objective": "binary:logistic", "eta": rate, "max_depth": depth})
     else:
         trees = hs.learners.LightGBM(
             {"objective": "binary", "learning_rate": rate, "max_depth": depth, "min_data_in_leaf": 5}
         )
-    return hs.Plan(hs.Boosting(rounds=TREES["rounds"], bagging=True, shown=True), trees)
+    return hs.Plan(hs.FederatedGBDT(rounds=TREES["rounds"], bagging=True, shown=True), trees)
 
 
 for _name, _target in (("log_loss", "event"), ("squared_error", "amount")):

@@ -153,7 +153,7 @@ def _test_means(rows, by):
 
 
 def _comparison(by, table, ask):
-    answer = ask(analytics.Comparison(table.name("x"), table.name(by), _labels(table, by)))
+    answer = ask(analytics.GroupComparison(table.name("x"), table.name(by), _labels(table, by)))
     return {"mean": table.decode("x", answer["mean"]), "p_value": answer.notes["p_value"]}
 
 
@@ -273,7 +273,7 @@ def _frequencies(kind, table, ask):
     return {"count": [counts.get(str(label), 0) for label in _labels(table, "code")]}
 
 
-query("frequent_values", ("code",), _count_codes)(partial(_frequencies, analytics.FrequentValues))
+query("frequent_values", ("code",), _count_codes)(partial(_frequencies, analytics.HeavyHitters))
 query("frequency_sketch", ("code",), _count_codes)(partial(_frequencies, analytics.FrequencySketch))
 
 
@@ -293,5 +293,5 @@ def _count_faults(rows):
 @query("quality", ("x",), _count_faults)
 def _quality(table, ask):
     low, high = table.encode("x", EDGES)
-    answer = ask(analytics.Quality((table.name("x"),), (low,), (high,)))
+    answer = ask(analytics.DataQuality((table.name("x"),), (low,), (high,)))
     return {"rows": answer["rows"][0], "missing": answer["missing"][0], "outside": np.sum(answer.values[2:4])}

@@ -235,7 +235,7 @@ def test_harmless_settings_that_are_unused_warn(table):
             hs.simulate(plan, data, **{setting: source})
     with pytest.warns(UserWarning, match=r"FedAvg does not use \[inputs\] modle.*model"):
         hs.simulate(make_plan("softmax", inputs={"modle": "run:a"}), data, inputs={"modle": earlier})
-    with pytest.warns(UserWarning, match=r"DPSGD does not use a predefined test set"):
+    with pytest.warns(UserWarning, match=r"DecentralizedSGD does not use a predefined test set"):
         hs.simulate(
             hs.Plan(build("protocols", "dpsgd", rounds=1), plan.learner), hs.data.load(f"{source}&test={table}")
         )

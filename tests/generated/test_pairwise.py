@@ -173,7 +173,7 @@ def is_random(plan):
 
 
 def is_repeatable(plan):
-    return not is_random(plan) and not plan.aggregation.hides
+    return not is_random(plan) and not plan.aggregation.is_secure
 
 
 def check_predict(row, run, tables, folder):

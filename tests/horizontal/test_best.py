@@ -34,7 +34,7 @@ def loss(params: Params | None) -> float:
 
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_best_model_comes_from_best_round(name: str, tmp_path: Path) -> None:
-    rule = hs.Stop(metric="test_loss", patience=9)
+    rule = hs.EarlyStopping(metric="test_loss", patience=9)
     plan = hs.Plan(PROTOCOLS[name](stop=rule), UNSTABLE)
     run = hs.simulate(plan, DATA, seed=1, folder=tmp_path / "run").raise_if_failed()
     curve = run.curve("test_loss")
@@ -77,22 +77,22 @@ NO_TEST_DATA = hs.data.from_parties({name: (X[i : i + 2], [0, 1]) for i, name in
 @pytest.mark.parametrize(
     ("stop", "more", "what"),
     [
-        (hs.Stop("test_acuracy", target=0.9), {}, "did you mean 'test_accuracy'"),
-        (hs.Stop("val_loss", patience=2), {}, "known: test_accuracy, test_loss"),
-        (hs.Stop("test_mae", patience=2), {}, "does not report 'test_mae'"),
-        (hs.Stop("party_accuracy", patience=2), {}, "set evaluation.parties_every to 1"),
-        (hs.Stop("party_auc", patience=2), {"evaluation": EVERY_ROUND}, "did you mean 'party_accuracy'"),
-        (hs.Stop(patience=2), {"evaluation": hs.Evaluation(every=0)}, "set evaluation.every to 1"),
+        (hs.EarlyStopping("test_acuracy", target=0.9), {}, "did you mean 'test_accuracy'"),
+        (hs.EarlyStopping("val_loss", patience=2), {}, "known: test_accuracy, test_loss"),
+        (hs.EarlyStopping("test_mae", patience=2), {}, "does not report 'test_mae'"),
+        (hs.EarlyStopping("party_accuracy", patience=2), {}, "set evaluation.parties_every to 1"),
+        (hs.EarlyStopping("party_auc", patience=2), {"evaluation": EVERY_ROUND}, "did you mean 'party_accuracy'"),
+        (hs.EarlyStopping(patience=2), {"evaluation": hs.Evaluation(every=0)}, "set evaluation.every to 1"),
     ],
 )
-def test_untriggerable_stop_rule_is_rejected_up_front(stop: hs.Stop, more: dict[str, Any], what: str) -> None:
+def test_untriggerable_stop_rule_is_rejected_up_front(stop: hs.EarlyStopping, more: dict[str, Any], what: str) -> None:
     with pytest.raises(ConfigError, match=what):
         hs.simulate(hs.Plan(PROTOCOLS["fedavg"](stop=stop, **more), STABLE), DATA)
 
 
 def test_early_stop_on_training_loss_and_error_on_misspelled_metric() -> None:
     def run(metric: str) -> hs.Run:
-        stop = hs.Stop(metric, target=0.65)
+        stop = hs.EarlyStopping(metric, target=0.65)
         return hs.simulate(hs.Plan(PROTOCOLS["fedavg"](stop=stop), STABLE), DATA)
 
     losses = run("train_loss").raise_if_failed().curve("train_loss")
@@ -107,7 +107,7 @@ def test_metric_of_unknown_direction_requires_mode() -> None:
         return float(np.ptp(predicted))
 
     def run(learner: Any, **mode: Any) -> hs.Run:
-        stop = hs.Stop("test_width", target=-1.0, **mode)
+        stop = hs.EarlyStopping("test_width", target=-1.0, **mode)
         return hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=4, stop=stop), learner), DATA).raise_if_failed()
 
     with pytest.raises(ConfigError, match="Set mode to 'max' or 'min'"):
@@ -131,7 +131,7 @@ def test_unscaled_feature_triggers_warning() -> None:
 
 def test_run_without_test_rows_reports_it() -> None:
     with pytest.raises(ConfigError, match="no test rows"):
-        hs.simulate(hs.Plan(PROTOCOLS["fedavg"](stop=hs.Stop(patience=2)), STABLE), NO_TEST_DATA)
+        hs.simulate(hs.Plan(PROTOCOLS["fedavg"](stop=hs.EarlyStopping(patience=2)), STABLE), NO_TEST_DATA)
     run = hs.simulate(hs.Plan(PROTOCOLS["fedavg"](), STABLE), NO_TEST_DATA).raise_if_failed()
     assert "nothing was measured" in run.history[-1].note
     assert "there are no test rows" in run.summary()

@@ -36,7 +36,7 @@ from hansa.horizontal.optimization.fedprox import FedProx
 from hansa.horizontal.optimization.fedsgd import FedSGD
 from hansa.horizontal.optimization.scaffold import Scaffold
 from hansa.simulation import Run
-from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, Partition
+from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
 from hansa.testing import Effect, LeastSquares, SmallData, Timeline, laws, regression, schedules
 from hansa.testing.small_data import Vector
 from tests.horizontal.helpers import QUIET, model, run
@@ -138,13 +138,13 @@ class _Rounds(_Replay):
     def __init__(self, protocol: Synchronous, data: SmallData, params: Params) -> None:
         _Replay.__init__(self, protocol, data, params)
         self.algorithm = protocol.algorithm(LEARNER)
-        self.slots = dict(self.algorithm.slots(params))
+        self.slots = dict(self.algorithm.init_server_state(params))
         self.client_states: dict[str, Any] = {}
         self.enough = protocol.cohort
 
     def step(self, round: int) -> None:
-        shared = {name: self.slots[name] for name in self.algorithm.shared}
-        total, weight, scalars = np.zeros(self.params.size * self.algorithm.width), 0.0, dict[str, float]()
+        shared = {name: self.slots[name] for name in self.algorithm.broadcast_state}
+        total, weight, scalars = np.zeros(self.params.size * self.algorithm.vectors_per_update), 0.0, dict[str, float]()
         for name, _ in self.replies:
             local = ClientRound(round, self.params, shared, self.client_states.get(name, {}))
             update = self.fit(name, self.params, round, self.algorithm.work(local))
@@ -155,7 +155,7 @@ class _Rounds(_Replay):
         averaged: Mean[Any] = Mean(
             total / weight, weight, len(self.replies), {k: v / weight for k, v in scalars.items()}
         )
-        flat, self.slots = self.algorithm.step(  # type: ignore[assignment]
+        flat, self.slots = self.algorithm.server_step(  # type: ignore[assignment]
             self.params, self.slots, averaged, round, len(self.replies) / len(self.data)
         )
         self.params = self.params.replaced(flat)
@@ -216,7 +216,7 @@ FAULTS: Mapping[str, FaultPlan] = {
         delay=(0.1, 1.0),
         crashes=(Crash("client-1", 0.5), Crash("client-2", 3.0, restart=2.0), Crash("client-3", 1.2, restart=20.0)),
     ),
-    "a partition": FaultPlan(delay=(0.1, 3.0), partitions=(Partition(("client-0", "client-4"), 0.0, 15.0),)),
+    "a partition": FaultPlan(delay=(0.1, 3.0), partitions=(NetworkPartition(("client-0", "client-4"), 0.0, 15.0),)),
 }
 
 
@@ -284,7 +284,7 @@ def test_discloses_only_declared_messages(name: str, data: SmallData) -> None:
         else:
             assert isinstance(message, Scores)
             assert set(message.metrics) == {"loss", "error"}
-    shared = set(protocol.algorithm(LEARNER).shared) if isinstance(protocol, Synchronous) else set()
+    shared = set(protocol.algorithm(LEARNER).broadcast_state) if isinstance(protocol, Synchronous) else set()
     for party in data.names:
         assert {sender for sender, _ in outcome.view(party).messages} <= {"server"}
         tasks = [message for _, message in outcome.view(party).messages if isinstance(message, TrainTask)]

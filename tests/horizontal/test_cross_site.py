@@ -13,7 +13,7 @@ from hansa.core.message import Message
 from hansa.core.rng import Key
 from hansa.errors import QuorumNotReached
 from hansa.horizontal.cross_site import CrossSiteEvaluation, Measure, Measured, TrainAlone, TrainedAlone
-from hansa.simulation.engine.network import FaultPlan, Partition
+from hansa.simulation.engine.network import FaultPlan, NetworkPartition
 from hansa.testing import laws
 
 DATA = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.Dirichlet(1.0), parties=3, seed=1)
@@ -56,7 +56,7 @@ def test_runs_over_network() -> None:
 def test_models_are_anonymous_and_dropouts_count_against_quorum() -> None:
     received: dict[str, set[type[Message]]] = {"server": {TrainedAlone, Measured}, "client": {TrainAlone, Measure}}
     laws.discloses_only(PLAN, DATA, received, single_updates={"server", "client"})
-    faults = FaultPlan(partitions=(Partition((DATA.names[0],), 0.0, math.inf),))
+    faults = FaultPlan(partitions=(NetworkPartition((DATA.names[0],), 0.0, math.inf),))
     assert isinstance(hs.simulate(PLAN, DATA, faults=faults).error, QuorumNotReached)
     lenient = hs.Plan(CrossSiteEvaluation(deadline=20.0, quorum=0.6), LEARNER)
     table = hs.simulate(lenient, DATA, faults=faults).raise_if_failed().results["server"]

@@ -19,11 +19,11 @@ from hansa.core.rng import Key
 from hansa.errors import ConfigError, NonFinite, QuorumNotReached
 from hansa.horizontal.cyclic import CycleState, Cyclic
 from hansa.horizontal.engine.client import TrainTask
-from hansa.horizontal.engine.early_stopping import Stop
+from hansa.horizontal.engine.early_stopping import EarlyStopping
 from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, Scores
 from hansa.learners.optimizers import SGD
 from hansa.simulation import Run
-from hansa.simulation.engine.network import Crash, FaultPlan, Partition
+from hansa.simulation.engine.network import Crash, FaultPlan, NetworkPartition
 from hansa.testing import Effect, LeastSquares, SmallData, Timeline, laws, regression, row_order, schedules
 from hansa.testing.laws import TOLERANCE
 from hansa.testing.small_data import Vector
@@ -131,7 +131,7 @@ FAULTS = {
     "duplicates": FaultPlan(duplicate=0.7, delay=(0.0, 0.8 * DEADLINE)),
     "delays past the deadline": FaultPlan(delay=(0.0, 1.2 * DEADLINE)),
     "crashes": FaultPlan(delay=(0.1, 1.0), crashes=(Crash("client-1", 0.5), Crash("client-3", 2.0, restart=9.0))),
-    "a partition": FaultPlan(delay=(0.1, 2.0), partitions=(Partition(("client-0", "client-4"), 0.0, 15.0),)),
+    "a partition": FaultPlan(delay=(0.1, 2.0), partitions=(NetworkPartition(("client-0", "client-4"), 0.0, 15.0),)),
 }
 
 
@@ -253,7 +253,7 @@ def test_central_noise_scales_with_clip_norm(data: SmallData) -> None:
 
 
 def test_stops_at_target(data: SmallData) -> None:
-    stop = Stop(metric="test_loss", target=1e9)
+    stop = EarlyStopping(metric="test_loss", target=1e9)
     outcome = run(Cyclic(**settings(stop=stop, evaluation=Evaluation(every=1, parties=0))), data)
     assert outcome.error is None
     assert outcome.history[-1].round == 0

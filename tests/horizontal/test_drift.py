@@ -182,7 +182,7 @@ def test_negative_client_scalar_cannot_reverse_the_step(protocol: Any, number: s
     secure: Mean[Any] = Mean(np.ones(3), 3.0, 3, {number: -1e6})
     algorithm = protocol.algorithm(learner)
     with pytest.raises(RunError, match=f"mean '{number}' is -1e\\+06.*positive"):
-        algorithm.step(params, algorithm.slots(params), secure, 1, 1.0)
+        algorithm.server_step(params, algorithm.init_server_state(params), secure, 1, 1.0)
 
 
 @pytest.mark.parametrize(
@@ -240,7 +240,7 @@ def test_adabests_drift_estimate_decays_with_staleness() -> None:
     cohorts = [[0, 1], [1, 2], [3, 4], [0, 2]]
     algorithm = hs.AdaBest(**settings(beta=beta, mu=mu)).algorithm(LeastSquares())
     params, states = Params.of({"w": w}, dtype="float64"), dict[int, Any]()
-    slots = algorithm.slots(params)
+    slots = algorithm.init_server_state(params)
     for round, cohort in enumerate(cohorts, 1):
         total, ends = np.zeros(3), []
         for index in cohort:
@@ -255,7 +255,7 @@ def test_adabests_drift_estimate_decays_with_staleness() -> None:
             total += update.delta.array / 2
         average = np.mean(ends, axis=0)
         w, last = average + beta * (average - last), average
-        flat, slots = algorithm.step(params, slots, Mean(total, 2.0, 2, {}), round, 0.4)
+        flat, slots = algorithm.server_step(params, slots, Mean(total, 2.0, 2, {}), round, 0.4)
         params = params.replaced(flat)
     assert_matches(params.flat, w)
 

@@ -11,7 +11,7 @@ from hansa.aggregation import Contribution, mean
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal.engine.client import TrainTask
-from hansa.horizontal.engine.early_stopping import Stop
+from hansa.horizontal.engine.early_stopping import EarlyStopping
 from hansa.horizontal.engine.evaluation import Evaluation
 from hansa.horizontal.fedbuff import BufferState, FedBuff, Staleness
 from hansa.horizontal.optimization.fedavg import FedAvg
@@ -98,7 +98,7 @@ def test_reaches_target_sooner_than_fedavg() -> None:
     trained = run(FedAvg(rounds=30, cohort=20, evaluation=QUIET), data, learner=learner).params
     assert trained is not None
     best = learner.evaluate(trained, data.central_test)["loss"]
-    stop = Stop(metric="test_loss", target=1.1 * best)
+    stop = EarlyStopping(metric="test_loss", target=1.1 * best)
     evaluation = Evaluation(every=1, parties=0)
     devices = fleet(20, slow=4)
     synchronous = run(

@@ -40,7 +40,7 @@ def run_with_exact_solver(protocol: Any, rounds: int, cohort: int) -> Vector:
     """Return the final model when clients solve their local problems exactly, using only the algorithm's hooks."""
     algorithm = protocol.algorithm(LeastSquares())
     params = Params.of({"w": np.zeros(DATA.arrays[0][0].shape[1])}, dtype="float64")
-    slots, states = algorithm.slots(params), dict[int, Any]()
+    slots, states = algorithm.init_server_state(params), dict[int, Any]()
     for round in range(1, rounds + 1):
         total = np.zeros(params.size)
         chosen = np.random.default_rng(round).permutation(len(DATA))[:cohort]
@@ -49,12 +49,12 @@ def run_with_exact_solver(protocol: Any, rounds: int, cohort: int) -> Vector:
             local = ClientRound(round, params, {}, states.get(index, {}))
             work = algorithm.work(local)
             hessian = x.T @ x / len(x) + work.proximal * np.eye(params.size)
-            linear = 0.0 if work.linear is None else work.linear
+            linear = 0.0 if work.gradient_correction is None else work.gradient_correction
             end = np.linalg.solve(hessian, x.T @ y / len(x) + work.proximal * params.flat - linear)
             update, states[index] = algorithm.report(local, Update(Tensor(end - params.flat), float(len(x)), {}))
             total += update.delta.array
         mean: Any = Mean(total / cohort, float(cohort), cohort, {})
-        flat, slots = algorithm.step(params, slots, mean, round, cohort / len(DATA))
+        flat, slots = algorithm.server_step(params, slots, mean, round, cohort / len(DATA))
         params = params.replaced(flat)
     return params.flat
 

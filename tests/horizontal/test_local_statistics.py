@@ -41,7 +41,7 @@ def plan(protocol: Any) -> hs.Plan:
         (hs.FedAvg(rounds=1, cohort=1), Contribution, "server"),  # two clients evaluate without having trained
         (hs.FedBN(rounds=2, cohort=3), Contribution, "server"),
         (hs.Scaffold(rounds=2, cohort=3), Contribution, "server"),
-        (hs.DPSGD(rounds=3, steps=25), PeerModel, "a"),
+        (hs.decentralized.DecentralizedSGD(rounds=3, steps=25), PeerModel, "a"),
     ],
     ids=["each round", "never trained", "fedbn", "scaffold", "gossip"],
 )
@@ -112,7 +112,7 @@ def test_local_statistics_belong_to_the_global_model() -> None:
 
 
 def test_global_model_without_statistics_is_not_a_baseline() -> None:
-    evaluation = hs.Evaluation(compare=hs.horizontal.Comparison(("common",)))
+    evaluation = hs.Evaluation(compare=hs.horizontal.PersonalizationBaselines(("common",)))
     with pytest.raises(ConfigError, match="no complete global model"):
         hs.simulate(plan(hs.FedAvg(rounds=1, cohort=3, evaluation=evaluation)), DATA).raise_if_failed()
 

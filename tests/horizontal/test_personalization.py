@@ -113,11 +113,11 @@ def test_fedrep_trains_head_then_body() -> None:
     key, names = Key.root(SEED).child(f"{name}/fit", 1), first.layout.names
     head = frozenset(names[-2:])
     after_head = (
-        first + learner.fit(first, train, LocalWork(1, epochs=3, trains=head), key.child("pass", 0)).delta.array
+        first + learner.fit(first, train, LocalWork(1, epochs=3, trainable=head), key.child("pass", 0)).delta.array
     )
     assert all(np.array_equal(after_head[part], first[part]) != (part in head) for part in names)
     after_body = (
-        after_head + learner.fit(after_head, train, LocalWork(1, trains=frozenset(names) - head), key).delta.array
+        after_head + learner.fit(after_head, train, LocalWork(1, trainable=frozenset(names) - head), key).delta.array
     )
     np.testing.assert_allclose(outcome.personal(name).flat, after_body.flat, rtol=1e-12)
     for part in names:
@@ -280,7 +280,7 @@ def test_ifca_keeps_model_of_empty_cluster() -> None:
     first = MLP.init(Key.root(SEED), DATA.example)
     algorithm, change = hs.IFCA(clusters=2, **SETTINGS).algorithm(MLP), np.ones(first.size)
     mean: Any = Mean(np.append(0 * change, 0.5 * change), 4.0, 4, {"cluster_0": 0.0, "cluster_1": 0.5})
-    flat, slots = algorithm.step(first, algorithm.slots(first), mean, 1, 1.0)
+    flat, slots = algorithm.server_step(first, algorithm.init_server_state(first), mean, 1, 1.0)
     np.testing.assert_array_equal(flat, first.flat)
     np.testing.assert_allclose(slots["cluster_1"], first.flat + change)
 

@@ -11,13 +11,13 @@ import hansa as hs
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, PlanError
-from hansa.horizontal import Comparison, EvaluateTask, Fixed, Hierarchical, TrainTask, Weighted
+from hansa.horizontal import EvaluateTask, Fixed, Hierarchical, PersonalizationBaselines, TrainTask, Weighted
 from hansa.reporting.model_comparison import render_model_comparison
 from hansa.testing import regression
 from tests.horizontal.engine.test_local_baselines import DECAYED_LEARNER, LEARNER, make_client_data
 
 DATA = hs.data.from_parties({f"p{number}": make_client_data((0.2, 0.3, 0.5), 30) for number in range(8)})
-WITH_UNSEEN = hs.Evaluation(parties=2, unseen=3, compare=Comparison(("common", "tuned")))
+WITH_UNSEEN = hs.Evaluation(parties=2, unseen=3, compare=PersonalizationBaselines(("common", "tuned")))
 
 
 @pytest.mark.parametrize(
@@ -65,5 +65,5 @@ def test_unsupported_unseen_configurations_are_rejected() -> None:
 
 
 def test_accounting_assumes_no_amplification_with_unseen_clients() -> None:
-    assert hs.FedAvg(rounds=1, cohort=2).terms().drawing == "uniform"
-    assert hs.FedAvg(rounds=1, cohort=2, evaluation=hs.Evaluation(unseen=1)).terms().drawing == "other"
+    assert hs.FedAvg(rounds=1, cohort=2).terms().sampling == "uniform"
+    assert hs.FedAvg(rounds=1, cohort=2, evaluation=hs.Evaluation(unseen=1)).terms().sampling == "other"

@@ -19,7 +19,7 @@ import hansa as hs
 from hansa.config import registry
 from hansa.core.examples import Examples, Shard
 from hansa.errors import ConfigError, DataError, PlanError
-from hansa.horizontal import Comparison, Evaluation
+from hansa.horizontal import Evaluation, PersonalizationBaselines
 
 X = np.random.default_rng(0).normal(size=(36, 3)).astype(np.float32)
 Y = np.arange(36) % 2
@@ -184,7 +184,7 @@ def test_pair_completes_or_is_rejected_before_round_one(name, is_lazy, tmp_path,
         hs.FedProx(rounds=1, cohort=3, mu=0.1),
         registry.find("protocols", "feddyn")(rounds=1, cohort=3),
         registry.find("protocols", "dpsgd")(rounds=1),
-        hs.FedAvg(rounds=1, cohort=3, evaluation=Evaluation(compare=Comparison(("tuned",)))),
+        hs.FedAvg(rounds=1, cohort=3, evaluation=Evaluation(compare=PersonalizationBaselines(("tuned",)))),
     ],
 )
 def test_rejection_names_algorithm_and_learner(protocol):
@@ -200,7 +200,9 @@ def test_gossip_can_leave_the_length_of_training_to_the_learner(tmp_path):
 
 def test_comparison_on_lazy_data():
     def run(*models):
-        protocol = hs.FedAvg(rounds=1, cohort=3, evaluation=Evaluation(compare=Comparison(models, local_epochs=2)))
+        protocol = hs.FedAvg(
+            rounds=1, cohort=3, evaluation=Evaluation(compare=PersonalizationBaselines(models, local_epochs=2))
+        )
         return hs.simulate(hs.Plan(protocol, make_learner("torch_loop")), make_data(True), workers=1)
 
     metrics = run("common", "tuned", "local").raise_if_failed().metrics

@@ -64,9 +64,9 @@ def test_logistic_regression_matches_numpy_learner(optimizer: Optimizer) -> None
     """Cover every ``LocalWork`` setting, unequal party sizes, per-party starts and sample weights in one call."""
     vector = RNG.normal(size=18).astype(np.float32)
     works = [
-        LocalWork(round=3, learning_rate=0.5),
-        LocalWork(proximal=0.7, linear=vector, epochs=3),
-        LocalWork(proximal=0.7, start=vector, steps=4),
+        LocalWork(round=3, lr_scale=0.5),
+        LocalWork(proximal=0.7, gradient_correction=vector, epochs=3),
+        LocalWork(proximal=0.7, initial_params=vector, steps=4),
         LocalWork(full_batch=True),
         LocalWork(),
         LocalWork(epochs=0),
@@ -96,7 +96,7 @@ def test_flax_dropout_applies_only_in_training() -> None:
     start = learner.init(KEY, data)
     first, same, other = (learner.fit(start, data, LocalWork(), Key.root(seed)).delta.array for seed in (1, 1, 2))
     assert np.array_equal(first, same) and not np.allclose(first, other)
-    expected = np.asarray(jax.jit(DropoutNet().apply)(learner.restored(start), X))
+    expected = np.asarray(jax.jit(DropoutNet().apply)(learner.to_native(start), X))
     np.testing.assert_allclose(learner.predict(start, X), expected, rtol=1e-5, atol=1e-6)
     assert learner.evaluate(start, data)["accuracy"] == np.mean(expected.argmax(1) == Y)
     assert not np.allclose(learner.forward(start, X, KEY), expected, atol=1e-2)

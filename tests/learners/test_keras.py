@@ -55,7 +55,7 @@ def test_dropout_applies_only_in_training_and_is_seeded() -> None:
     full_batch = LocalWork(full_batch=True)  # removes the effect of shuffling
     first, same, other = (learner.fit(start, DATA, full_batch, Key.root(seed)).delta.array for seed in (1, 1, 2))
     assert np.array_equal(first, same) and not np.allclose(first, other, atol=1e-5)
-    np.testing.assert_allclose(learner.restored(start)(X), learner.predict(start, X), rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose(learner.to_native(start)(X), learner.predict(start, X), rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.slow
@@ -85,7 +85,7 @@ def test_frozen_base_batch_norm_regularizer_and_constraint_match_fit() -> None:
     expected.compile(keras.optimizers.SGD(0.3), keras.losses.SparseCategoricalCrossentropy(from_logits=True))
     expected.fit(X, DATA.y, batch_size=len(X), epochs=3, verbose=0)
     start = learner.init(Key.root(0), DATA)
-    trained = learner.restored(start + learner.fit(start, DATA, LocalWork(), Key.root(0)).delta.array)
+    trained = learner.to_native(start + learner.fit(start, DATA, LocalWork(), Key.root(0)).delta.array)
     for ours, theirs in zip(trained.get_weights(), expected.get_weights(), strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-5)
     assert learner.find_layers("head", start, DATA) == {"head.kernel", "head.bias"}

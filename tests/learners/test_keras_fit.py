@@ -86,7 +86,7 @@ def test_rounds_of_one_party_equal_fit(data, fitted, tmp_path):
         update = TRANSFER.fit(params, data.at(site), LocalWork(round), Key.root(round))
         params = params + update.delta.array
     assert (update.weight, update.scalars["steps"]) == (44 if isinstance(data, LocalData) else data.total, 10)
-    for ours, theirs in zip(TRANSFER.restored(params).get_weights(), fitted.get_weights(), strict=True):
+    for ours, theirs in zip(TRANSFER.to_native(params).get_weights(), fitted.get_weights(), strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-5)
     expected = fitted.evaluate(X, Y, sample_weight=WEIGHTS, batch_size=10, verbose=0, return_dict=True)
     metrics = TRANSFER.evaluate(params, data)

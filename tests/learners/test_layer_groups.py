@@ -43,7 +43,7 @@ def fit_deltas(learner: Torch, work: LocalWork | None = None) -> Any:
 def test_unit_rates_change_nothing_and_zero_rate_freezes() -> None:
     assert np.array_equal(fit_deltas(replace(PLAIN, rates={"0": 1.0, "2": 1.0})), fit_deltas(PLAIN))
     frozen = fit_deltas(replace(PLAIN, rates={"0": 0.0}))
-    assert np.array_equal(frozen, fit_deltas(PLAIN, LocalWork(1, trains=TOP))) and frozen.any()
+    assert np.array_equal(frozen, fit_deltas(PLAIN, LocalWork(1, trainable=TOP))) and frozen.any()
     both = replace(PLAIN, rates={"0": 0.0, "2": 0.5}, clip_gradient=0.5)
     assert not both.fit(START, DATAS[0], LocalWork(1), KEYS[0]).delta.array[:24].any()
     half = replace(PLAIN, rates={"0": 0.5, "2": 0.5})
@@ -57,7 +57,7 @@ def test_unit_rates_change_nothing_and_zero_rate_freezes() -> None:
 def test_rates_match_torch_param_groups(optimizer: Any) -> None:
     learner = replace(PLAIN, optimizer=optimizer, epochs=3, batch_size=12, rates={"2": 0.1, "2.1": 1.0})
     delta = learner.fit(START, DATAS[0], LocalWork(1), KEYS[0]).delta.array
-    module = learner.restored(START)
+    module = learner.to_native(START)
     rates = {"0": 1.0, "2.0": 0.1, "2.1": 1.0}
     groups = [
         {"params": [*module.get_submodule(name).parameters()], "lr": optimizer.learning_rate * rate}
@@ -87,7 +87,7 @@ def test_layer_unfreezes_at_its_round() -> None:
     ]
     assert trained_layers == [{"2.1"}, {"2.0", "2.1"}, {"0", "2.0", "2.1"}]
     assert np.array_equal(fit_deltas(learner, LocalWork(3)), fit_deltas(PLAIN, LocalWork(3)))
-    only = LocalWork(2, trains=frozenset({"0.bias", "2.0.bias"}))
+    only = LocalWork(2, trainable=frozenset({"0.bias", "2.0.bias"}))
     assert [name for name, part in START.layout.views(fit_deltas(learner, only)[0]).items() if part.any()] == [
         "2.0.bias"
     ]

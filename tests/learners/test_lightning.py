@@ -38,10 +38,10 @@ def test_training_matches_torch_learner() -> None:
     assert start.equals(reference.init(KEY, data))
     vector = DRAW.normal(size=start.size).astype(np.float32) * (np.arange(start.size) < start.layout.trained)
     works = [
-        LocalWork(learning_rate=0.5),
-        LocalWork(proximal=0.7, linear=vector, steps=4),
-        LocalWork(start=start.flat + 0.1 * vector, proximal=0.2),
-        LocalWork(trains=frozenset({"net.3.weight", "net.3.bias"}), full_batch=True),
+        LocalWork(lr_scale=0.5),
+        LocalWork(proximal=0.7, gradient_correction=vector, steps=4),
+        LocalWork(initial_params=start.flat + 0.1 * vector, proximal=0.2),
+        LocalWork(trainable=frozenset({"net.3.weight", "net.3.bias"}), full_batch=True),
     ]
     for work in works:
         update, expected_update = (learner.fit(start, data, work, KEY) for learner in (lightning, reference))
@@ -114,7 +114,7 @@ def test_party_that_missed_rounds_joins_the_schedule(tmp_path):
     start = full_rate.init(KEY, data)
     present = [half_rate.fit(start, data, LocalWork(round=round), KEY) for round in (1, 2, 3)][-1]
     OneCycle.positions.clear()
-    late = full_rate.fit(start, data.at(Site("b", tmp_path / "b", rounds=4)), LocalWork(3, learning_rate=0.5), KEY)
+    late = full_rate.fit(start, data.at(Site("b", tmp_path / "b", rounds=4)), LocalWork(3, lr_scale=0.5), KEY)
     assert OneCycle.positions == [(2, 6), (2, 7), (2, 8)]
     np.testing.assert_allclose(late.delta.array, present.delta.array, atol=1e-6)
 

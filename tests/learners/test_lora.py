@@ -104,7 +104,7 @@ def test_adapters_train_from_zero_and_match_merged_model(bases: Path, name: str,
     assert np.array_equal(batched[0].delta.array, lora_learner.fit(start, data, LocalWork(), KEY).delta.array)
     tokens = torch.from_numpy(data.x)
     for params in (start, trained):
-        adapted: Any = lora_learner.restored(params)
+        adapted: Any = lora_learner.to_native(params)
         merged = adapted.model.merge_and_unload()
         with torch.no_grad():
             scores = merged(input_ids=tokens).logits.movedim(-1, 1).numpy()

@@ -66,8 +66,8 @@ def test_batched_engine_matches_reference(make: type[Softmax] | type[MLP], optim
         LocalWork(round=1),
         LocalWork(round=2, proximal=0.3, epochs=1),
         LocalWork(steps=2),
-        LocalWork(steps=11, linear=g.normal(size=params.size), learning_rate=0.5),
-        LocalWork(full_batch=True, proximal=1.0, linear=g.normal(size=params.size)),
+        LocalWork(steps=11, gradient_correction=g.normal(size=params.size), lr_scale=0.5),
+        LocalWork(full_batch=True, proximal=1.0, gradient_correction=g.normal(size=params.size)),
         LocalWork(epochs=2),
     ]
     plain = dataclasses.replace(learner, engine="book")
@@ -330,7 +330,7 @@ def test_linear_term_of_wrong_size_is_rejected() -> None:
     for engine in ("batched", "book"):
         learner = Softmax(engine=engine)
         with pytest.raises(ConfigError, match="linear term"):
-            learner.fit(learner.init(Key.root(0), data), data, LocalWork(linear=np.zeros(1)), Key.root(0))
+            learner.fit(learner.init(Key.root(0), data), data, LocalWork(gradient_correction=np.zeros(1)), Key.root(0))
 
 
 def test_learner_has_value_semantics() -> None:

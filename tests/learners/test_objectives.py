@@ -41,7 +41,7 @@ def test_addition_is_a_commutative_monoid(a: Term, b: Term, c: Term) -> None:
 
 @given(terms, terms)
 def test_applying_sum_equals_applying_each_term(a: Term, b: Term) -> None:
-    work = LocalWork(round=4, epochs=2, learning_rate=0.5)
+    work = LocalWork(round=4, epochs=2, lr_scale=0.5)
     once, twice = (a + b).apply(work), b.apply(a.apply(work))
     assert terms_equal(Term(once.proximal, once.linear), Term(twice.proximal, twice.linear))
     assert (once.round, once.epochs, once.learning_rate) == (4, 2, 0.5)
@@ -51,7 +51,7 @@ def test_applying_sum_equals_applying_each_term(a: Term, b: Term) -> None:
 def test_work_equals_apply_on_fresh_work(a: Term) -> None:
     work = a.work(round=2, steps=3, full_batch=True)
     applied = a.apply(LocalWork(round=2, steps=3, full_batch=True))
-    assert terms_equal(Term(work.proximal, work.linear), Term(applied.proximal, applied.linear))
+    assert terms_equal(Term(work.proximal, work.gradient_correction), Term(applied.proximal, applied.linear))
     assert (work.round, work.steps, work.full_batch) == (2, 3, True)
 
 

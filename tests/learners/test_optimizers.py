@@ -94,6 +94,6 @@ def test_schedule_stays_at_floor_after_total(total: int) -> None:
 
 @pytest.mark.parametrize(("over", "factor"), [("rounds", 0.5**6), ("epochs", 0.5**2), ("steps", 0.5**5)])
 def test_schedule_indexes_rounds_epochs_or_steps(over: Any, factor: float) -> None:
-    work = LocalWork(round=7, learning_rate=0.1)
+    work = LocalWork(round=7, lr_scale=0.1)
     rate = learning_rate(SGD(2.0, schedule=Exponential(0.5, over=over)), work, epoch=2, step=5)
     assert rate == pytest.approx(2.0 * factor * 0.1)

@@ -94,7 +94,7 @@ def test_client_level_dp_needs_local_or_frozen_statistics(buffers):
         hs.FedAvg(rounds=1, cohort=3),
         learner,
         hs.clip(1.0) | hs.mean("uniform"),
-        privacy=hs.privacy.Privacy(epsilon=8.0),
+        privacy=hs.privacy.PrivacyBudget(epsilon=8.0),
     )
     run = hs.simulate(plan, IMAGES, workers=1, progress=False)
     if buffers == "average":
@@ -187,7 +187,7 @@ def test_default_evaluation_takes_batches_with_several_inputs():
     learner = TorchLoop(model=partial(nn.Bilinear, X.shape[1], X.shape[1], 2), train=programs.train_convnet)
     data = LocalData(lambda: TensorDataset(X, -X, Y))
     params = learner.init(KEY, data)
-    expected = nn.functional.cross_entropy(learner.restored(params)(X, -X), Y).item()
+    expected = nn.functional.cross_entropy(learner.to_native(params)(X, -X), Y).item()
     assert learner.evaluate(params, data)["loss"] == pytest.approx(expected, abs=1e-6)
 
 
@@ -198,7 +198,7 @@ def test_default_evaluation_reads_dict_batches_and_logits():
         LocalData(lambda: programs.load_texts("test", 4)),
     )
     params = learner.init(KEY, data)
-    expected = learner.restored(params)(**next(iter(data.open()))).loss.item()
+    expected = learner.to_native(params)(**next(iter(data.open()))).loss.item()
     assert learner.evaluate(params, data)["loss"] == pytest.approx(expected, abs=1e-6)
 
 
@@ -252,7 +252,7 @@ def test_worker_processes_with_loader_workers_give_the_same_run():
     [
         (hs.Cyclic(rounds=6), 2),
         (hs.FedBuff(rounds=3, concurrency=3, buffer=3), 3),
-        (hs.decentralized.DPSGD(rounds=3, steps="epochs"), 3),
+        (hs.decentralized.DecentralizedSGD(rounds=3, steps="epochs"), 3),
         (hs.horizontal.Hierarchical(rounds=2, edges=1, cohort=3, edge_rounds=2), 4),
     ],
 )

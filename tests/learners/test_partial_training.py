@@ -1,4 +1,4 @@
-"""Partial training: ``LocalWork.trains`` freezes tensors, and ``LocalWork.start`` sets a separate starting point."""
+"""Partial training: ``LocalWork.trainable`` freezes tensors, and ``LocalWork.initial_params`` sets a separate starting point."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ def test_frozen_tensors_are_unchanged_and_may_differ_by_party(learner: Any) -> N
     params = params + RNG.normal(size=params.size)
     names = params.layout.names
     parts = [frozenset(names[-2:]), frozenset(names[:2]), None, frozenset[str](), frozenset(names)]
-    works = [LocalWork(1, epochs=2, trains=part) for part in parts]
+    works = [LocalWork(1, epochs=2, trainable=part) for part in parts]
     updates = learner.fit_many(params, DATAS, works, KEYS)
     for data, work, key, update in zip(DATAS, works, KEYS, updates, strict=True):
         updated = {name for name, delta in params.layout.views(update.delta.array).items() if delta.any()}
-        assert updated == set(names if work.trains is None else work.trains)
+        assert updated == set(names if work.trainable is None else work.trainable)
         single = learner.fit(params, data, work, key)
         np.testing.assert_allclose(update.delta.array, single.delta.array, rtol=1e-9, atol=1e-12)
 
@@ -63,7 +63,7 @@ def test_proximal_term_is_centred_on_received_model(learner: Any) -> None:
     params = learner.init(Key.root(9), DATAS[0])
     start = params + RNG.normal(size=params.size)
     linear = RNG.normal(size=params.size)
-    work = LocalWork(1, steps=1, full_batch=True, proximal=0.5, linear=linear, start=start.flat)
+    work = LocalWork(1, steps=1, full_batch=True, proximal=0.5, gradient_correction=linear, initial_params=start.flat)
     plain, update = learner.fit_many(params, DATAS[:2], [LocalWork(1, steps=1, full_batch=True), work], KEYS[:2])
     plain_delta = learner.fit(start, DATAS[1], LocalWork(1, steps=1, full_batch=True), KEYS[1]).delta.array
     expected = plain_delta - 0.1 * (0.5 * (start.flat - params.flat) + linear)
@@ -75,7 +75,7 @@ def test_proximal_term_is_centred_on_received_model(learner: Any) -> None:
 def test_batched_proximal_training_matches_reference(factors: tuple[float, float]) -> None:
     learner = MLP((4,), dtype="float64", batch_size=8, optimizer=SGD(0.3), epochs=3)
     params = learner.init(Key.root(9), DATAS[0])
-    works = [LocalWork(1, proximal=factor, start=params.flat + index) for index, factor in enumerate(factors)]
+    works = [LocalWork(1, proximal=factor, initial_params=params.flat + index) for index, factor in enumerate(factors)]
     updates = learner.fit_many(params, DATAS[:2], works, KEYS[:2])
     for data, work, key, update in zip(DATAS, works, KEYS, updates, strict=False):
         reference = replace(learner, engine="book").fit(params, data, work, key)
@@ -86,13 +86,13 @@ def test_invalid_partial_training_is_rejected() -> None:
     learner = MLP((4,))
     params = learner.init(Key.root(9), DATAS[0])
     with pytest.raises(ConfigError, match="no tensor 'head' to train"):
-        learner.fit(params, DATAS[0], LocalWork(trains=frozenset({"head"})), KEYS[0])
+        learner.fit(params, DATAS[0], LocalWork(trainable=frozenset({"head"})), KEYS[0])
     with pytest.raises(ConfigError, match=r"start of LocalWork has shape \(3,\)"):
-        learner.fit(params, DATAS[0], LocalWork(start=np.zeros(3)), KEYS[0])
+        learner.fit(params, DATAS[0], LocalWork(initial_params=np.zeros(3)), KEYS[0])
     private_learner = Softmax(private=DPSGDConfig(1.0, bound=1.0))
     params = private_learner.init(Key.root(9), DATAS[0])
     with pytest.raises(ConfigError, match="trains some tensors only"):
-        private_learner.fit(params, DATAS[0], LocalWork(trains=frozenset()), KEYS[0])
+        private_learner.fit(params, DATAS[0], LocalWork(trainable=frozenset()), KEYS[0])
     assert not private_learner.trains_parts
 
 
@@ -112,6 +112,6 @@ def test_freezing_does_not_persist_and_unused_layer_is_allowed() -> None:
     params = learner.init(Key.root(9), DATAS[0])
     first = learner.fit(params, DATAS[0], LocalWork(), KEYS[0]).delta.array
     for trains, moves in (({"spare.weight"}, False), ({"used.bias"}, True)):
-        delta = learner.fit(params, DATAS[0], LocalWork(trains=frozenset(trains)), KEYS[0]).delta.array
+        delta = learner.fit(params, DATAS[0], LocalWork(trainable=frozenset(trains)), KEYS[0]).delta.array
         assert delta.any() == moves
     np.testing.assert_array_equal(learner.fit(params, DATAS[0], LocalWork(), KEYS[0]).delta.array, first)

@@ -38,7 +38,7 @@ def test_representation_feeds_last_layer_and_gradient_matches_finite_differences
         features @ params[names[-2]].T + params[names[-1]], learner.predict(params, DATA.x), atol=1e-12
     )
     grad_features = RNG.normal(size=features.shape)
-    gradient, direction = learner.pulled(params, DATA.x, grad_features), RNG.normal(size=params.size)
+    gradient, direction = learner.representation_vjp(params, DATA.x, grad_features), RNG.normal(size=params.size)
     ends = [(learner.represent(params + step * direction, DATA.x) * grad_features).sum() for step in (1e-6, -1e-6)]
     assert gradient @ direction == pytest.approx((ends[0] - ends[1]) / 2e-6, rel=1e-6)
     assert not gradient[-params[names[-1]].size :].any()

@@ -163,7 +163,7 @@ def test_learning_rate_decay_continues_across_rounds(estimator: Any) -> None:
     params = start = learner.init(KEY, data)
     for round in (1, 2, 3):
         params = params + learner.fit(params, data, LocalWork(round=round), KEY.child("round", round)).delta.array
-    plain = learner.restored(start)
+    plain = learner.to_native(start)
     for round in (1, 2, 3):
         for epoch in range(2):
             plain.set_params(random_state=seed(KEY.child("round", round), epoch)).partial_fit(data.x, data.y)
@@ -192,7 +192,7 @@ def test_estimator_settings_round_trip_through_plan(estimator: Any) -> None:
     assert loaded == plan and loaded.digest == plan.digest
     assert plan.digest != Plan(protocol, Sklearn(type(estimator)())).digest
     assert isinstance(loaded.learner, Sklearn)
-    restored = loaded.learner.restored(
+    restored = loaded.learner.to_native(
         loaded.learner.init(KEY, make_examples(None if isinstance(estimator, Ridge) else 2))
     )
     assert type(restored) is type(estimator)
@@ -249,10 +249,10 @@ def test_empty_party_returns_zero_update() -> None:
     ("work", "message"),
     [
         (LocalWork(proximal=0.1), "proximal term.*Softmax"),
-        (LocalWork(linear=np.ones(5)), "linear term"),
+        (LocalWork(gradient_correction=np.ones(5)), "linear term"),
         (LocalWork(steps=3), "number of steps"),
         (LocalWork(full_batch=True), "full batches"),
-        (LocalWork(learning_rate=0.5, proximal=1.0), "proximal term and a learning-rate factor"),
+        (LocalWork(lr_scale=0.5, proximal=1.0), "proximal term and a learning-rate factor"),
     ],
 )
 def test_unsupported_local_work_is_rejected(work: LocalWork, message: str) -> None:

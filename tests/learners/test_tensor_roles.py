@@ -105,7 +105,7 @@ def test_wildcard_freezes_parameters_and_statistics_of_a_layer():
     assert start.layout.names == ("out.weight", "out.bias")
     trained = start + learner.fit(start, EXAMPLES, LocalWork(), Key.root(1)).delta.array
     np.testing.assert_allclose(
-        learner.restored(trained)(torch.tensor(X)).detach(), learner.predict(trained, X), atol=1e-6
+        learner.to_native(trained)(torch.tensor(X)).detach(), learner.predict(trained, X), atol=1e-6
     )
 
 
@@ -332,7 +332,7 @@ def check_invariants(run, has_local_statistics=False):
     """Check each role's invariant on the result of a run of ``AllRoles``."""
     learner, model = run.plan.learner, run.model().state_dict()
     start = learner.init(Key.root(run.plan.seed).child("server/init"), EXAMPLES)
-    initial, exchanged = learner.restored(start).state_dict(), run.states["server"].params.layout.names
+    initial, exchanged = learner.to_native(start).state_dict(), run.states["server"].params.layout.names
     assert any(not torch.equal(model[name], initial[name]) for name in exchanged if name not in start.layout.buffers)
     for name in ("base.weight", "table", "norm.num_batches_tracked"):
         assert name not in exchanged and torch.equal(model[name], initial[name])

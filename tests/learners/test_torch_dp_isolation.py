@@ -110,9 +110,9 @@ def test_side_effect_of_hook_is_discarded(hook):
 def test_evaluation_leaves_no_trace_in_training_or_whole_model():
     learner = make_learner(lambda: Net(EFFECTS["frozen in place"]))
     start = learner.init(Key.root(1), WITHOUT)
-    whole, before = learner.whole(start, WITHOUT), gradient_sum(learner, WITHOUT)
+    whole, before = learner.with_frozen(start, WITHOUT), gradient_sum(learner, WITHOUT)
     learner.evaluate(start, WITH_CANARY)
-    np.testing.assert_array_equal(learner.whole(start, WITHOUT).flat, whole.flat)
+    np.testing.assert_array_equal(learner.with_frozen(start, WITHOUT).flat, whole.flat)
     learner.evaluate(whole, WITH_CANARY)
     np.testing.assert_array_equal(gradient_sum(learner, WITHOUT), before)
 

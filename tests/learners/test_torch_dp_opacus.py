@@ -15,7 +15,7 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.learners import SGD, Adam, DPSGDConfig, LoRA, Torch
-from hansa.privacy import Privacy
+from hansa.privacy import PrivacyBudget
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Full backward hook is firing")]
 
@@ -177,7 +177,7 @@ def test_lora_matches_opacus(opacus, lora):
     plain = Torch(model=model)
     start = plain.init(Key.root(0), data)
     start = type(start)(start.flat + RNG.normal(0, 0.1, start.size).astype(np.float32), start.layout)  # B starts at 0
-    assert_matches_opacus(opacus, {"model": model}, data, plain.restored(start), example_losses, start=start)
+    assert_matches_opacus(opacus, {"model": model}, data, plain.to_native(start), example_losses, start=start)
 
 
 @pytest.mark.filterwarnings("ignore:fan_in_fan_out")
@@ -202,13 +202,16 @@ def test_empty_batch_is_a_step_of_noise_alone(model, engine, monkeypatch):
 @pytest.mark.parametrize(("examples", "batch_size", "rounds", "epsilon"), [(200, 20, 3, 2.0), (90, 4, 2, 6.0)])
 def test_epsilon_matches_opacus(opacus, examples, batch_size, rounds, epsilon):
     x = RNG.normal(size=(examples, 6)).astype(np.float32)
-    learner, privacy = Torch(model=mlp, batch_size=batch_size), Privacy(epsilon=epsilon, delta=1e-5, unit="example")
+    learner, privacy = (
+        Torch(model=mlp, batch_size=batch_size),
+        PrivacyBudget(epsilon=epsilon, delta=1e-5, unit="example"),
+    )
     plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=1), learner, privacy=privacy)
     data = hs.data.from_parties({"clinic": (x, np.arange(examples) % 3)}, test=0.0)
     run = hs.simulate(plan, data, seed=0, progress=False).raise_if_failed()
     accountant = opacus.accountants.PRVAccountant()
     steps = rounds * -(-examples // batch_size)
-    accountant.history = [(run.plan.learner.release(examples).multiplier, batch_size / examples, steps)]
+    accountant.history = [(run.plan.learner.privacy_event(examples).multiplier, batch_size / examples, steps)]
     upper = accountant.get_epsilon(1e-5, eps_error=0.01)  # at most 2 * eps_error above the true value
     assert upper - 0.02 <= run.metrics["epsilon"] <= epsilon
     assert run.metrics["epsilon"] == pytest.approx(upper, rel=0.02)

@@ -77,7 +77,7 @@ def make_examples(size: int = 23) -> Examples:
 def test_clipping_methods_match_reference(model: Callable[[], nn.Module], layered: bool) -> None:
     learner, data = Torch(model=model, optimizer=Adam(0.05), batch_size=8, private=LOW_NOISE, epochs=2), make_examples()
     start = learner.init(Key.root(1), data)
-    works = [LocalWork(proximal=0.3), LocalWork(linear=np.full(start.size, 0.01)), LocalWork()]
+    works = [LocalWork(proximal=0.3), LocalWork(gradient_correction=np.full(start.size, 0.01)), LocalWork()]
     parties = [data, make_examples(9), make_examples(0)]
     rngs = [SECRET.child("party", index) for index in range(3)]
     updates = learner.fit_many(start, parties, works, rngs)

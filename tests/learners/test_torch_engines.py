@@ -122,7 +122,7 @@ def reference_fit(
                 break
             unit = {"rounds": max(work.round - 1, 0), "epochs": epoch, "steps": step}[kind.schedule.over]
             for group in optimizer.param_groups:
-                group["lr"] = kind.learning_rate * kind.schedule.factor(unit) * work.learning_rate
+                group["lr"] = kind.learning_rate * kind.schedule.factor(unit) * work.lr_scale
             rows = order[first : first + batch]
             loss = nn.functional.cross_entropy(model(x[rows]), y[rows])
             total += float(loss.detach()) * len(rows)
@@ -131,8 +131,8 @@ def reference_fit(
             for name, p in model.named_parameters():
                 drift = p - start[name]
                 loss = loss + work.proximal / 2 * drift.square().sum()
-                if work.linear is not None:
-                    term = torch.from_numpy(work.linear[offset : offset + p.numel()]).view(p.shape)
+                if work.gradient_correction is not None:
+                    term = torch.from_numpy(work.gradient_correction[offset : offset + p.numel()]).view(p.shape)
                     loss = loss + (term * drift).sum()
                 offset += p.numel()
             optimizer.zero_grad()
@@ -179,7 +179,7 @@ ADAMS: list[Optimizer] = [
 LINEAR = np.random.default_rng(9).normal(scale=0.1, size=400).astype(np.float32)
 WORKS = {
     "plain": LocalWork(),
-    "epochs": LocalWork(epochs=3, learning_rate=0.5, round=2),
+    "epochs": LocalWork(epochs=3, lr_scale=0.5, round=2),
     "steps": LocalWork(steps=4, proximal=0.4),
     "full_batch": LocalWork(full_batch=True, epochs=2),
     "proximal": LocalWork(proximal=1.5, epochs=2),
@@ -227,14 +227,14 @@ def test_vectorized_matches_reference(model: Callable[[], nn.Module], optimizer:
 @pytest.mark.parametrize("clip", [None, 0.05, 100.0])
 def test_linear_term_and_clipping_match_reference(engine: EngineName, clip: float | None) -> None:
     learner = Torch(model=logistic, optimizer=SGD(0.3, momentum=0.5), batch_size=4, clip_gradient=clip, engine=engine)
-    work = LocalWork(linear=LINEAR[: CLASSES * (FEATURES + 1)], proximal=0.2, epochs=2)
+    work = LocalWork(gradient_correction=LINEAR[: CLASSES * (FEATURES + 1)], proximal=0.2, epochs=2)
     check_against_reference(learner, work)
 
 
 def test_local_work_may_differ_by_party() -> None:
     datas, rngs = make_cohort(), make_keys(len(SIZES))
     works = [
-        LocalWork(steps=1 + index, learning_rate=1.0 / (1 + index), proximal=0.1 * index, full_batch=index == 3)
+        LocalWork(steps=1 + index, lr_scale=1.0 / (1 + index), proximal=0.1 * index, full_batch=index == 3)
         for index in range(len(SIZES))
     ]
     for engine in BATCHED:
@@ -422,6 +422,6 @@ def test_reference_comparison_detects_small_difference() -> None:
     learner = Torch(model=logistic, batch_size=10, engine="sequential")
     params = learner.init(Key.root(3), make_cohort()[0])
     update = learner.fit(params, make_cohort()[3], LocalWork(), Key.root(1))
-    perturbed, _, _ = reference_fit(learner, params, make_cohort()[3], LocalWork(learning_rate=1.001), Key.root(1))
+    perturbed, _, _ = reference_fit(learner, params, make_cohort()[3], LocalWork(lr_scale=1.001), Key.root(1))
     assert np.abs(update.delta.array - perturbed).max() > TOLERANCE * np.abs(perturbed).max()
     assert copy.deepcopy(learner) == learner

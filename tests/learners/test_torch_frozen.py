@@ -50,7 +50,7 @@ def make_data(count: int = 20) -> Examples:
 def test_training_matches_head_on_base_features() -> None:
     learner, head_learner = Torch(model=FrozenBaseNet, batch_size=5), Torch(model=head, batch_size=5)
     params = learner.init(SEED, make_data())
-    model = learner.whole(params, make_data())
+    model = learner.with_frozen(params, make_data())
     assert not any(name.startswith("base") for name in params.layout.names)
     z = np.maximum(make_data().x @ model["base.weight"].T + model["base.bias"], 0)
     features = Examples(z, make_data().y)
@@ -66,10 +66,10 @@ def test_training_matches_head_on_base_features() -> None:
 def test_full_model_matches_exchanged_parameters() -> None:
     learner = Torch(model=FrozenBaseNet, batch_size=5)
     params = learner.init(SEED, make_data())
-    model = learner.whole(params, make_data())
+    model = learner.with_frozen(params, make_data())
     assert set(model.layout.names) == set(FrozenBaseNet().state_dict()) - {"norm.num_batches_tracked"}
     assert get_full_model(learner, params, make_data()).flat.tobytes() == model.flat.tobytes()
-    assert learner.whole(model, make_data()).flat.tobytes() == model.flat.tobytes()
+    assert learner.with_frozen(model, make_data()).flat.tobytes() == model.flat.tobytes()
     assert model.layout.trained == params.layout.trained == 9 + 9 + 30
     assert learner.evaluate(model, make_data()) == learner.evaluate(params, make_data())
     part, full = (learner.fit(start, make_data(), LocalWork(), KEY).delta.array for start in (params, model))
@@ -81,11 +81,11 @@ def test_frozen_values_of_full_model_apply_to_one_call() -> None:
     learner = Torch(model=FrozenBaseNet)
     params = learner.init(SEED, make_data())
     before = learner.evaluate(params, make_data())
-    model = learner.whole(params, make_data())
+    model = learner.with_frozen(params, make_data())
     modified = model + np.where(np.arange(model.size) < model.layout.trained, 0.0, 0.5)
     metrics = learner.evaluate(modified, make_data())
     assert metrics["loss"] != before["loss"]
-    assert learner.whole(modified, make_data()).flat.tobytes() == modified.flat.tobytes()
+    assert learner.with_frozen(modified, make_data()).flat.tobytes() == modified.flat.tobytes()
     assert learner.evaluate(params, make_data()) == before
     assert learner.evaluate(modified, make_data()) == metrics
 
@@ -93,9 +93,9 @@ def test_frozen_values_of_full_model_apply_to_one_call() -> None:
 def test_frozen_base_is_reproduced_from_seed() -> None:
     learner = Torch(model=FrozenBaseNet)
     params_1, params_2 = (learner.init(Key.root(seed), make_data()) for seed in (1, 2))
-    first, second = (learner.whole(params, make_data())["base.weight"] for params in (params_1, params_2))
+    first, second = (learner.with_frozen(params, make_data())["base.weight"] for params in (params_1, params_2))
     assert not np.allclose(first, second)
-    np.testing.assert_array_equal(learner.whole(params_1, make_data())["base.weight"], first)
+    np.testing.assert_array_equal(learner.with_frozen(params_1, make_data())["base.weight"], first)
 
 
 @pytest.mark.parametrize(
@@ -129,10 +129,12 @@ def test_a_pretrained_instance_keeps_its_values() -> None:
     learner = Torch(model=module)
     params = learner.init(KEY, make_data())
     learner.fit(params, make_data(), LocalWork(), KEY)
-    np.testing.assert_array_equal(learner.whole(params, make_data())["base.weight"], module.base.weight.numpy())
+    np.testing.assert_array_equal(learner.with_frozen(params, make_data())["base.weight"], module.base.weight.numpy())
 
 
-@pytest.mark.parametrize("protocol", [hs.FedAvg(rounds=2, cohort=3), hs.Cyclic(rounds=2), hs.DPSGD(rounds=2)])
+@pytest.mark.parametrize(
+    "protocol", [hs.FedAvg(rounds=2, cohort=3), hs.Cyclic(rounds=2), hs.decentralized.DecentralizedSGD(rounds=2)]
+)
 def test_run_sends_only_trainable_parameters_and_returns_full_model(protocol: Any) -> None:
     rows = make_data(30)
     federation = hs.data.arrays(rows.x, rows.y).partition(hs.data.IID(), parties=3)
@@ -140,7 +142,7 @@ def test_run_sends_only_trainable_parameters_and_returns_full_model(protocol: An
     run = hs.simulate(hs.Plan(protocol, learner), federation, seed=3).raise_if_failed()
     assert run.params is not None
     base = run.params["base.weight"]
-    assert np.array_equal(base, learner.whole(run.params, rows)["base.weight"]) and base.any()
+    assert np.array_equal(base, learner.with_frozen(run.params, rows)["base.weight"]) and base.any()
     sent = {name: traffic.nbytes / traffic.messages for name, traffic in run.traffic.items()}
     vectors = [sent[name] for name in ("TrainTask", "Contribution", "PeerModel") if name in sent]
     assert vectors and max(vectors) < 4 * (run.params.size - 63) + 600

@@ -57,7 +57,8 @@ def test_fast_engines_reject_half_precision(engine: Any) -> None:
 
 @pytest.mark.parametrize("dtype", HALF_DTYPES)
 @pytest.mark.parametrize(
-    "protocol", [hs.FedAvg(rounds=4, cohort=3), hs.Scaffold(rounds=4, cohort=3), hs.DPSGD(rounds=4)]
+    "protocol",
+    [hs.FedAvg(rounds=4, cohort=3), hs.Scaffold(rounds=4, cohort=3), hs.decentralized.DecentralizedSGD(rounds=4)],
 )
 def test_run_approximates_float32_with_half_the_traffic(protocol: Any, dtype: torch.dtype) -> None:
     def run(dtype: torch.dtype) -> hs.Run:

@@ -104,7 +104,7 @@ def test_matches_sequential_with_unequal_parties_and_dropout(model):
     ],
 )
 def test_matches_sequential_with_momentum_and_per_party_work(sgd):
-    works = [LocalWork(steps=3 + i % 2, learning_rate=1 / (1 + i), proximal=0.2 * i) for i in range(len(SIZES))]
+    works = [LocalWork(steps=3 + i % 2, lr_scale=1 / (1 + i), proximal=0.2 * i) for i in range(len(SIZES))]
     updates = check_against_sequential(make_learner(Residual, optimizer=sgd), make_parties(), works)
     rows = updates[0].delta.rows
     dense = Dense(np.stack([rows.row(index, 1.0) for index in range(rows.count)]))

@@ -51,7 +51,7 @@ def test_training_and_evaluation_equal_a_plain_loop():
     optimizer = AdamW(0.01, weight_decay=0.1, schedule=StepDecay(1, 0.5, over="epochs"))
     learner = Torch(model=normalized, optimizer=optimizer, epochs=2, clip_gradient=0.5, metrics=("accuracy", "auc"))
     params, update = fit(learner, load())
-    module = learner.restored(params).train()
+    module = learner.to_native(params).train()
     adamw = torch.optim.AdamW(module.parameters(), 0.01, weight_decay=0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(adamw, 1, 0.5)
     for _ in range(2):
@@ -79,7 +79,7 @@ def test_accumulated_batches_equal_one_large_batch(loss):
 @pytest.mark.parametrize("loss", ["cross_entropy", WEIGHTED])
 def test_the_algorithms_terms_apply_as_on_arrays(loss):
     learner = Torch(model=net, loss=loss)
-    work = LocalWork(proximal=0.3, linear=RNG.normal(size=44).astype(np.float32), steps=3, full_batch=True)
+    work = LocalWork(proximal=0.3, gradient_correction=RNG.normal(size=44).astype(np.float32), steps=3, full_batch=True)
     (params, actual), (_, expected) = fit(learner, load(), work), fit(learner, ARRAYS, work)
     np.testing.assert_allclose(actual.delta.array, expected.delta.array, atol=1e-6)
     assert actual.weight == pytest.approx(expected.weight)
@@ -123,7 +123,7 @@ def test_a_causal_language_model_on_dict_batches_equals_a_plain_loop():
         batch["labels"] = batch["input_ids"].clone().index_fill(1, torch.tensor([1]), -100)
     learner, data = Torch(model=lambda: transformers.LlamaForCausalLM(config)), LocalData(lambda: iter(batches))
     params, update = fit(learner, data)
-    module = learner.restored(params)
+    module = learner.to_native(params)
     with torch.no_grad():
         logits = torch.cat([module(**batch).logits[:, :-1].flatten(0, 1) for batch in batches])
     labels = torch.cat([batch["labels"][:, 1:].flatten() for batch in batches])
@@ -188,7 +188,7 @@ def test_passes_outside_training_are_batched_and_exact(size, limit, loss):
 
     def compute(learner):
         params = learner.init(Key.root(0), data)
-        gradients = learner.gradient(params, data), learner.pulled(params, data.x, slope)
+        gradients = learner.gradient(params, data), learner.representation_vjp(params, data.x, slope)
         outputs = learner.predict(params, data.x), learner.represent(params, data.x)
         return learner.evaluate(params, data)["loss"], *gradients, *outputs
 

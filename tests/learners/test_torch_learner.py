@@ -301,7 +301,7 @@ def test_read_only_arrays_cause_no_warning() -> None:
         ("low_rank", {"model": linear(), "clip_gradient": 1.0}, LocalWork(), "clipping"),
         ("low_rank", {"model": linear(), "optimizer": Adam()}, LocalWork(), "Adam, not SGD"),
         ("low_rank", {"model": linear(), "precision": "bfloat16"}, LocalWork(), "precision"),
-        ("low_rank", {"model": linear()}, LocalWork(linear=np.zeros(21, np.float32)), "linear term"),
+        ("low_rank", {"model": linear()}, LocalWork(gradient_correction=np.zeros(21, np.float32)), "linear term"),
         ("low_rank", {"model": linear(), "loss": lambda o, t: (o.sum(1) - t).abs().mean()}, LocalWork(), "callable"),
         ("vectorized", {"model": BatchNormNet}, LocalWork(), "buffers"),
         ("vectorized", {"model": dropout_net}, LocalWork(), "cannot be batched"),
@@ -351,7 +351,7 @@ def test_engine_selection(traits: ModelTraits, steps: int, fits: int, engine: st
 
 def test_engine_selection_depends_on_local_work() -> None:
     schedule = Minibatches(18, 10, 2, 2)
-    assert select_engine(DENSE, LocalWork(linear=np.zeros(3)), schedule, 0, 10) == "sequential"
+    assert select_engine(DENSE, LocalWork(gradient_correction=np.zeros(3)), schedule, 0, 10) == "sequential"
     assert select_engine(CONV, LocalWork(full_batch=True), schedule, 10**6, 10) == "sequential"
 
 
@@ -564,7 +564,7 @@ def test_float_features_beside_embedding_are_not_truncated() -> None:
     x = np.column_stack([rng.integers(0, 9, 20), rng.uniform(0, 0.9, (20, 2))])
     learner = Torch(model=Tabular)
     params = learner.init(Key.root(0), Examples(x, np.zeros(20, np.int64)))
-    module = learner.restored(params)
+    module = learner.to_native(params)
     assert np.allclose(learner.predict(params, x), module(torch.from_numpy(x).float()).detach().numpy(), atol=1e-6)
     assert len(np.unique(learner.predict(params, x), axis=0)) == 20
 
@@ -698,7 +698,7 @@ def test_evaluate_rejects_empty_party_and_allows_no_parties() -> None:
 def test_chunk_shrinks_for_large_models() -> None:
     learner = Torch(model=linear())
     sizes = (10, 10**5, 10**6, 10**9)
-    chunks = [learner.chunk(Params(np.empty(1), Params.of({"w": np.zeros(1)}).layout)) if size == 0 else _chunk(learner, size)
+    chunks = [learner.clients_per_batch(Params(np.empty(1), Params.of({"w": np.zeros(1)}).layout)) if size == 0 else _chunk(learner, size)
               for size in sizes]  # fmt: skip
     assert chunks == sorted(chunks, reverse=True)
     assert chunks[0] > 10
@@ -706,4 +706,6 @@ def test_chunk_shrinks_for_large_models() -> None:
 
 
 def _chunk(learner: Torch, size: int) -> int:
-    return learner.chunk(Params(np.broadcast_to(np.float32(0), (size,)), Params.of({"w": np.zeros(1)}).layout))
+    return learner.clients_per_batch(
+        Params(np.broadcast_to(np.float32(0), (size,)), Params.of({"w": np.zeros(1)}).layout)
+    )

@@ -35,7 +35,7 @@ LGBM_OBJECTIVE: Any = {
 def run_boosting(learner: Any, x: Array, y: Array, parties: int, **settings: Any) -> tuple[Any, Any, Array]:
     """Simulate boosting; return the run, its model, and the binned features that the library saw."""
     data = hs.data.arrays(x, y, missing="keep").partition(hs.data.IID(), parties=parties, test=0.0)
-    run = hs.simulate(hs.Plan(hs.Boosting(rounds=4, shown=True, evaluation=QUIET, **settings), learner), data)
+    run = hs.simulate(hs.Plan(hs.FederatedGBDT(rounds=4, shown=True, evaluation=QUIET, **settings), learner), data)
     model = learner.form.trees(run.raise_if_failed().params)
     codes = model.bins.codes(x).T.astype(np.float32)
     codes[codes == model.bins.count - 1] = np.nan
@@ -75,7 +75,7 @@ def test_cyclic_boosting_matches_continued_training() -> None:
     learner = XGBoost({**XGB, **XGB_OBJECTIVE[3]})
     names = ("a", "b", "c")
     data = hs.data.from_parties({name: (np.nan_to_num(x[n::3]), y[n::3]) for n, name in enumerate(names)}, test=0.0)
-    plan = hs.Plan(hs.Boosting(rounds=5, cyclic=True, shown=True, evaluation=QUIET), learner)
+    plan = hs.Plan(hs.FederatedGBDT(rounds=5, cyclic=True, shown=True, evaluation=QUIET), learner)
     params = hs.simulate(plan, data).raise_if_failed().params
     assert params is not None
     model, booster = learner.form.trees(params), None
@@ -94,7 +94,7 @@ def test_parties_with_absent_classes_or_no_rows_are_supported() -> None:
     x, y = np.arange(40.0, dtype=np.float32)[:, None], np.arange(40) % 3
     data = hs.data.from_parties({"all": (x, y), "two": (x[y < 2], y[y < 2]), "one": (x[y == 1], y[y == 1])}, test=0.0)
     for learner in (XGBoost(XGB_OBJECTIVE[3]), LightGBM({**LGBM_OBJECTIVE[3], "min_data_in_leaf": 2})):
-        plan = hs.Plan(hs.Boosting(rounds=2, bagging=True, shown=True, evaluation=QUIET), learner)
+        plan = hs.Plan(hs.FederatedGBDT(rounds=2, bagging=True, shown=True, evaluation=QUIET), learner)
         params = hs.simulate(plan, data).raise_if_failed().params
         assert params is not None
         model = learner.form.trees(params)
@@ -160,7 +160,7 @@ def test_monotone_and_interaction_constraints_hold_globally() -> None:
 
 def test_plan_round_trips_and_rejects_incompatible_protocols() -> None:
     learner = XGBoost({**XGB, **XGB_OBJECTIVE[3]}, metrics=("accuracy",))
-    plan = hs.Plan(hs.Boosting(rounds=3, bagging=True), learner, SECURE)
+    plan = hs.Plan(hs.FederatedGBDT(rounds=3, bagging=True), learner, SECURE)
     text = plan.to_toml()
     assert 'name = "xgboost"' in text and hs.plan.parse(text, {}, "plan.toml")[0].digest == plan.digest
     for protocol, message in (
@@ -168,9 +168,9 @@ def test_plan_round_trips_and_rejects_incompatible_protocols() -> None:
             hs.FedAvg(rounds=1, cohort=2),
             "XGBoost: trees cannot be averaged; write protocol = 'boosting'",
         ),
-        (hs.Boosting(rounds=1), "XGBoost sees the rows of one party; set bagging = true or cyclic = true"),
+        (hs.FederatedGBDT(rounds=1), "XGBoost sees the rows of one party; set bagging = true or cyclic = true"),
     ):
         with pytest.raises(PlanError, match=re.escape(message)):
             hs.Plan(protocol, learner, SECURE)
     with pytest.raises(ConfigError, match="set bagging or cyclic"):
-        hs.Boosting(rounds=1, bagging=True, cyclic=True)
+        hs.FederatedGBDT(rounds=1, bagging=True, cyclic=True)

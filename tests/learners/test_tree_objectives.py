@@ -53,7 +53,7 @@ def train(how, loss, y, weights=None, x=X, parties=3, aggregation=None, **more):
         ),
     }.get(how, lambda: BoostedTrees(loss=loss, **SETTINGS | more))()
     data = hs.data.arrays(x, y, weights=weights).partition(hs.data.IID(), parties=parties, test=0.0)
-    protocol = hs.Boosting(rounds=3, bagging=how != "horizontal", shown=True, evaluation=QUIET)
+    protocol = hs.FederatedGBDT(rounds=3, bagging=how != "horizontal", shown=True, evaluation=QUIET)
     return learner.form.trees(
         hs.simulate(hs.Plan(protocol, learner, aggregation or hs.mean()), data).raise_if_failed().params
     )
@@ -177,7 +177,7 @@ def test_bagging_keeps_pooled_class_shares_with_skewed_and_tiny_parties(learner)
         "tiny": np.array([2]),
     }
     data = hs.data.from_parties({name: (np.ones((len(y), 2)), y) for name, y in labels.items()}, test=0.0)
-    run = hs.simulate(hs.Plan(hs.Boosting(rounds=6, bagging=True, shown=True, evaluation=QUIET), learner), data)
+    run = hs.simulate(hs.Plan(hs.FederatedGBDT(rounds=6, bagging=True, shown=True, evaluation=QUIET), learner), data)
     np.testing.assert_allclose(
         learner.predict(run.raise_if_failed().params, np.ones((1, 2)))[0], [0.75, 0.15, 0.1], atol=0.02
     )
@@ -264,7 +264,7 @@ def test_c_index_matches_lifelines():
 @pytest.mark.parametrize(("bagging", "note"), [(False, "risk sets span all parties"), (True, "stratified by party")])
 def test_cox_run_reports_its_risk_sets_and_concordance(bagging, note):
     data = hs.data.arrays(X, TARGETS["cox"]).partition(hs.data.IID(), parties=2)
-    plan = hs.Plan(hs.Boosting(rounds=2, bagging=bagging, shown=True), BoostedTrees(loss="cox", **SETTINGS))
+    plan = hs.Plan(hs.FederatedGBDT(rounds=2, bagging=bagging, shown=True), BoostedTrees(loss="cox", **SETTINGS))
     run = hs.simulate(plan, data).raise_if_failed()
     assert note in run.history[0].note and run.metrics["test_c_index"] > 0.6
 
@@ -277,7 +277,7 @@ def load_table(tmp_path, options, **columns):
 
 def fit_table(data, loss, folder=None):
     learner = BoostedTrees(loss=loss, **SETTINGS)
-    plan = hs.Plan(hs.Boosting(rounds=3, shown=True), learner)
+    plan = hs.Plan(hs.FederatedGBDT(rounds=3, shown=True), learner)
     return learner.trees(hs.simulate(plan, data, folder=folder).raise_if_failed().params)
 
 
@@ -330,7 +330,7 @@ def test_small_counts_are_predicted_as_numbers(tmp_path, loss, largest):
 
 
 def test_weights_under_dp_and_negative_counts_are_rejected():
-    protocol = hs.Boosting(rounds=1, row_noise=hs.analytics.RowNoise(epsilon=5.0), ranges=((0.0, 11.0),))
+    protocol = hs.FederatedGBDT(rounds=1, row_noise=hs.analytics.RecordLevelDP(epsilon=5.0), ranges=((0.0, 11.0),))
     data = hs.data.arrays(X, TARGETS["log_loss"], weights=WEIGHTS).partition(hs.data.IID(), parties=2)
     with pytest.raises(HansaError, match="sample weights scale them"):
         hs.simulate(hs.Plan(protocol, BoostedTrees()), data).raise_if_failed()

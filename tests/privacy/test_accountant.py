@@ -10,15 +10,15 @@ from mpmath import cos, erfc, exp, fsum, mpf, pi, sqrt, workdps
 from scipy.special import ive, ndtr
 
 from hansa.core.privacy.events import (
-    DiscreteGaussian,
-    Gaussian,
+    DiscreteGaussianEvent,
+    GaussianEvent,
     Laplace,
-    Local,
+    LocalDPEvent,
     PoissonSampled,
-    Pure,
+    PureDPEvent,
     SampledWithoutReplacement,
     SelfComposed,
-    Skellam,
+    SkellamEvent,
 )
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
@@ -53,17 +53,19 @@ KNOWN = [
 def test_subsampled_gaussian_epsilon(
     multiplier: float, rate: float, rounds: int, delta: float, epsilon: float, renyi: float
 ) -> None:
-    event = SelfComposed(PoissonSampled(Gaussian(multiplier), rate) if rate < 1 else Gaussian(multiplier), rounds)
+    event = SelfComposed(
+        PoissonSampled(GaussianEvent(multiplier), rate) if rate < 1 else GaussianEvent(multiplier), rounds
+    )
     result = account(event, delta)
     assert result.epsilon == pytest.approx(epsilon, abs=1e-3) and result.relation == "add or remove"
     assert account(event, delta, "rdp").epsilon == pytest.approx(renyi, abs=1e-3)
 
 
 def test_delta_below_the_truncated_tail_has_a_finite_epsilon() -> None:
-    event = SelfComposed(PoissonSampled(Gaussian(2.0), 0.1), 10)
+    event = SelfComposed(PoissonSampled(GaussianEvent(2.0), 0.1), 10)
     assert account(event, 1e-10).epsilon < account(event, 1e-16).epsilon == account(event, 1e-16, "rdp").epsilon
     assert account(event, 1e-16).epsilon < account_replacement(event, 1e-16).epsilon < np.inf
-    assert account(SelfComposed(Local(Pure(0.1)), 30), 1e-16).epsilon <= 3.0 + 1e-9
+    assert account(SelfComposed(LocalDPEvent(PureDPEvent(0.1)), 30), 1e-16).epsilon <= 3.0 + 1e-9
 
 
 def test_laplace_without_replacement_is_bounded_without_amplification() -> None:
@@ -74,25 +76,25 @@ def test_laplace_without_replacement_is_bounded_without_amplification() -> None:
 def test_rdp_rejects_unsupported_event() -> None:
     with pytest.raises(ConfigError, match="use method = 'pld'"):
         account(PoissonSampled(Laplace(1.0), 0.1), method="rdp")
-    assert 2.0 < account(SelfComposed(Local(Pure(0.1)), 30), method="rdp").epsilon < 3.0
+    assert 2.0 < account(SelfComposed(LocalDPEvent(PureDPEvent(0.1)), 30), method="rdp").epsilon < 3.0
 
 
 def test_skellam_epsilon_is_close_to_gaussian() -> None:
     """The third row of ``KNOWN``. The equivalent Gaussian's variance is smaller by 7 sigma, with sigma = 40,960."""
-    result = account(SelfComposed(PoissonSampled(Skellam(10.0, 4096), 0.1), 1000))
+    result = account(SelfComposed(PoissonSampled(SkellamEvent(10.0, 4096), 0.1), 1000))
     assert result.epsilon == pytest.approx(1.2090, abs=1e-3) and result.relation == "add or remove"
 
 
 @pytest.mark.parametrize("shift", [1, 30, 200])
-@pytest.mark.parametrize("kind", [Skellam, DiscreteGaussian])
+@pytest.mark.parametrize("kind", [SkellamEvent, DiscreteGaussianEvent])
 def test_integer_noise_is_as_private_as_its_gaussian_equivalent(
-    kind: type[Skellam] | type[DiscreteGaussian], shift: int
+    kind: type[SkellamEvent] | type[DiscreteGaussianEvent], shift: int
 ) -> None:
     """In one dimension, the exact delta is at most that of the Gaussian mechanism that the accountant composes."""
     std, support = 50.0, np.arange(-900, 901)
     masses, shifted = (
         ive(np.abs(values), std**2)
-        if kind is Skellam
+        if kind is SkellamEvent
         else np.exp(-((values / std) ** 2) / 2) / (std * np.sqrt(2 * np.pi))
         for values in (support, support - shift)
     )
@@ -136,57 +138,59 @@ def test_subsampled_laplace_epsilon() -> None:
 @pytest.mark.slow
 def test_fixed_size_cohort_uses_replace_one_adjacency() -> None:
     # The published 1.4453 is for a noise multiplier of 2 under replace-one sensitivity, which is twice the clip norm.
-    result = account(SelfComposed(SampledWithoutReplacement(Gaussian(4.0), 100, 10_000), 1000))
+    result = account(SelfComposed(SampledWithoutReplacement(GaussianEvent(4.0), 100, 10_000), 1000))
     assert result.epsilon == pytest.approx(1.4453, abs=1e-3) and result.relation == "replace"
 
 
 @pytest.mark.parametrize(
     ("terms", "release"),
     [
-        (Terms(50, None, 10, drawing="uniform"), SampledWithoutReplacement(Gaussian(1.0), 10, 100)),
-        (Terms(50, None, 10, drawing="poisson"), PoissonSampled(Gaussian(1.0), 0.1)),
-        (Terms(50, None, 100, drawing="uniform"), Gaussian(1.0)),
-        (Terms(50, None, 10, drawing="other"), Gaussian(1.0)),
-        (Terms(50, None, 10, drawing="any"), Gaussian(1.0)),
-        (Terms(50, None), Gaussian(1.0)),
+        (Terms(50, None, 10, sampling="uniform"), SampledWithoutReplacement(GaussianEvent(1.0), 10, 100)),
+        (Terms(50, None, 10, sampling="poisson"), PoissonSampled(GaussianEvent(1.0), 0.1)),
+        (Terms(50, None, 100, sampling="uniform"), GaussianEvent(1.0)),
+        (Terms(50, None, 10, sampling="other"), GaussianEvent(1.0)),
+        (Terms(50, None, 10, sampling="any"), GaussianEvent(1.0)),
+        (Terms(50, None), GaussianEvent(1.0)),
     ],
 )
 def test_only_uniform_sampling_amplifies_privacy(terms: Terms, release: object) -> None:
-    assert terms.event(Gaussian(1.0), 100) == SelfComposed(release, 50)  # type: ignore[arg-type]
+    assert terms.event(GaussianEvent(1.0), 100) == SelfComposed(release, 50)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("noise", [Skellam(1.0, 4096), DiscreteGaussian(1.0, 4096), Local(Gaussian(1.0))])
+@pytest.mark.parametrize(
+    "noise", [SkellamEvent(1.0, 4096), DiscreteGaussianEvent(1.0, 4096), LocalDPEvent(GaussianEvent(1.0))]
+)
 @pytest.mark.parametrize("drawing", ["uniform", "poisson"])
 def test_client_side_noise_gets_no_amplification(drawing: Any, noise: Any) -> None:
-    assert Terms(50, None, 10, drawing=drawing).event(noise, 100) == SelfComposed(noise, 50)
+    assert Terms(50, None, 10, sampling=drawing).event(noise, 100) == SelfComposed(noise, 50)
 
 
 def test_round_robin_composes_only_participations() -> None:
-    assert Terms(50, None, 30, drawing="turns").event(Gaussian(1.0), 100) == SelfComposed(Gaussian(1.0), 17)
+    assert Terms(50, None, 30, sampling="turns").event(GaussianEvent(1.0), 100) == SelfComposed(GaussianEvent(1.0), 17)
 
 
 @pytest.mark.parametrize("delta", [0.0, 1.0, -1e-5, float("nan")])
 def test_rejects_delta_outside_unit_interval(delta: float) -> None:
     with pytest.raises(ConfigError, match="delta must lie between"):
-        account(Gaussian(1.0), delta)
+        account(GaussianEvent(1.0), delta)
 
 
 def test_large_epsilon_is_accounted_quickly() -> None:
     """A PLD grid over the whole range of privacy losses would take gigabytes."""
-    assert account(SelfComposed(Gaussian(0.01), 3)).epsilon == pytest.approx(16_600, rel=0.01)
-    assert account(SelfComposed(Local(Gaussian(0.02)), 3)).epsilon == pytest.approx(16_600, rel=0.01)
+    assert account(SelfComposed(GaussianEvent(0.01), 3)).epsilon == pytest.approx(16_600, rel=0.01)
+    assert account(SelfComposed(LocalDPEvent(GaussianEvent(0.02)), 3)).epsilon == pytest.approx(16_600, rel=0.01)
 
 
 @pytest.mark.parametrize(
     ("epsilon", "terms", "expected"),
     [
-        pytest.param(2.0, Terms(1000, None, 100, drawing="poisson"), 0.9591, marks=pytest.mark.slow),
+        pytest.param(2.0, Terms(1000, None, 100, sampling="poisson"), 0.9591, marks=pytest.mark.slow),
         (0.05, Terms(1, None, 10_000), None),
     ],
 )
 def test_calibration_finds_smallest_multiplier(epsilon: float, terms: Terms, expected: float | None) -> None:
-    result = noise_multiplier(epsilon, Gaussian, terms, population=10_000)
-    assert 0.985 * epsilon < account(terms.event(Gaussian(result), 10_000)).epsilon <= epsilon
+    result = noise_multiplier(epsilon, GaussianEvent, terms, population=10_000)
+    assert 0.985 * epsilon < account(terms.event(GaussianEvent(result), 10_000)).epsilon <= epsilon
     assert expected is None or result == pytest.approx(expected, rel=0.01)
 
 
@@ -199,4 +203,4 @@ def test_calibration_finds_smallest_multiplier(epsilon: float, terms: Terms, exp
 )
 def test_calibration_rejects_invalid_epsilon(epsilon: float, terms: Terms, error_text: str) -> None:
     with pytest.raises(ConfigError, match=error_text):
-        noise_multiplier(epsilon, Gaussian, terms, population=100)
+        noise_multiplier(epsilon, GaussianEvent, terms, population=100)

@@ -25,11 +25,11 @@ from hansa.privacy import (
     Banded,
     Correlated,
     Event,
-    Gaussian,
-    Local,
+    GaussianEvent,
+    LocalDPEvent,
     Mechanism,
-    Privacy,
-    Pure,
+    PrivacyBudget,
+    PureDPEvent,
     SelfComposed,
     account,
     spent,
@@ -43,7 +43,7 @@ NOISED = hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(4.0)
 TEN_CLIENTS = regression((8,) * 10, features=5)
 
 
-def plan(privacy: Privacy | None, aggregation: Any = None, **settings: Any) -> hs.Plan:
+def plan(privacy: PrivacyBudget | None, aggregation: Any = None, **settings: Any) -> hs.Plan:
     protocol = hs.FedAvg(**{"rounds": 20, "cohort": 10, "quorum": 1.0, **settings})
     return hs.Plan(protocol, LeastSquares(), hs.mean() if aggregation is None else aggregation, privacy=privacy)
 
@@ -56,7 +56,7 @@ def test_excess_noise_is_reported_in_statement_and_summary() -> None:
         hs.FedAvg(rounds=1, cohort=10), LeastSquares(), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(0.3)
     )
     assert "accuracy usually drops" not in statement(quiet).guarantee + hs.simulate(quiet, TEN_CLIENTS).summary()
-    assert noise_ratio(Local(Gaussian(2.0)), 100) == 0.2 and noise_ratio(Pure(1.0), 100) is None
+    assert noise_ratio(LocalDPEvent(GaussianEvent(2.0)), 100) == 0.2 and noise_ratio(PureDPEvent(1.0), 100) is None
 
 
 def release(run_plan: hs.Plan) -> Event:
@@ -76,13 +76,13 @@ def release(run_plan: hs.Plan) -> Event:
     ],
 )
 def test_noise_is_calibrated_to_budget(settings: dict[str, Any], aggregation: Any, expected: list[str]) -> None:
-    run_plan = plan(Privacy(3.0), aggregation, **settings)
+    run_plan = plan(PrivacyBudget(3.0), aggregation, **settings)
     assert [type(stage).__name__ for stage in hs.aggregation.stages(run_plan.aggregation)] == expected
     assert 2.95 < account(SelfComposed(release(run_plan), 20)).epsilon <= 3.0
 
 
 def test_calibrated_plan_round_trips_and_epsilon_changes_digest() -> None:
-    text = hs.Plan(hs.FedAvg(rounds=20, cohort=10), hs.learners.Softmax(), privacy=Privacy(3.0)).to_toml()
+    text = hs.Plan(hs.FedAvg(rounds=20, cohort=10), hs.learners.Softmax(), privacy=PrivacyBudget(3.0)).to_toml()
     run_plan = parse(text, {})[0]
     assert run_plan.to_toml() == text and run_plan.protocol.terms().rounds == 20
     edited = parse(text.replace("epsilon = 3.0", "epsilon = 1.5"), {})[0]
@@ -93,11 +93,11 @@ def test_calibrated_plan_round_trips_and_epsilon_changes_digest() -> None:
 
 
 def test_run_stops_before_exceeding_budget() -> None:
-    run_plan = plan(Privacy(3.0), NOISED)
+    run_plan = plan(PrivacyBudget(3.0), NOISED)
     run = hs.simulate(run_plan, TEN_CLIENTS).raise_if_failed()
     rounds = len(run.history) - 1
     assert f"The budget is epsilon 3; the run ends there, after {rounds} of 20 rounds" in statement(run_plan).guarantee
-    assert account(SelfComposed(Gaussian(4.0), rounds)).epsilon <= 3.0 < account(SelfComposed(Gaussian(4.0), rounds + 1)).epsilon  # fmt: skip
+    assert account(SelfComposed(GaussianEvent(4.0), rounds)).epsilon <= 3.0 < account(SelfComposed(GaussianEvent(4.0), rounds + 1)).epsilon  # fmt: skip
     curve = [epsilon for _, epsilon in run.curve("epsilon")]
     assert len(curve) == rounds and curve == sorted(curve) and curve[-1] <= run.metrics["epsilon_limit"] == 3.0
     assert f"the budget ends the run after {rounds} of 20 rounds" in run.history[-1].note
@@ -107,15 +107,15 @@ def test_run_stops_before_exceeding_budget() -> None:
 @pytest.mark.parametrize(
     ("change", "error_text"),
     [
-        (lambda: plan(Privacy(3.0), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0)), "epsilon 4.38 at delta 1e-05, client-level, add/remove adjacency, which exceeds the budget"),
-        (lambda: plan(Privacy(3.0), evaluation=hs.Evaluation(parties_every=1)), "evaluation.parties_every"),
-        (lambda: plan(Privacy(3.0), hs.mean({"client-0": 2.0})), "cannot add noise .* write weights = 'uniform'"),
-        (lambda: plan(Privacy(3.0), hs.median()), "cannot add noise .* 'median' gives a mean with no bound"),
-        (lambda: plan(Privacy(3.0, unit="example")), "example-level DP"),
-        (lambda: plan(Privacy(0.0)), "positive number"),
-        (lambda: plan(Privacy(3.0, delta=1.0)), "between 0 and 1"),
-        (lambda: plan(Privacy(1e-7)), "cannot calibrate"),
-        (lambda: hs.Plan(hs.FedBuff(rounds=1, concurrency=2, buffer=2), LeastSquares(), privacy=Privacy(3.0)), "FedBuff does not support a privacy budget"),
+        (lambda: plan(PrivacyBudget(3.0), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0)), "epsilon 4.38 at delta 1e-05, client-level, add/remove adjacency, which exceeds the budget"),
+        (lambda: plan(PrivacyBudget(3.0), evaluation=hs.Evaluation(parties_every=1)), "evaluation.parties_every"),
+        (lambda: plan(PrivacyBudget(3.0), hs.mean({"client-0": 2.0})), "cannot add noise .* write weights = 'uniform'"),
+        (lambda: plan(PrivacyBudget(3.0), hs.median()), "cannot add noise .* 'median' gives a mean with no bound"),
+        (lambda: plan(PrivacyBudget(3.0, unit="example")), "example-level DP"),
+        (lambda: plan(PrivacyBudget(0.0)), "positive number"),
+        (lambda: plan(PrivacyBudget(3.0, delta=1.0)), "between 0 and 1"),
+        (lambda: plan(PrivacyBudget(1e-7)), "cannot calibrate"),
+        (lambda: hs.Plan(hs.FedBuff(rounds=1, concurrency=2, buffer=2), LeastSquares(), privacy=PrivacyBudget(3.0)), "FedBuff does not support a privacy budget"),
     ],
 )  # fmt: skip
 def test_rejects_infeasible_budget(change: Any, error_text: str) -> None:
@@ -125,7 +125,7 @@ def test_rejects_infeasible_budget(change: Any, error_text: str) -> None:
 
 
 def test_clients_reject_rounds_beyond_budget() -> None:
-    run_plan = plan(Privacy(6.0), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0), rounds=2)
+    run_plan = plan(PrivacyBudget(6.0), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0), rounds=2)
     allowed = run_plan.protocol.allowance
     assert allowed is not None
     greedy = hs.FedAvg(rounds=allowed.rounds + 1, cohort=10, quorum=1.0, evaluation=hs.Evaluation(parties=0))
@@ -151,7 +151,7 @@ def test_clients_reject_rounds_beyond_budget() -> None:
     ],
 )
 def test_client_enforces_participation_limit(sampling: Any, round: int, sends: str) -> None:
-    run_plan = plan(Privacy(3.5, population=20), NOISED, rounds=7, sampling=sampling)
+    run_plan = plan(PrivacyBudget(3.5, population=20), NOISED, rounds=7, sampling=sampling)
     client = run_plan.protocol.roles(run_plan.learner, run_plan.aggregation)["client"]
     model = run_plan.learner.init(Key.root(0), TEN_CLIENTS.example)
     me = FakeParty(
@@ -166,8 +166,8 @@ def test_client_enforces_participation_limit(sampling: Any, round: int, sends: s
     assert [type(message).__name__ for _, message in me.sent] == [sends]
 
 
-@pytest.mark.parametrize("budget", [Privacy(3.5), None])
-def test_server_does_not_repeat_interrupted_round(budget: Privacy | None) -> None:
+@pytest.mark.parametrize("budget", [PrivacyBudget(3.5), None])
+def test_server_does_not_repeat_interrupted_round(budget: PrivacyBudget | None) -> None:
     """With or without a budget, the accounting assumes one release per round."""
     run_plan = plan(budget, NOISED, rounds=5)
     model = run_plan.learner.init(Key.root(0), TEN_CLIENTS.example)
@@ -209,20 +209,24 @@ def test_consecutive_interruptions_repeat_no_round(protocol: Any) -> None:
 
 def test_secure_aggregation_switches_to_round_robin() -> None:
     """The guarantee then rests on participation that each client can verify, not on the server's secret sampling."""
-    run_plan = plan(Privacy(3.0, population=100), cohort=10)
+    run_plan = plan(PrivacyBudget(3.0, population=100), cohort=10)
     assert isinstance(run_plan.protocol, hs.FedAvg) and run_plan.protocol.sampling == hs.horizontal.RoundRobin()
     assert run_plan.protocol.allowance is not None and run_plan.protocol.allowance.answers(20) == 2
     assert 2.95 < account(SelfComposed(release(run_plan), 2)).epsilon <= 3.0
 
 
 def test_round_robin_charges_only_participations() -> None:
-    run_plan = plan(Privacy(5.0, population=50), NOISED, sampling=hs.horizontal.RoundRobin()).protocol.allowance
+    run_plan = plan(PrivacyBudget(5.0, population=50), NOISED, sampling=hs.horizontal.RoundRobin()).protocol.allowance
     assert run_plan is not None and not run_plan.drawn
-    assert run_plan.rounds == 20 and run_plan.after(20) == SelfComposed(Gaussian(4.0), 4) and run_plan.answers(20) == 4
+    assert (
+        run_plan.rounds == 20
+        and run_plan.after(20) == SelfComposed(GaussianEvent(4.0), 4)
+        and run_plan.answers(20) == 4
+    )
 
 
 def test_round_robin_gets_correlated_noise() -> None:
-    run_plan = plan(Privacy(3.0, population=100), hs.clip(3.0) | hs.mean(), sampling=hs.horizontal.RoundRobin())
+    run_plan = plan(PrivacyBudget(3.0, population=100), hs.clip(3.0) | hs.mean(), sampling=hs.horizontal.RoundRobin())
     noise = release(run_plan)
     assert isinstance(noise, Correlated) and str(noise.correlation) == "a BLT matrix over 10 rounds"
     assert 2.95 < account(run_plan.protocol.terms().event(noise, 100)).epsilon <= 3.0
@@ -231,7 +235,9 @@ def test_round_robin_gets_correlated_noise() -> None:
 def test_correlated_noise_is_accounted_jointly_and_forbids_repeated_rounds() -> None:
     noise = hs.correlated_gaussian(6.0, Banded(5))
     run_plan = plan(
-        Privacy(3.0, population=50), hs.clip(1.0) | hs.mean("uniform") | noise, sampling=hs.horizontal.RoundRobin()
+        PrivacyBudget(3.0, population=50),
+        hs.clip(1.0) | hs.mean("uniform") | noise,
+        sampling=hs.horizontal.RoundRobin(),
     )
     allowed = run_plan.protocol.allowance
     assert allowed is not None and allowed.rounds == 20
@@ -246,7 +252,7 @@ def test_correlated_noise_is_accounted_jointly_and_forbids_repeated_rounds() -> 
 
 def test_revealed_cohort_gets_no_amplification() -> None:
     """Secure aggregation reveals the cohort to its members, and the fastest of an over-selection are not random."""
-    many = Privacy(9.0, population=100)
+    many = PrivacyBudget(9.0, population=100)
     secure = plan(many, hs.clip(1.0) | hs.skellam(4.0) | hs.secure_sum(), rounds=2).protocol.allowance
     over_selected = plan(many, NOISED, over_selection=1.5, sampling=Poisson(), rounds=2).protocol.allowance
     sampled = plan(many, NOISED, rounds=2).protocol.allowance
@@ -258,7 +264,7 @@ def test_revealed_cohort_gets_no_amplification() -> None:
 
 @pytest.mark.slow
 def test_only_server_learns_cohort() -> None:
-    run_plan = plan(Privacy(8.0, population=10), rounds=12, cohort=1, deadline=5.0)
+    run_plan = plan(PrivacyBudget(8.0, population=10), rounds=12, cohort=1, deadline=5.0)
     run = hs.simulate(run_plan, TEN_CLIENTS, record=tuple(TEN_CLIENTS.names)).raise_if_failed()
     cohorts = [{name for name in TEN_CLIENTS.names if any(task.round == r for task in run.view(name).of(TrainTask))} for r in range(1, 13)]  # type: ignore[attr-defined]  # fmt: skip
     public = [
@@ -308,7 +314,7 @@ def test_control_variate_does_not_leak_cohort_size() -> None:
 
 @pytest.mark.slow
 def test_budgeted_protocol_passes_conformance_checks() -> None:
-    run_plan, four = plan(Privacy(8.0), rounds=2, cohort=4), regression((8,) * 4, features=5)
+    run_plan, four = plan(PrivacyBudget(8.0), rounds=2, cohort=4), regression((8,) * 4, features=5)
     roles = run_plan.protocol.roles(run_plan.learner, run_plan.aggregation)
     received = {name: set(role.receives) - {Excused, Withdraw} for name, role in roles.items()}
     laws.survives_state_loss(run_plan, four)
@@ -316,8 +322,8 @@ def test_budgeted_protocol_passes_conformance_checks() -> None:
 
 
 def test_reported_epsilon_is_an_upper_bound() -> None:
-    allowance = plan(Privacy(3.0), NOISED, rounds=9).protocol.allowance
+    allowance = plan(PrivacyBudget(3.0), NOISED, rounds=9).protocol.allowance
     assert allowance is not None
-    true = np.array([account(SelfComposed(Gaussian(4.0), r)).epsilon for r in range(1, allowance.rounds + 1)])
+    true = np.array([account(SelfComposed(GaussianEvent(4.0), r)).epsilon for r in range(1, allowance.rounds + 1)])
     reported = np.array([spent(allowance, r) for r in range(1, allowance.rounds + 1)])
     assert (reported >= true).all() and reported[-1] == true[-1]

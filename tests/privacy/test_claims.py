@@ -11,11 +11,11 @@ from scipy.stats import norm
 
 import hansa as hs
 from hansa.artifacts.saved_run import read_run
-from hansa.core.privacy.events import Gaussian, NoisySteps, PoissonSampled, SelfComposed
+from hansa.core.privacy.events import DPSGDEvent, GaussianEvent, PoissonSampled, SelfComposed
 from hansa.core.rng import Key
 from hansa.export.model_card import model_card
 from hansa.horizontal import Poisson, RoundRobin, Uniform
-from hansa.privacy import Privacy, account
+from hansa.privacy import PrivacyBudget, account
 from hansa.privacy.accountant import account_replacement
 from hansa.privacy.claims import list_claims
 from hansa.privacy.statement import statement
@@ -65,7 +65,7 @@ def test_client_level_epsilon_matches_opacus(settings, population, history):
 @pytest.mark.filterwarnings("ignore::RuntimeWarning:opacus", "ignore::UserWarning:opacus")
 @pytest.mark.parametrize(("history", "delta"), [((1.459, 0.064, 240), 1e-4), ((1.0, 0.1, 100), 1e-5)])
 def test_dp_sgd_epsilon_matches_opacus(history, delta):
-    event = NoisySteps(*history)
+    event = DPSGDEvent(*history)
     assert account(event, delta).epsilon == pytest.approx(opacus_epsilon("prv", *history, delta) - 0.01, abs=0.005)
     assert account(event, delta, "rdp").epsilon == pytest.approx(opacus_epsilon("rdp", *history, delta), rel=0.01)
 
@@ -80,7 +80,7 @@ def test_replace_one_epsilon_doubles_the_sensitivity():
 
 
 def test_replace_one_epsilon_under_poisson_sampling_matches_integration():
-    rate, epsilon = 0.2, account_replacement(SelfComposed(PoissonSampled(Gaussian(1.0), 0.2), 1)).epsilon
+    rate, epsilon = 0.2, account_replacement(SelfComposed(PoissonSampled(GaussianEvent(1.0), 0.2), 1)).epsilon
     x, step = np.linspace(-12, 12, 240_001, retstep=True)
     p, q = ((1 - rate) * norm.pdf(x) + rate * norm.pdf(x - shift) for shift in (1, -1))
     assert np.maximum(p - math.exp(epsilon) * q, 0).sum() * step == pytest.approx(1e-5, rel=0.01)
@@ -105,7 +105,7 @@ def test_distributed_noise_assumes_real_peers():
 @pytest.mark.parametrize("unit", ["client", "example"])
 def test_summary_card_and_report_print_the_scope(unit, tmp_path):
     data = hs.data.arrays(np.eye(4)[[0, 1, 2, 3] * 20], [0, 1] * 40).partition(hs.data.IID(), parties=4)
-    run = hs.simulate(make_plan(hs.mean(), 1, 4, privacy=Privacy(3.0, 1e-6, unit)), data, folder=tmp_path / "run")
+    run = hs.simulate(make_plan(hs.mean(), 1, 4, privacy=PrivacyBudget(3.0, 1e-6, unit)), data, folder=tmp_path / "run")
     for text in (run.summary(), model_card(read_run(tmp_path / "run")), report(tmp_path / "run")):
         assert f"at delta 1e-06, {unit}-level, add/remove adjacency" in text
         assert ("for one record of a known member" in text) == (unit == "client")

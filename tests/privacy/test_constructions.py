@@ -11,7 +11,7 @@ from hansa.aggregation import encrypted_sum, two_server_sum, verifiable_sum
 from hansa.config import registry
 from hansa.config.maturity import _STAGES
 from hansa.core.privacy import construction as c
-from hansa.core.privacy.events import Mechanism, SelfComposed, Skellam
+from hansa.core.privacy.events import Mechanism, SelfComposed, SkellamEvent
 from hansa.core.protocol import Protocol
 from hansa.core.terms import Terms
 from hansa.crypto.he.modular_arithmetic import FixedBaseTable
@@ -146,13 +146,13 @@ def test_rdp_only_epsilon_bounds_the_formula_of_agarwal_et_al(multiplier, steps,
     orders, mu, delta = np.arange(2, 65), (multiplier * steps) ** 2, 1e-5
     rdp = rounds * (orders * steps**2 / (2 * mu) + ((2 * orders - 1) * steps**2 + 6 * steps**2) / (4 * mu**2))
     expected = np.min(rdp + np.log1p(-1 / orders) - np.log(delta * orders) / (orders - 1))
-    epsilon = account(SelfComposed(Skellam(multiplier, steps, rdp_only=True), rounds), delta).epsilon
+    epsilon = account(SelfComposed(SkellamEvent(multiplier, steps, rdp_only=True), rounds), delta).epsilon
     assert expected <= epsilon <= expected * (1.002 if steps > 100 else 2)
 
 
 @pytest.mark.slow
 def test_published_only_calibrates_budget_with_the_rdp_bound():
-    default, published = (fedavg(privacy=hs.privacy.Privacy(3.0), published_only=flag) for flag in (False, True))
+    default, published = (fedavg(privacy=hs.privacy.PrivacyBudget(3.0), published_only=flag) for flag in (False, True))
     assert c.DISCRETE_ACCOUNTING in default.constructions and not unpublished(published)
     assert 1.03 < published.aggregation.codec.noise_multiplier / default.aggregation.codec.noise_multiplier < 1.15
     assert published.protocol.terms().rounds == 2 and parse(published.to_toml(), {})[0] == published

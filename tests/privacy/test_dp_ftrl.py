@@ -8,7 +8,7 @@ from itertools import product
 import numpy as np
 import pytest
 
-from hansa.core.privacy.events import Correlated, Correlation, Floats, Gaussian, SelfComposed
+from hansa.core.privacy.events import Correlated, Correlation, Floats, GaussianEvent, SelfComposed
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
 from hansa.privacy import BLT, Banded, Tree, account
@@ -93,11 +93,11 @@ def test_closed_form_blt_is_close_to_optimized(rounds: int, separation: int, opt
 
 
 def test_run_is_accounted_as_one_release() -> None:
-    terms = Terms(100, None, 10, drawing="turns")
+    terms = Terms(100, None, 10, sampling="turns")
     event = terms.event(Correlated(6.0, Banded(20)), 200)
     assert event == SelfComposed(Correlated(6.0, Banded(20), separation=20), 100)
     sensitivity = math.sqrt(5 * float((Banded(20).weights(20) ** 2).sum()))  # five participations, in disjoint bands
-    assert account(event).epsilon == pytest.approx(account(Gaussian(6.0 / sensitivity)).epsilon, rel=1e-3)
+    assert account(event).epsilon == pytest.approx(account(GaussianEvent(6.0 / sensitivity)).epsilon, rel=1e-3)
 
 
 @pytest.mark.parametrize("kind", [Tree, Banded, BLT])

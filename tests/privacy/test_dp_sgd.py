@@ -18,7 +18,7 @@ from hansa.core.learner import LocalWork, example_release
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import fit_key
-from hansa.core.privacy.events import Gaussian, NoisySteps, SelfComposed
+from hansa.core.privacy.events import DPSGDEvent, GaussianEvent, SelfComposed
 from hansa.core.protocol import Protocol
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -28,7 +28,7 @@ from hansa.learners import MLP, SGD, Adam, DPSGDConfig, Linear, Softmax
 from hansa.learners.numpy.dp_sgd import clipped_sum
 from hansa.learners.numpy.network import Network
 from hansa.plan import DataSpec, parse
-from hansa.privacy import Privacy, account, two_sample_bound
+from hansa.privacy import PrivacyBudget, account, two_sample_bound
 from hansa.privacy.dp_sgd import PrivateSteps
 from hansa.privacy.statement import statement
 from hansa.simulation.plan_data import load_data
@@ -57,7 +57,7 @@ def test_engine_matches_reference_batched_and_unbatched(learner: Linear | Softma
     learner = replace(learner, private=NEGLIGIBLE_NOISE, dtype="float64")
     datas = [examples(40), examples(0), examples(11, seed=1)]
     start = learner.init(Key.root(1), datas[0])
-    works = [LocalWork(proximal=0.3, linear=np.full(start.size, 0.01)), LocalWork(), LocalWork(round=2)]
+    works = [LocalWork(proximal=0.3, gradient_correction=np.full(start.size, 0.01)), LocalWork(), LocalWork(round=2)]
     rngs = [SECRET.child("party", index) for index in range(3)]
     batched = learner.fit_many(start, datas, works, rngs)
     assert not batched[1].delta.array.any()
@@ -75,10 +75,10 @@ def test_engine_matches_reference_batched_and_unbatched(learner: Linear | Softma
 def test_plan_event_gives_known_epsilon() -> None:
     learner = Softmax(batch_size=256, epochs=60, private=DPSGDConfig(1.1))
     release = example_release(learner, 60_000)
-    assert release == NoisySteps(1.1, 256 / 60_000, 14_100)
+    assert release == DPSGDEvent(1.1, 256 / 60_000, 14_100)
     assert example_release(Softmax(), 60_000) is None
-    rounds = hs.FedAvg(rounds=10, cohort=5).terms().event(NoisySteps(10.0, 0.1, 100), population=50)
-    assert rounds == SelfComposed(NoisySteps(10.0, 0.1, 100), 10), "client sampling must not amplify example-level DP"
+    rounds = hs.FedAvg(rounds=10, cohort=5).terms().event(DPSGDEvent(10.0, 0.1, 100), population=50)
+    assert rounds == SelfComposed(DPSGDEvent(10.0, 0.1, 100), 10), "client sampling must not amplify example-level DP"
     assert str(account(rounds)) == "epsilon 1.21 at delta 1e-05, when one example is added or removed"
 
 
@@ -139,7 +139,7 @@ def test_node_rejects_cross_row_preprocessing(tmp_path: Path) -> None:
         loopback.run(plan, data, tmp_path)
 
 
-PRIOR_BASELINE = hs.Evaluation(compare=hs.horizontal.Comparison(("prior",)))
+PRIOR_BASELINE = hs.Evaluation(compare=hs.horizontal.PersonalizationBaselines(("prior",)))
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,7 @@ def test_second_request_in_a_round_gets_fresh_noise() -> None:
     for model, work in (
         (perturbed, LocalWork()),
         (start, LocalWork(proximal=1e-9)),
-        (start, LocalWork(learning_rate=1.0 + 1e-9)),
+        (start, LocalWork(lr_scale=1.0 + 1e-9)),
     ):
         assert abs(np.corrcoef(first, answer(model, work))[0, 1]) < 0.9
 
@@ -203,7 +203,7 @@ def test_run_withholds_loss_and_states_per_client_epsilon() -> None:
     assert not any("train_loss" in record.metrics for record in run.history)
     guarantee = statement(plan, 4, data.sizes.tolist()).guarantee
     assert guarantee.startswith("the aggregating party sees every update. Example-level differential privacy")
-    assert f"epsilon {account(SelfComposed(Gaussian(4.0), 10)).epsilon:.3g} for each party" in guarantee
+    assert f"epsilon {account(SelfComposed(GaussianEvent(4.0), 10)).epsilon:.3g} for each party" in guarantee
 
 
 def test_rejects_balanced_class_weights() -> None:
@@ -252,7 +252,7 @@ def test_audit_detects_each_injected_fault(flaw: str) -> None:
 
 
 def test_example_budget_is_calibrated_and_counted_per_party() -> None:
-    budget = Privacy(3.0, unit="example")
+    budget = PrivacyBudget(3.0, unit="example")
     plan = hs.Plan(
         hs.FedAvg(rounds=10, cohort=4), Softmax(batch_size=500, private=DPSGDConfig(bound=0.5)), privacy=budget
     )
@@ -267,7 +267,7 @@ def test_example_budget_is_calibrated_and_counted_per_party() -> None:
 @pytest.mark.slow
 def test_example_budget_passes_conformance_checks() -> None:
     data = hs.data.load("sklearn:digits").partition(hs.data.IID(), parties=4, seed=0)
-    plan = hs.Plan(hs.FedAvg(rounds=3, cohort=4), Softmax(batch_size=500), privacy=Privacy(3.0, unit="example"))
+    plan = hs.Plan(hs.FedAvg(rounds=3, cohort=4), Softmax(batch_size=500), privacy=PrivacyBudget(3.0, unit="example"))
     laws.survives_state_loss(plan, data)
     laws.resumes_identically(plan, data)
     tasks = hs.simulate(plan, data, record=("client-0",)).raise_if_failed().view("client-0").of(TrainTask)
@@ -278,7 +278,7 @@ def test_client_enforces_training_limit() -> None:
     """A server could average two responses for one round to reduce the noise."""
     data = hs.data.load("sklearn:digits").partition(hs.data.IID(), parties=4, seed=0)
     protocol = hs.Plan(
-        hs.FedAvg(rounds=2, cohort=4), Softmax(batch_size=500), privacy=Privacy(3.0, unit="example")
+        hs.FedAvg(rounds=2, cohort=4), Softmax(batch_size=500), privacy=PrivacyBudget(3.0, unit="example")
     ).protocol
 
     def repeat_round(sender: str, to: str, message: Message) -> Message:
@@ -301,7 +301,7 @@ def test_client_enforces_training_limit() -> None:
 )
 def test_rejects_infeasible_example_budget(learner: Any, aggregation: Any, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
-        hs.Plan(hs.FedAvg(rounds=2, cohort=4), learner, aggregation, privacy=Privacy(3.0, unit="example"))
+        hs.Plan(hs.FedAvg(rounds=2, cohort=4), learner, aggregation, privacy=PrivacyBudget(3.0, unit="example"))
 
 
 def test_rejects_clip_norm_without_noise() -> None:

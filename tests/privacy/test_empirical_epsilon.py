@@ -13,7 +13,7 @@ import pytest
 import hansa as hs
 from hansa.aggregation import clipping, contributions, weighted_mean
 from hansa.core.pipeline import Draws
-from hansa.core.privacy.events import Gaussian, SelfComposed
+from hansa.core.privacy.events import GaussianEvent, SelfComposed
 from hansa.core.update import Bounded
 from hansa.errors import AuditError, ConfigError
 from hansa.privacy import account, audit_mechanism, discrete_sampling, empirical_epsilon, one_run_bound
@@ -73,7 +73,7 @@ def divide_by_realized_count(patch: Patch) -> None:
     ],
 )
 def test_audit_detects_injected_fault(pipeline: Any, inject: Any, draws: int, monkeypatch: Patch) -> None:
-    assert CACHED_ACCOUNT(SelfComposed(Gaussian(2.1), 2)).epsilon < 3
+    assert CACHED_ACCOUNT(SelfComposed(GaussianEvent(2.1), 2)).epsilon < 3
     inject(monkeypatch)
     with pytest.raises(AuditError, match="privacy claim refuted"):
         audit_mechanism(pipeline, draws=draws)

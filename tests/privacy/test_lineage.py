@@ -15,7 +15,7 @@ from hansa.core.privacy.claim import DPClaim
 from hansa.export.model_card import model_card
 from hansa.export.run_model import export
 from hansa.learners import GradientBoosting
-from hansa.privacy import Privacy
+from hansa.privacy import PrivacyBudget
 from hansa.privacy.claims import _account_clients
 from hansa.privacy.lineage import Ancestor, compose, dump_lineage, load_lineage
 from hansa.reporting.compare import compare
@@ -58,7 +58,7 @@ def train(name, private, start=None, data=None, **options):
     plan = hs.Plan(
         hs.FedAvg(rounds=1, cohort=3),
         hs.learners.Softmax(batch_size=32),
-        privacy=Privacy(2.0, unit="example") if private else None,
+        privacy=PrivacyBudget(2.0, unit="example") if private else None,
         inputs={"model": start} if named else {},
     )
     inputs = None if named or start is None else {"model": start}
@@ -159,7 +159,7 @@ def test_run_on_arrays_recognizes_an_ancestor_that_read_them_lazily(rows, voided
 
     protocol, learner = hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=lambda: torch.nn.Linear(2, 2))
     pilot = hs.simulate(hs.Plan(protocol, learner), load(40).lazy, workers=1).raise_if_failed()
-    private = hs.Plan(protocol, learner, privacy=Privacy(epsilon=2.0, unit="example"))
+    private = hs.Plan(protocol, learner, privacy=PrivacyBudget(epsilon=2.0, unit="example"))
     second = hs.simulate(private, load(rows), inputs={"model": pilot}, workers=1).raise_if_failed()
     assert ("void: the model has no example-level DP guarantee" in second.summary()) == voided
 
@@ -202,7 +202,7 @@ def test_gaussian_runs_compose_as_in_dp_accounting(rates):
 
     claims, dp_events = [], []
     for z, q, rounds in zip((6.0, 4.0), rates, (20, 8), strict=True):
-        release = events.Gaussian(z) if q == 1 else events.PoissonSampled(events.Gaussian(z), q)
+        release = events.GaussianEvent(z) if q == 1 else events.PoissonSampled(events.GaussianEvent(z), q)
         claims.append(_account_clients(events.SelfComposed(release, rounds), 1e-5, 1.0, rounds))
         dp_events.append(dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(q, dp.GaussianDpEvent(z)), rounds))
     expected = [
@@ -221,7 +221,11 @@ def test_gaussian_runs_compose_as_in_dp_accounting(rates):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "release",
-    [events.Skellam(5.0, 1000), events.Skellam(5.0, 1000, rdp_only=True), events.Local(events.Gaussian(9.0))],
+    [
+        events.SkellamEvent(5.0, 1000),
+        events.SkellamEvent(5.0, 1000, rdp_only=True),
+        events.LocalDPEvent(events.GaussianEvent(9.0)),
+    ],
 )
 def test_two_runs_cost_as_much_as_one_of_twice_the_rounds(release):
     half, whole = (_account_clients(events.SelfComposed(release, n), 1e-5, 1.0, n) for n in (10, 20))

@@ -29,7 +29,7 @@ from hansa.errors import ConfigError
 from hansa.horizontal import Evaluation, RoundRobin, TrainTask
 from hansa.horizontal.engine.server import Synchronous
 from hansa.plan import NoLearner
-from hansa.privacy import BLT, Privacy
+from hansa.privacy import BLT, PrivacyBudget
 from hansa.privacy.statement import statement
 from hansa.testing import FakeParty, Intercepted
 from tests.simulation.test_amnesia import LEARNERS, build_minimal_protocol
@@ -215,7 +215,7 @@ def test_rounding_never_gets_a_clipped_update_rejected(dtype):
     ("evaluation", "privacy", "exclusion"),
     [
         (Evaluation(), None, "nodes (0.3.0 or later) report none"),
-        (Evaluation(), Privacy(3.0), "nodes (0.3.0 or later) report none"),
+        (Evaluation(), PrivacyBudget(3.0), "nodes (0.3.0 or later) report none"),
         (Evaluation(parties_every=1), None, "clients report exact metrics"),
         (Evaluation(parties=0, unseen=1), None, "clients report exact metrics"),
     ],

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy.special import logsumexp
 
-from hansa.core.privacy.events import Skellam
+from hansa.core.privacy.events import SkellamEvent
 from hansa.privacy.accountant import divergences
 
 ORDERS = (2, 3, 8, 64, 512)
@@ -25,7 +25,7 @@ def exact_divergence(variance, shift, order):
 @pytest.mark.parametrize("std", [8, 40, 200])
 @pytest.mark.parametrize("shift", [1, 2, 8])
 def test_exact_divergence_is_below_both_bounds(std, shift):
-    mu, curve = std**2, divergences(Skellam(std / shift, shift, rdp_only=True), ORDERS)
+    mu, curve = std**2, divergences(SkellamEvent(std / shift, shift, rdp_only=True), ORDERS)
     for order, accounted in zip(ORDERS, curve, strict=True):
         gaussian = order * shift**2 / (2 * mu)
         published = gaussian + min(((2 * order - 1) * shift**2 + 6 * shift) / (4 * mu**2), 3 * shift / (2 * mu))

@@ -23,7 +23,7 @@ QUERIES = {
     "quantiles": lambda name: an.Quantiles(columns=(name,)),
     "histogram": lambda name: an.Histogram(column=name, edges=(0.0, 1.0)),
     "dates": lambda name: an.Histogram(column=name, edges=("2020-01-01", "2021-01-01")),
-    "frequent": lambda name: an.FrequentValues(column=name),
+    "frequent": lambda name: an.HeavyHitters(column=name),
     "factor": lambda name: an.Regression(columns=(name,), target="age"),
     "outcome": lambda name: an.Regression(columns=("dose",), target=name, family="logistic"),
     "groups": lambda name: an.Comparison(column="age", by=name),

@@ -40,7 +40,7 @@ QUERIES = {
     "principal_components": (queries.PrincipalComponents((*COLUMNS, "months")), "Explained variance"),
     "kmeans": (queries.KMeans(COLUMNS, 2, rounds=3, **RANGE), "chol"),
     "gaussian_mixture": (queries.GaussianMixture(COLUMNS, 2, rounds=3, **RANGE), "age"),
-    "frequent_values": (queries.FrequentValues("sex", values=(0, 1)), "Rows by sex"),
+    "frequent_values": (queries.HeavyHitters("sex", values=(0, 1)), "Rows by sex"),
     "frequency_sketch": (queries.FrequencySketch("sex", 20, width=64), "Rows by sex"),
     "distinct_values": (queries.DistinctValues(("age",), size=512), "Distinct values"),
 }

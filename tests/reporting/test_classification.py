@@ -90,7 +90,7 @@ def test_counts_leave_a_party_only_when_declared_and_never_under_dp() -> None:
     assert any("score bin" in warning for warning in statement(plan).warnings)
     assert b"counts" not in encode(Progress(1, {}))
     noise = hs.clip(1.0) | hs.mean("uniform") | hs.aggregation.gaussian(1.0)
-    for change in ({"privacy": hs.privacy.Privacy(3.0)}, {"aggregation": noise}):
+    for change in ({"privacy": hs.privacy.PrivacyBudget(3.0)}, {"aggregation": noise}):
         with pytest.raises(PlanError, match="pooled_roc_auc sends exact counts"):
             replace(plan, **change)
 
@@ -114,7 +114,7 @@ def test_networked_run_matches_scikit_learn(tmp_path: Path) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=3), POOLED)
     runs = {
         "hub": (plan, {}),
-        "peers": (replace(plan, protocol=hs.decentralized.DPSGD(rounds=2)), {}),
+        "peers": (replace(plan, protocol=hs.decentralized.DecentralizedSGD(rounds=2)), {}),
         "node": (replace(plan, learner=hs.learners.Softmax()), {"server": "node-0", "parties": ("node-1", "node-2")}),
     }
 

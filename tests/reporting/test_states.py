@@ -160,7 +160,7 @@ def test_compression_is_credited_only_to_a_compressing_stage(tmp_path: Path, agg
 
 def test_guarantee_is_green_only_with_differential_privacy(tmp_path: Path) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3), hs.learners.Softmax(), hs.clip(1.0) | hs.mean("uniform"))
-    hs.simulate(replace(plan, privacy=hs.privacy.Privacy(8.0)), DATA, folder=tmp_path / "dp", progress=False)
+    hs.simulate(replace(plan, privacy=hs.privacy.PrivacyBudget(8.0)), DATA, folder=tmp_path / "dp", progress=False)
     hs.simulate(
         replace(plan, aggregation=hs.clip(1.0) | hs.secure_sum()), DATA, folder=tmp_path / "sum", progress=False
     )

@@ -77,14 +77,14 @@ CASES = [
     Case("scaffold", "hansa.horizontal.optimization.scaffold:Scaffold", {"cohort": 6}, {"devices": FLEET}),
     Case("fedbuff", FEDBUFF, {"concurrency": 8, "buffer": 3}, {"devices": FLEET}),
     Case("fedbuff at once", FEDBUFF, {"concurrency": 8, "buffer": 3}),
-    Case("d_psgd", "hansa.decentralized.d_psgd:DPSGD", {"evaluate_every": 2}),
+    Case("d_psgd", "hansa.decentralized.d_psgd:DecentralizedSGD", {"evaluate_every": 2}),
     Case(
         "d_psgd with losses",
-        "hansa.decentralized.d_psgd:DPSGD",
+        "hansa.decentralized.d_psgd:DecentralizedSGD",
         {"evaluate_every": 2, "deadline": 25.0},
         {"devices": FLEET, "faults": FaultPlan(drop=0.1, crashes=(Crash("client-4", 15.0, 20.0),))},
     ),
-    Case("d_psgd on devices", "hansa.decentralized.d_psgd:DPSGD", {"evaluate_every": 2}, {"devices": FLEET}),
+    Case("d_psgd on devices", "hansa.decentralized.d_psgd:DecentralizedSGD", {"evaluate_every": 2}, {"devices": FLEET}),
 ]
 every_case = pytest.mark.parametrize("case", CASES, ids=lambda case: str(case.name))
 

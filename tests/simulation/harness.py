@@ -76,8 +76,8 @@ class Harness:
                 self.client,
                 accepted,
                 invitations=self.invitations,
-                several=True,
-                owns=True,
+                multi_party=True,
+                owns_data=True,
                 saves=Note,
             ),
         }

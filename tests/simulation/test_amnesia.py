@@ -99,7 +99,7 @@ class Forgetful(Protocol):
 
         return {
             "server": Role(server, {}, starts=True, saves=Round),
-            "client": Role(client, {}, several=True, owns=True),
+            "client": Role(client, {}, multi_party=True, owns_data=True),
         }
 
 

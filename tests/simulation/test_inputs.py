@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import hansa
-from hansa import DPSGD, Cyclic, FedAvg, FedBuff, Plan
+from hansa import Cyclic, DecentralizedSGD, FedAvg, FedBuff, Plan
 from hansa.artifacts import party_states
 from hansa.decentralized.d_psgd import PeerModel
 from hansa.errors import ConfigError, PlanError
@@ -44,9 +44,11 @@ def test_run_starts_from_earlier_model(protocol: Any) -> None:
 
 
 def test_each_peer_starts_from_its_own_model() -> None:
-    first = train(protocol=DPSGD(rounds=2))
+    first = train(protocol=DecentralizedSGD(rounds=2))
     frozen = Softmax(batch_size=8, optimizer=SGD(1e-30))
-    second = hansa.simulate(Plan(DPSGD(rounds=1), frozen), iris(), inputs={"model": first}, record=("node-0",))
+    second = hansa.simulate(
+        Plan(DecentralizedSGD(rounds=1), frozen), iris(), inputs={"model": first}, record=("node-0",)
+    )
     models = {sender: message.model.array for sender, message in second.raise_if_failed().view("node-0").messages
               if isinstance(message, PeerModel)}  # fmt: skip
     assert len(models) == 2

@@ -54,7 +54,7 @@ class CountingLearner:
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
         return [self.evaluate(params, data) for data in datas]
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         return self.chunk_size
 
 

@@ -92,9 +92,9 @@ def test_completed_run_can_be_extended(tmp_path: Path) -> None:
     ]
     with pytest.raises(ResumeError, match="completed 5 rounds, so it cannot be resumed with rounds=4"):
         rounds(4, tmp_path / "run", resume=True)
-    rounds(2, tmp_path / "peers", hs.DPSGD)
+    rounds(2, tmp_path / "peers", hs.decentralized.DecentralizedSGD)
     with pytest.raises(ResumeError, match=r"parties .* have finished.*inputs={'model': 'run:peers'}"):
-        rounds(5, tmp_path / "peers", hs.DPSGD, resume=True)
+        rounds(5, tmp_path / "peers", hs.decentralized.DecentralizedSGD, resume=True)
 
 
 @pytest.mark.parametrize("name", ["faults", "scaffold"])

@@ -58,7 +58,7 @@ class Counting(Protocol):
     program: Callable[[Party], Any]
 
     def terms(self) -> Terms:
-        return Terms(rounds=None, wait=None)
+        return Terms(rounds=None, timeout=None)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def client(me: Party) -> None:
@@ -67,7 +67,7 @@ class Counting(Protocol):
 
         return {
             "server": Role(self.program, {Call: ("client",)}, starts=True, saves=Count, result=Count),
-            "client": Role(client, {Call: ("server",)}, invitations=(Call,), several=True, owns=True),
+            "client": Role(client, {Call: ("server",)}, invitations=(Call,), multi_party=True, owns_data=True),
         }
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import hansa as hs
-from hansa.aggregation import Averaging, Clip, compose, stages
+from hansa.aggregation import Clip, WeightedMean, compose, stages
 from hansa.aggregation.robust import Krum
 from hansa.errors import ConfigError, PlanError
 from tests.typing.stand_ins import (
@@ -69,19 +69,19 @@ def test_composition_is_associative() -> None:
 
 
 INVALID: list[tuple[list[Any], str]] = [
-    ([Averaging(), Clip(1.0)], "'clip' cannot follow 'averaging'.*one client's influence"),
-    ([LocalNoise(), Clip(1.0), Averaging()], "'localnoise' cannot follow the learner.*clip first"),
+    ([WeightedMean(), Clip(1.0)], "'clip' cannot follow 'averaging'.*one client's influence"),
+    ([LocalNoise(), Clip(1.0), WeightedMean()], "'localnoise' cannot follow the learner.*clip first"),
     (
         [Clip(1.0), SecureSum(), Krum(1)],
         "'krum' cannot follow 'securesum'.*takes one party's update.*compares individual updates",
     ),
     ([Clip(1.0), Krum(1), Mechanism()], "'mechanism' cannot follow 'krum'.*no bound.*clip before the aggregation"),
     ([SecureSum()], "'securesum' cannot follow the learner.*must have a bound"),
-    ([Averaging(), Mechanism()], "'mechanism' cannot follow 'averaging'.*no bound"),
-    ([Clip(1.0), Averaging(), Averaging()], "'averaging' cannot follow 'averaging'.*once"),
-    ([Clip(1.0), Averaging(), SecureSum()], "'securesum' cannot follow 'averaging'"),
-    ([Clip(1.0), Clip(2.0), Averaging()], "'clip' cannot follow 'clip'"),
-    ([Clip(1.0), Mechanism(), Averaging()], "'mechanism' cannot follow 'clip'"),
+    ([WeightedMean(), Mechanism()], "'mechanism' cannot follow 'averaging'.*no bound"),
+    ([Clip(1.0), WeightedMean(), WeightedMean()], "'averaging' cannot follow 'averaging'.*once"),
+    ([Clip(1.0), WeightedMean(), SecureSum()], "'securesum' cannot follow 'averaging'"),
+    ([Clip(1.0), Clip(2.0), WeightedMean()], "'clip' cannot follow 'clip'"),
+    ([Clip(1.0), Mechanism(), WeightedMean()], "'mechanism' cannot follow 'clip'"),
     ([Clip(1.0)], "no stage aggregates.*'mean'"),
     ([], "no stage aggregates"),
 ]

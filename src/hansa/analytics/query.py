@@ -17,6 +17,7 @@ from msgspec import UNSET, UnsetType, field, structs
 
 from hansa.analytics.table import Table
 from hansa.core.message import Message
+from hansa.core.renames.columns import to_standard_columns
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError, RunError
 
@@ -39,7 +40,8 @@ class Answer(Message, frozen=True, omit_defaults=True):
     parties: 4
 
     Args:
-        rows, names: the row and column labels.
+        rows, names: the row and column labels. The columns that are printed as ``std``, ``ci_lower`` and ``ci_upper`` are
+            stored as ``deviation``, ``low`` and ``high``.
         values: each column's values, one per row; NaN where suppressed as a small cell.
         notes: scalar results, by name.
         remarks: sentences that qualify the answer, such as an approximation or a fit that did not converge; see
@@ -101,8 +103,10 @@ class Answer(Message, frozen=True, omit_defaults=True):
         return dict(zip(self.names, self.values, strict=True))
 
     def __getitem__(self, column: str) -> dict[str, float]:
-        """Return one column, keyed by row label."""
-        return dict(zip(self.rows, self.columns[column], strict=True))
+        """Return one column, keyed by row label. ``column`` is its printed name, or its entry in ``names``."""
+        by_printed_name = dict(zip(to_standard_columns(self.names), self.values, strict=True))
+        values = (by_printed_name | self.columns)[column]
+        return dict(zip(self.rows, values, strict=True))
 
     def table(self) -> dict[str, Array]:
         """Return the answer as arrays by column, starting with the row labels."""
@@ -115,10 +119,10 @@ class Answer(Message, frozen=True, omit_defaults=True):
         return table
 
     def __str__(self) -> str:
-        cell_columns = [
-            ["", *self.rows],
-            *([name, *map(_format_cell, column, self.get_texts(name))] for name, column in self.columns.items()),
-        ]
+        cell_columns = [["", *self.rows]]
+        for name, heading, values in zip(self.names, to_standard_columns(self.names), self.values, strict=True):
+            cell_columns.append([heading, *map(_format_cell, values, self.get_texts(name))])
+
         widths = [max(map(len, column)) for column in cell_columns]
         lines = [
             "  ".join([cells[0].ljust(widths[0]), *map(str.rjust, cells[1:], widths[1:])]).rstrip()

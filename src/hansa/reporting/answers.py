@@ -15,6 +15,7 @@ import msgspec
 
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
+from hansa.core.renames.columns import to_standard_columns
 from hansa.reporting import facts, svg_charts
 from hansa.reporting.html import figures, join_blocks, paragraph, table
 from hansa.reporting.svg_charts import Series, text
@@ -186,7 +187,7 @@ def _render_table(answer: Answer) -> str:
     if len(rows) > MAX_ROWS:
         notes.append(f"The first {MAX_ROWS} of {len(rows):,} rows; the CSV file has all.")
 
-    head = ["", *(name.replace("_", " ") for name in answer.names)]
+    head = ["", *(name.replace("_", " ") for name in to_standard_columns(answer.names))]
     return table(head, rows[:MAX_ROWS]) + paragraph(" ".join(notes), "faint")
 
 

@@ -11,8 +11,8 @@ import hansa as hs
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, PlanError
 from hansa.horizontal import Fixed, Poisson, RoundRobin
-from hansa.privacy import BLT, Banded, Correlated, Gaussian, Tree, noise_multiplier
-from hansa.simulation.engine.network import FaultPlan, Partition
+from hansa.privacy import BLT, Banded, Correlated, GaussianEvent, Tree, noise_multiplier
+from hansa.simulation.engine.network import FaultPlan, NetworkPartition
 from hansa.testing import LeastSquares, laws, regression
 
 FEATURES, BOUND, MULTIPLIER = 2000, 1e-3, 1e3
@@ -39,7 +39,7 @@ def test_model_noise_has_prefix_sum_variance(noise: Any, variance: float | None,
     """
     data = regression((8, 9, 7), features=FEATURES)
     second = RoundRobin().draw(Key.root(0), data.names, 1, 2)
-    faults = FaultPlan(partitions=(Partition(tuple(second), 0.0, 1e9),) if failed else ())
+    faults = FaultPlan(partitions=(NetworkPartition(tuple(second), 0.0, 1e9),) if failed else ())
     run = hs.simulate(plan(noise, missed_quorum="skip", deadline=5.0), data, faults=faults).raise_if_failed()
     start = LeastSquares().init(Key.root(0).child("server/init"), data.example).flat
     measured = float(np.var((laws.outcome(run, "server") - start) / (MULTIPLIER * BOUND)))
@@ -65,4 +65,4 @@ def test_beats_independent_noise_at_equal_epsilon() -> None:
 
     multiplier = noise_multiplier(3.0, lambda noise: Correlated(noise, correlation), protocol.terms(), 1000)
     assert accuracy(hs.correlated_gaussian(multiplier, correlation)) > 0.88
-    assert accuracy(hs.gaussian(noise_multiplier(3.0, Gaussian, protocol.terms(), 1000))) < 0.80
+    assert accuracy(hs.gaussian(noise_multiplier(3.0, GaussianEvent, protocol.terms(), 1000))) < 0.80

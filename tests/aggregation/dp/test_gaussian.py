@@ -24,7 +24,7 @@ from hansa.errors import ConfigError, PlanError
 from hansa.horizontal import Fixed, RoundRobin
 from hansa.privacy import Banded, Tree
 from hansa.privacy.pipeline_harness import run_pipeline
-from hansa.simulation.engine.network import FaultPlan, Partition
+from hansa.simulation.engine.network import FaultPlan, NetworkPartition
 from hansa.testing import FakeParty, LeastSquares, laws, regression
 from hansa.testing.interception import tampered
 
@@ -94,7 +94,7 @@ def test_passes_protocol_conformance_tests(name: str) -> None:
 def test_sum_is_divided_by_expected_cohort_size() -> None:
     data = regression((8, 9, 7, 10, 6), features=5)
     noised = plan(hs.clip(BOUND) | hs.mean("uniform") | hs.gaussian(1e-6), quorum=0.4, deadline=5.0)
-    faults = FaultPlan(partitions=tuple(Partition((name,), 0.0, 1e9) for name in data.names[2:]))
+    faults = FaultPlan(partitions=tuple(NetworkPartition((name,), 0.0, 1e9) for name in data.names[2:]))
     run = hs.simulate(noised, data, faults=faults).raise_if_failed()
     two = plan(hs.clip(BOUND) | hs.mean("uniform"), sampling=Fixed(tuple(data.names[:2])))
     start = LeastSquares().init(Key.root(0).child("server/init"), data.example).flat
@@ -177,12 +177,12 @@ def test_invalid_noise_multiplier_is_rejected(stage: Any, multiplier: float) -> 
     [
         (lambda: hs.clip(1.0) | hs.mean() | hs.gaussian(1.0), "weights = 'uniform'"),
         (
-            lambda: compose([hs.aggregation.Averaging("uniform"), hs.gaussian(1.0)]),
+            lambda: compose([hs.aggregation.WeightedMean("uniform"), hs.gaussian(1.0)]),
             "noise is calibrated to the clip norm",
         ),
-        (lambda: compose([hs.local_gaussian(1.0), hs.aggregation.Averaging()]), "so clip first"),
+        (lambda: compose([hs.local_gaussian(1.0), hs.aggregation.WeightedMean()]), "so clip first"),
         (
-            lambda: compose([hs.aggregation.Clip(1.0), Skellam(1.0), hs.aggregation.Averaging()]),
+            lambda: compose([hs.aggregation.Clip(1.0), Skellam(1.0), hs.aggregation.WeightedMean()]),
             "its share of the noise",
         ),
         (

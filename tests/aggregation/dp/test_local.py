@@ -12,7 +12,7 @@ from scipy.special import beta, betainc, betaincinv, gamma
 import hansa as hs
 from hansa.aggregation import Contribution, Duchi, LocalGaussian, LocalLaplace, PrivUnit
 from hansa.aggregation.dp.priv_unit import optimize_cap_fraction
-from hansa.core.privacy.events import Laplace, Local, Pure, SelfComposed
+from hansa.core.privacy.events import Laplace, LocalDPEvent, PureDPEvent, SelfComposed
 from hansa.errors import ConfigError
 from hansa.privacy import account, secure_sampling, sphere_sampling
 from hansa.privacy.secure_sampling import laplace
@@ -127,9 +127,9 @@ def test_laplace_scale_matches_l1_sensitivity() -> None:
 
 def test_epsilons_compose_over_rounds() -> None:
     """The accountant matches the optimal composition theorem (Kairouz, Oh and Viswanath, Theorem 3.3)."""
-    assert account(Local(Pure(2.0))).epsilon == pytest.approx(2.0, abs=1e-4)
+    assert account(LocalDPEvent(PureDPEvent(2.0))).epsilon == pytest.approx(2.0, abs=1e-4)
     times, epsilon, delta = 40, 0.5, 1e-5
-    composed_epsilon = account(SelfComposed(Local(Pure(epsilon)), times), delta).epsilon
+    composed_epsilon = account(SelfComposed(LocalDPEvent(PureDPEvent(epsilon)), times), delta).epsilon
     p = 1 / (1 + math.exp(-epsilon))
     spent = sum(
         math.comb(times, k)
@@ -137,8 +137,8 @@ def test_epsilons_compose_over_rounds() -> None:
         for k in range(times + 1)
     )
     assert spent == pytest.approx(delta, rel=1e-3) and 10 < composed_epsilon < 20
-    assert LocalLaplace(3.0).guarantee() == Local(Laplace(2 / 3))
-    assert account(Local(Laplace(2 / 3))).epsilon == pytest.approx(3.0, abs=2e-3)
+    assert LocalLaplace(3.0).guarantee() == LocalDPEvent(Laplace(2 / 3))
+    assert account(LocalDPEvent(Laplace(2 / 3))).epsilon == pytest.approx(3.0, abs=2e-3)
 
 
 @pytest.mark.parametrize("stage", [hs.local_laplace(5.0), hs.duchi(1.0), hs.priv_unit(5.0)])

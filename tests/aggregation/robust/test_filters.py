@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.aggregation.robust import Comparison, Filter, Vectors
+from hansa.aggregation.robust import Filter, RuleContext, Vectors
 from hansa.attacks.poisoning import MPAF, SignFlip
 from hansa.core.pipeline import get_stage_state
 from hansa.core.protocol import NOTHING, OWNER, Release, StageState, Verdict
@@ -72,14 +72,14 @@ def state_after(stage: Any, rounds: int, score: float, memory: Any = None, parti
     """Return a filter's state after ``rounds`` rounds in which the first client has this outlier score."""
     names, memory = [f"client-{number}" for number in range(parties)], memory or {}
     for round in range(1, rounds + 1):
-        comparison = Comparison(names, 1, Key.root(0), memory, round)
+        comparison = RuleContext(names, 1, Key.root(0), memory, round)
         memory = stage.learn(comparison, [Verdict(score), *[Verdict(1.0)] * (parties - 1)], np.zeros(2))
     return memory
 
 
 def exclusion_reasons(stage: Any, memory: Any, parties: int = 6) -> list[str]:
     names = [f"client-{number}" for number in range(parties)]
-    return [*stage.flaws(Vectors([np.ones(2)] * parties), Comparison(names, 1, Key.root(0), memory))]
+    return [*stage.flaws(Vectors([np.ones(2)] * parties), RuleContext(names, 1, Key.root(0), memory))]
 
 
 def test_strikes_decay_and_operator_can_release() -> None:
@@ -91,7 +91,7 @@ def test_strikes_decay_and_operator_can_release() -> None:
         exclusion_reasons(stage, state_after(stage, 12, 1.0, quarantined))
     )
     names, verdicts = [f"client-{number}" for number in range(6)], [Verdict(9.0), *[Verdict(1.0)] * 5]
-    comparison = Comparison(names, 1, Key.root(0), quarantined, 5, released=["client-0"])
+    comparison = RuleContext(names, 1, Key.root(0), quarantined, 5, released=["client-0"])
     assert not any(stage.flaws(Vectors([np.ones(2)] * 6), comparison))  # type: ignore[attr-defined]
     new_state = stage.learn(comparison, verdicts, np.ones(2))  # type: ignore[attr-defined]
     assert new_state["client-0"].array.tolist()[:2] == [1.0, 0.0], (
@@ -119,7 +119,7 @@ def test_atypical_honest_clients_stay_quarantined_until_released() -> None:
     for released, quarantined in (((), {8, 9}), (("client-8", "client-9"), set())):
         stage, memory, result = hs.quarantine(released=released), NOTHING, set[int]()
         for round in range(1, 8):
-            comparison = Comparison(names, 2, Key.root(0), memory, round)
+            comparison = RuleContext(names, 2, Key.root(0), memory, round)
             combined, verdicts = hs.trimmed_mean(2)._filter_and_combine(vectors, comparison, [stage])  # type: ignore[attr-defined]
             memory, result = combined.memory, {index for index, entry in enumerate(verdicts) if entry.reason}
         assert result == quarantined
@@ -142,7 +142,7 @@ def test_quarantine_prefers_attacker_over_honest_client_with_equal_strikes() -> 
         state_after(hs.quarantine(), 30, 5.0),
     )
     for round in range(31, 61):
-        comparison = Comparison(names, 1, Key.root(0), memory, round)
+        comparison = RuleContext(names, 1, Key.root(0), memory, round)
         memory = stage.learn(comparison, [Verdict(5.0), Verdict(90.0), *[Verdict(1.0)] * 4], np.zeros(2))  # type: ignore[attr-defined]
     assert [bool(entry) for entry in exclusion_reasons(stage, memory)] == [False, True, False, False, False, False]
 
@@ -150,10 +150,10 @@ def test_quarantine_prefers_attacker_over_honest_client_with_equal_strikes() -> 
 class AllowFirstTwo(Filter[Any]):
     """A filter that excludes all but the first two clients."""
 
-    def flaws(self, vectors: Vectors, comparison: Comparison) -> list[str]:
+    def flaws(self, vectors: Vectors, comparison: RuleContext) -> list[str]:
         return ["", "", *["not on the allowlist"] * (len(comparison.parties) - 2)]
 
-    def learn(self, comparison: Comparison, verdicts: Any, aggregate: Array) -> StageState:
+    def learn(self, comparison: RuleContext, verdicts: Any, aggregate: Array) -> StageState:
         return {}
 
 
@@ -170,7 +170,7 @@ def test_attackers_cannot_gain_majority_through_exclusions() -> None:
     honest = [[1.0, 0.0], [0.3, 0.9], [-0.2, 1.0]]
     vectors, rule = Vectors([np.array(entry) for entry in (*honest, [9.0, 0.0], [9.0, 0.0])]), hs.trimmed_mean(2)
     screen, last = hs.screen(), {"0/last": Tensor(np.array([1.0, 0.0]))}
-    comparison = Comparison([f"client-{number}" for number in range(5)], 2, Key.root(0), last)
+    comparison = RuleContext([f"client-{number}" for number in range(5)], 2, Key.root(0), last)
     assert sum(map(bool, screen.flaws(vectors, replace(comparison, memory=get_stage_state(last, 0))))) == 2  # type: ignore[attr-defined]
     combined, _ = rule._filter_and_combine(vectors, comparison, [screen])  # type: ignore[attr-defined]
     assert combined.delta.tolist() == [1.0, 0.0]

@@ -16,7 +16,7 @@ from sklearn.cluster import HDBSCAN
 from sklearn.metrics.pairwise import cosine_distances, cosine_similarity
 
 import hansa as hs
-from hansa.aggregation.robust import Combined, Comparison, Rule, Vectors, order_statistics
+from hansa.aggregation.robust import Combined, Rule, RuleContext, Vectors, order_statistics
 from hansa.core.protocol import NOTHING, StageState
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
@@ -42,11 +42,12 @@ RULES: Mapping[str, Callable[[int], Any]] = {
 """A factory for each rule, given the number f of Byzantine clients to tolerate."""
 
 
-def combine(rule: Any, rows: Array, memory: StageState = NOTHING) -> Combined:
+def combine(rule: Any, rows: Array, state: StageState = NOTHING) -> Combined:
     assert isinstance(rule, Rule)
     parties = [f"client-{i}" for i in range(len(rows))]
     return rule.combine(
-        Vectors([np.array(row) for row in rows]), Comparison(parties, rule.faulty(len(rows)), Key.root(0), memory)
+        Vectors([np.array(row) for row in rows]),
+        RuleContext(parties, rule.count_byzantine(len(rows)), Key.root(0), state),
     )
 
 
@@ -352,7 +353,7 @@ def test_sorting_falls_back_to_numpy_for_many_rows(monkeypatch: pytest.MonkeyPat
 def test_distances_ignore_running_statistics() -> None:
     rows = np.random.default_rng(3).standard_normal((9, 30))
     rows[:, 20:] *= np.arange(9)[:, None] * 1e3
-    comparison = Comparison([""] * 9, 2, Key.root(0), {})
+    comparison = RuleContext([""] * 9, 2, Key.root(0), {})
     rule: Any = hs.krum(2)
     result = rule.combine(Vectors([np.array(row) for row in rows], trained=20), comparison).delta
     np.testing.assert_array_equal(result, rows[krum_scores(rows[:, :20], 2).argmin()])
@@ -368,7 +369,7 @@ def test_distances_ignore_running_statistics() -> None:
 def test_rules_do_not_copy_updates(name: str) -> None:
     """Besides the updates, a rule needs only fixed-size blocks and a few vectors."""
     rows = np.random.default_rng(0).standard_normal((11, 300_000), np.float32)
-    vectors, comparison = Vectors([*rows]), Comparison([f"client-{i}" for i in range(11)], 2, Key.root(0), {})
+    vectors, comparison = Vectors([*rows]), RuleContext([f"client-{i}" for i in range(11)], 2, Key.root(0), {})
     rule, stage = RULES[name](2), hs.nnm(2)
     tracemalloc.start()
     rule.judged(vectors, comparison, [stage])
@@ -379,9 +380,7 @@ def test_rules_do_not_copy_updates(name: str) -> None:
 
 def mix(stage: Any, rows: Array) -> Array:
     vectors = Vectors([np.array(row) for row in rows])
-    return np.concatenate(
-        [block.copy() for _, block in vectors.mixed(stage.coefficients(vectors, Key.root(0))).blocks()]
-    )
+    return np.concatenate([block.copy() for _, block in vectors.mix(stage.coefficients(vectors, Key.root(0))).blocks()])
 
 
 def test_mixing_stages_match_reference_formulas() -> None:
@@ -407,6 +406,6 @@ def test_lazy_mixing_equals_explicit_mixing() -> None:
     built = mix(stage, rows)
     for name in SELF_CONTAINED_RULES:
         rule = RULES[name](2)
-        comparison = Comparison([""] * 11, 2, Key.root(0), {})
-        result = rule.combine(vectors.mixed(stage.coefficients(vectors, Key.root(0))), comparison)
+        comparison = RuleContext([""] * 11, 2, Key.root(0), {})
+        result = rule.combine(vectors.mix(stage.coefficients(vectors, Key.root(0))), comparison)
         np.testing.assert_allclose(result.delta, aggregate(rule, built), atol=1e-7, err_msg=name)

@@ -256,7 +256,7 @@ def test_explain_and_summary_state_weights(secure, settings, phrase):
 
 @pytest.mark.parametrize("secure", SUMS)
 def test_exact_sums_ignore_example_weights(secure):
-    data, protocol = make_data(), hs.Boosting(rounds=1, shown=True)
+    data, protocol = make_data(), hs.FederatedGBDT(rounds=1, shown=True)
     ends = hs.mean(), hs.clip(1.0) | getattr(hs, secure)(weights="examples", most_examples=1e6)
     plain, run = (simulate(protocol, hs.learners.BoostedTrees(depth=1), end, data) for end in ends)
     assert run.metrics["test_loss"] == pytest.approx(plain.metrics["test_loss"]) and "weights" not in run.summary()
@@ -265,7 +265,7 @@ def test_exact_sums_ignore_example_weights(secure):
 @pytest.mark.parametrize("secure", SUMS)
 @pytest.mark.parametrize(
     "parts",
-    [(Analysis(query=Quantiles(columns=("x",))),), (hs.Boosting(rounds=1), hs.learners.BoostedTrees())],
+    [(Analysis(query=Quantiles(columns=("x",))),), (hs.FederatedGBDT(rounds=1), hs.learners.BoostedTrees())],
     ids=["analysis", "boosting"],
 )
 def test_two_parties_are_rejected_before_the_run(secure, parts):
@@ -273,7 +273,7 @@ def test_two_parties_are_rejected_before_the_run(secure, parts):
     data = hs.data.arrays(np.arange(40.0)[:, None], np.arange(40) % 2, features=["x"])
     with pytest.raises(ConfigError, match=f"{secure} needs at least 3 parties, and the run has 2"):
         hs.simulate(plan, data.partition(hs.data.IID(), parties=2))
-    assert summary_of(plan).terms.needs == 3  # the hub compares this with the invited parties
+    assert summary_of(plan).terms.min_parties == 3  # the hub compares this with the invited parties
 
 
 @pytest.mark.parametrize("bits", [16, 32])

@@ -24,7 +24,7 @@ def make_data(parties=4):
 
 
 def make_plan(aggregation=SECURE, loss="squared_error", **settings):
-    protocol = hs.Boosting(rounds=1, evaluation=hs.Evaluation(every=0, parties=0), **settings)
+    protocol = hs.FederatedGBDT(rounds=1, evaluation=hs.Evaluation(every=0, parties=0), **settings)
     return hs.Plan(protocol, hs.learners.BoostedTrees(depth=1, bins=4, min_samples_leaf=5, loss=loss), aggregation)
 
 

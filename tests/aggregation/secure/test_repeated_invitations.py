@@ -44,7 +44,7 @@ def test_edges_ignore_a_repeated_invitation():
 
 @pytest.mark.parametrize(
     "parts",
-    [(Analysis(query=Quantiles(columns=("x",))),), (hs.Boosting(rounds=1), hs.learners.BoostedTrees(depth=1))],
+    [(Analysis(query=Quantiles(columns=("x",))),), (hs.FederatedGBDT(rounds=1), hs.learners.BoostedTrees(depth=1))],
     ids=["analysis", "boosting"],
 )
 def test_exact_sums_complete(parts):

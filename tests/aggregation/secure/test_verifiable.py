@@ -290,7 +290,7 @@ INCOMPATIBLE_PLANS: dict[str, tuple[Callable[[], object], str]] = {
     "rescaled random-k": (lambda: plan(hs.clip(1.0) | hs.random_k(0.5) | hs.verifiable_sum()), "can exceed the proved clip norm"),
     "per-client scalar": (lambda: hs.Plan(hs.QFedAvg(rounds=1, cohort=3, q=1.0), LeastSquares(), VERIFIABLE), "which no proof covers"),
     "statistics": (lambda: hs.Plan(Analysis(query=Statistics(("x",))), aggregation=VERIFIABLE), "all parties would see them"),
-    "histograms": (lambda: hs.Plan(hs.Boosting(rounds=1), BoostedTrees(), VERIFIABLE), "all parties would see them"),
+    "histograms": (lambda: hs.Plan(hs.FederatedGBDT(rounds=1), BoostedTrees(), VERIFIABLE), "all parties would see them"),
     "short deadline": (lambda: hs.simulate(secure_sums.plan(VERIFIABLE, cohort=3, deadline=0.1), DATA), "set its deadline to 1 s or more"),
     "a large model": (lambda: VerifiableSum().check_size(2 * 10**6, 10, 600.0), "2,000,000 coordinates would take about 400 s"),
     "L-inf bound on a large model": (lambda: VerifiableSum(largest=0.1).check_size(10**6, 10, 600.0), "about 800 s per round; the maximum is 200,000"),

@@ -63,5 +63,5 @@ def test_class_of_a_single_party_is_not_targeted() -> None:
 def test_regression_data_and_too_few_parties_are_rejected() -> None:
     with pytest.raises(ConfigError, match="at least 8 runs and as many parties, not 16 and 6"):
         audit_property(hs.Plan(ROUND, LEARNER), clinics(6))
-    with pytest.raises(ConfigError, match=r"DPSGD has no .*rounds"):
-        audit_property(hs.Plan(hs.DPSGD(rounds=1), LEARNER), clinics())
+    with pytest.raises(ConfigError, match=r"DecentralizedSGD has no .*rounds"):
+        audit_property(hs.Plan(hs.decentralized.DecentralizedSGD(rounds=1), LEARNER), clinics())

@@ -132,9 +132,9 @@ def test_reported_loss_is_the_language_models_own(load, tmp_path, kind):
     run = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=2), learner), data).raise_if_failed()
     test = data.central_test.open()
     batch = test.collate_fn([test[index] for index in range(len(test))])
-    expected = learner.restored(run.params)(**batch).loss.item()
+    expected = learner.to_native(run.params)(**batch).loss.item()
     if kind == "trainer":  # it divides by the number of unshifted labels
-        expected = make_trainer(learner.restored(run.params), test, test, test.collate_fn).evaluate()["eval_loss"]
+        expected = make_trainer(learner.to_native(run.params), test, test, test.collate_fn).evaluate()["eval_loss"]
     assert run.metrics["test_loss"] == pytest.approx(expected, rel=1e-4) and expected < 2
 
 

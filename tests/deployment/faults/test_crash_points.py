@@ -11,7 +11,7 @@ import pytest
 
 import hansa as hs
 from hansa.core.protocol import Protocol
-from hansa.decentralized import DPSGD
+from hansa.decentralized import DecentralizedSGD
 from hansa.deployment.machine import supervisor
 from hansa.deployment.wire import packets
 from hansa.learners import Softmax
@@ -23,7 +23,7 @@ from tests.deployment.faults.memory_cluster import Cut, Kill, KillWorker, Outcom
 PLANS: dict[str, Protocol] = {
     "fedavg": hs.FedAvg(rounds=2, cohort=3),
     "scaffold": hs.Scaffold(rounds=2, cohort=3),
-    "d_psgd": DPSGD(rounds=2),
+    "d_psgd": DecentralizedSGD(rounds=2),
 }
 
 

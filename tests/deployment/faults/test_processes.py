@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import hansa as hs
-from hansa.decentralized import DPSGD
+from hansa.decentralized import DecentralizedSGD
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, NodeRunTable
@@ -199,7 +199,7 @@ def test_run_fails_if_server_is_lost_and_can_be_resumed(homes: Homes, tmp_path: 
 
 @pytest.mark.slow
 def test_decentralized_run_completes_without_lost_peer(homes: Homes) -> None:
-    plan = testbed.plan(DPSGD(rounds=40, deadline=1.0))
+    plan = testbed.plan(DecentralizedSGD(rounds=40, deadline=1.0))
 
     async def scenario() -> None:
         async with process_cluster(homes, homes.address.port, {"hub": {"LOST_AFTER": "3"}}) as cluster:

@@ -107,7 +107,7 @@ def test_invalid_placement_is_rejected(
 
 def test_guest_counts_as_a_data_owning_party() -> None:
     def needing(count: int) -> Described:
-        terms = Terms(1, 1.0, needs=count)
+        terms = Terms(1, 1.0, min_parties=count)
         return msgspec.structs.replace(VERTICAL, summary=msgspec.structs.replace(SUMMARY, terms=terms))
 
     require_enough(needing(2), Submit(""), ["telecom"])

@@ -15,7 +15,7 @@ from hansa.deployment.worker import binding
 from hansa.errors import ConfigError, PolicyRefused
 from hansa.horizontal import Poisson
 from hansa.learners import Sklearn, Softmax
-from hansa.privacy import Privacy
+from hansa.privacy import PrivacyBudget
 from hansa.vertical import (
     PSI,
     FeatureSelection,
@@ -227,7 +227,7 @@ def test_forbid_covers_the_rule_inside_secure_groups():
 @pytest.mark.slow
 def test_max_epsilon_credits_no_noise_that_a_distrusted_hub_controls():
     def private(unit="client", **parts):
-        return hs.Plan(hs.FedAvg(rounds=2, cohort=20), Softmax(), privacy=Privacy(3.0, unit=unit), **parts)
+        return hs.Plan(hs.FedAvg(rounds=2, cohort=20), Softmax(), privacy=PrivacyBudget(3.0, unit=unit), **parts)
 
     limit, peers = {"max_epsilon": {"loans": 8.0}}, {"lab": FINGERPRINT}
     distributed, central = private(), private(aggregation=hs.clip(1.0) | hs.mean("uniform"))

@@ -11,7 +11,14 @@ import pytest
 pytest.importorskip("grpc")
 
 from hansa import FedAvg, FedProx, Plan
-from hansa.deployment.machine.policy import Policy, Rule, RunRequest, check, describe_unbound, find_empty_allowlists
+from hansa.deployment.machine.policy import (
+    Policy,
+    PolicyRule,
+    RunRequest,
+    check,
+    describe_unbound,
+    find_empty_allowlists,
+)
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.errors import ConfigError, PolicyRefused
 from hansa.learners import Softmax
@@ -90,8 +97,8 @@ def test_every_setting_of_a_rule_overrides_the_policy_and_keeps_the_budgets():
         "min_intersection": 7, "min_quorum": 0.5, "min_batch_size": 4, "min_key_level": "128-bit", "max_rounds": 0,
         "max_deadline": 5.0, "published_only": False, "approval": "automatic", "approvers": {},
     }  # fmt: skip
-    assert set(values) == {item.name for item in fields(Rule)}
-    policy = Policy(max_epsilon={"hearts": 2.0}, published_only=True, rules=(Rule(**values),))
+    assert set(values) == {item.name for item in fields(PolicyRule)}
+    policy = Policy(max_epsilon={"hearts": 2.0}, published_only=True, rules=(PolicyRule(**values),))
     assert policy.select("hearts", "ada", "psi") == Policy(max_epsilon={"hearts": 2.0}, **values)
 
 

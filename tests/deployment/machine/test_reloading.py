@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("grpc")
 
 from hansa.deployment.audit_log.reader import records
-from hansa.deployment.machine.policy import Rule
+from hansa.deployment.machine.policy import PolicyRule
 from hansa.deployment.machine.reloading import Reload, SettingsReloader
 from hansa.deployment.machine.settings import load_hub, load_node
 from hansa.deployment.process.address import Address
@@ -93,7 +93,7 @@ def test_waiting_run_is_judged_by_the_new_terms(tmp_path):
             node, plan = fed.nodes["node-0"], PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 1")
             run = await fed.submit(plan, parties=("node-0",))
             await fed.until(node.offers.pending)
-            unrelated = Rule(submitters=("bob",), data=(DATA,), protocols=())
+            unrelated = PolicyRule(submitters=("bob",), data=(DATA,), protocols=())
             reload(
                 node,
                 policy=replace(MANUAL, rules=(unrelated,)),
@@ -107,7 +107,9 @@ def test_waiting_run_is_judged_by_the_new_terms(tmp_path):
             reload(node, policy=MANUAL)
             run = await fed.submit(plan, parties=("node-0",))
             await fed.until(node.offers.pending)
-            reload(node, policy=replace(MANUAL, rules=(Rule(submitters=("*",), data=(DATA,), approval="automatic"),)))
+            reload(
+                node, policy=replace(MANUAL, rules=(PolicyRule(submitters=("*",), data=(DATA,), approval="automatic"),))
+            )
             assert (await fed.end(run)).status == "completed"
             assert sum(record.kind == "reloaded" for record in records(tmp_path / "node-0" / "audit.log")) == 4
 

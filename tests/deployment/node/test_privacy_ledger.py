@@ -13,7 +13,7 @@ from hansa import FedAvg
 from hansa.artifacts.saved_run import read_run
 from hansa.config.plan_files import content_of
 from hansa.core.privacy.allowance import Allowance
-from hansa.core.privacy.events import Local, PoissonSampled, Pure
+from hansa.core.privacy.events import LocalDPEvent, PoissonSampled, PureDPEvent
 from hansa.core.privacy.relation import Relation
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.doctor import _check_budgets
@@ -24,7 +24,7 @@ from hansa.deployment.store.snapshot import reset_after_restore
 from hansa.deployment.wire import api
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.errors import PolicyRefused, StoreError
-from hansa.privacy import Gaussian, SelfComposed, account
+from hansa.privacy import GaussianEvent, SelfComposed, account
 from hansa.privacy.renyi_filter import Expense, expense, lifetime
 from tests.deployment.federation import ANYTHING, DATA, Federation, drive, federation
 
@@ -50,7 +50,7 @@ noise_multiplier = 4.0
 [privacy]
 epsilon = 2.0
 """
-COST = expense(Allowance(2.0, 1e-5, Gaussian(4.0), rounds=3, population=2))
+COST = expense(Allowance(2.0, 1e-5, GaussianEvent(4.0), rounds=3, population=2))
 """The privacy cost of one run of the plan: epsilon 1.70, or 2.71 for two runs."""
 ALLOWED = 4
 """The maximum number of rounds within the plan's budget."""
@@ -97,15 +97,15 @@ def test_lifetime_epsilon_composes_all_runs() -> None:
     assert lifetime([(COST, 3)]) == COST.epsilon
     examples = expense(Allowance(1.5, 1e-5, None, rounds=3, population=1))  # DP-SGD: each party calibrates its noise
     assert lifetime([(examples, 3), (examples, 1)]) == 3.0
-    answer = Allowance(1.0, 1e-5, Local(Pure(0.1)), rounds=10, population=1)
+    answer = Allowance(1.0, 1e-5, LocalDPEvent(PureDPEvent(0.1)), rounds=10, population=1)
     assert account(answer.after(100)).epsilon <= lifetime([(expense(answer), 10)] * 10) < 10 * 0.99
     for runs in (2, 5, 20):
-        exact = account(SelfComposed(Gaussian(4.0), 3 * runs)).epsilon
+        exact = account(SelfComposed(GaussianEvent(4.0), 3 * runs)).epsilon
         assert exact <= lifetime([(COST, 3)] * runs) < 1.1 * exact < runs * COST.epsilon
 
 
 EXAMPLES = expense(Allowance(1.5, 1e-5, None, rounds=3, population=1))
-LOCAL = expense(Allowance(1.0, 1e-5, Local(Pure(0.1)), rounds=3, population=1))
+LOCAL = expense(Allowance(1.0, 1e-5, LocalDPEvent(PureDPEvent(0.1)), rounds=3, population=1))
 
 
 def admit(cost, spent=(), limit=20.0, **settings):
@@ -115,8 +115,8 @@ def admit(cost, spent=(), limit=20.0, **settings):
 
 @pytest.mark.parametrize("multiplier", [1.0, 4.0, 20.0])
 def test_conversion_to_replace_one_bounds_doubled_sensitivity(multiplier) -> None:
-    cost = expense(Allowance(50.0, 1e-5, Gaussian(multiplier), rounds=3, population=2))
-    exact = account(SelfComposed(Gaussian(multiplier / 2), 3)).epsilon
+    cost = expense(Allowance(50.0, 1e-5, GaussianEvent(multiplier), rounds=3, population=2))
+    exact = account(SelfComposed(GaussianEvent(multiplier / 2), 3)).epsilon
     for relation in (Relation("client", "replace-one"), Relation("example", "add/remove")):
         assert exact <= lifetime([(cost, 3)], relation=relation) < 1.25 * exact
 
@@ -214,7 +214,7 @@ def test_uploaded_model_file_carries_its_lineage_to_hub_and_nodes(tmp_path: Path
 @pytest.mark.slow
 def test_runs_that_did_not_sample_party_are_composed() -> None:
     """Amplification by sampling holds only if the runs that did not sample the party are composed as well."""
-    once = PoissonSampled(Gaussian(1.0), 0.01)
+    once = PoissonSampled(GaussianEvent(1.0), 0.01)
     cost = expense(Allowance(1.0, 1e-5, once, rounds=1, population=1000))
     assert lifetime([(cost, 0)] * 990 + [(cost, 1)] * 10) >= account(SelfComposed(once, 1000)).epsilon
 
@@ -229,7 +229,7 @@ def test_second_run_over_budget_is_refused(tmp_path: Path) -> None:
             rounds = [entry.fields for entry in records(tmp_path / "hub" / "audit.log") if entry.kind == "round"]
             assert [entry.get("epsilon") for entry in rounds] == [
                 None,
-                *(account(SelfComposed(Gaussian(4.0), n)).epsilon for n in (1, 2, 3)),
+                *(account(SelfComposed(GaussianEvent(4.0), n)).epsilon for n in (1, 2, 3)),
             ]
             (cause,) = (view.cause for view in ends if view.status == "failed")
             assert (

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import hansa as hs
-from hansa.analytics import Analysis, Histogram, RowNoise, Statistics
+from hansa.analytics import Analysis, Histogram, RecordLevelDP, Statistics
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.machine.policy import Policy, RunRequest, check, check_question
 from hansa.deployment.node.privacy_ledger import DataBudgets
@@ -74,8 +74,8 @@ def test_differencing_attack_is_refused(parties: tuple[str, ...], earlier: list[
     [
         ({}, False),
         ({"min_rows": 4}, True),
-        ({"row_noise": RowNoise(10.0)}, False),
-        ({"row_noise": RowNoise(1e9)}, True),  # the noise is too small to hide a count
+        ({"row_noise": RecordLevelDP(10.0)}, False),
+        ({"row_noise": RecordLevelDP(1e9)}, True),  # the noise is too small to hide a count
     ],
 )
 def test_plan_cannot_lower_minimum_row_count(settings: Any, refused: bool) -> None:

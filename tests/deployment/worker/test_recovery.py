@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import hansa as hs
-from hansa.decentralized import DPSGD
+from hansa.decentralized import DecentralizedSGD
 from hansa.horizontal import Cyclic, FedAvg, Scaffold
 from tests.deployment.worker.cases import DATA, UNBATCHED, deploy, plan
 from tests.deployment.worker.owner import Owner
@@ -19,7 +19,7 @@ EVALUATION = hs.Evaluation(parties=2, parties_every=1)
 PLANS: dict[str, hs.Plan] = {
     "fedavg": plan(FedAvg(rounds=2, cohort=3, evaluation=EVALUATION)),
     "scaffold": plan(Scaffold(rounds=3, cohort=2)),
-    "d_psgd": plan(DPSGD(rounds=2, evaluate_every=1)),
+    "d_psgd": plan(DecentralizedSGD(rounds=2, evaluate_every=1)),
     "cyclic": plan(Cyclic(rounds=4, order="shuffled")),
 }
 

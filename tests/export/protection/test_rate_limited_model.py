@@ -88,7 +88,7 @@ class IdentityLearner:
     def predict(self, params: Params, x: Array) -> Array:
         return x
 
-    def scale(self, params: Params, x: Array) -> Scale:
+    def output_type(self, params: Params, x: Array) -> Scale:
         return "probabilities"
 
 

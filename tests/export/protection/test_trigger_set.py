@@ -10,7 +10,7 @@ import pytest
 from hansa.core.examples import Examples
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
-from hansa.export.protection.trigger_set import FALSE_CLAIM, QUESTIONS, TriggerSet, unlikely
+from hansa.export.protection.trigger_set import P_VALUE_THRESHOLD, QUESTIONS, TriggerSet, unlikely
 from hansa.learners import SGD, Softmax
 
 
@@ -36,7 +36,7 @@ def test_only_own_trigger_set_detects_model() -> None:
         (taught, make_triggers(1), False),
     ):
         matches = owner.right(learner.predict(model, owner.questions).argmax(1))
-        assert (unlikely(matches, 4) <= FALSE_CLAIM) is detected
+        assert (unlikely(matches, 4) <= P_VALUE_THRESHOLD) is detected
 
 
 def test_small_model_and_invalid_inputs_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.export.protection.trigger_set import TriggerSet
-from hansa.export.protection.watermark import FALSE_CLAIM, Watermark, false_claim
+from hansa.export.protection.watermark import P_VALUE_THRESHOLD, Watermark, watermark_p_value
 from hansa.learners import MLP, SGD
 
 Tensors = Mapping[str, Array]
@@ -32,7 +32,7 @@ def model(shape: tuple[int, ...] = (200, 150)) -> Params:
 
 
 def is_detected(mark: Watermark, tensors: Tensors) -> bool:
-    return false_claim(mark.matches(tensors)) <= FALSE_CLAIM
+    return watermark_p_value(mark.matches(tensors)) <= P_VALUE_THRESHOLD
 
 
 def prune(tensors: Tensors) -> Tensors:
@@ -47,8 +47,8 @@ def quantize_int8(tensors: Tensors) -> Tensors:
 
 
 def test_detection_threshold_is_229_bits() -> None:
-    assert false_claim(229) <= FALSE_CLAIM < false_claim(228)
-    assert false_claim(256) == 2.0**-256
+    assert watermark_p_value(229) <= P_VALUE_THRESHOLD < watermark_p_value(228)
+    assert watermark_p_value(256) == 2.0**-256
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ class Trial:
 
     def list_victims(self):
         """Return one party of each role."""
-        return [self.nodes[-1] if role.several else name for name, role in self.roles.items()]
+        return [self.nodes[-1] if role.multi_party else name for name, role in self.roles.items()]
 
     def get_machine(self, party):
         placed = self.recipe.deployment.get("roles", {}).get(party, {}).get("nodes", [None])[0]

@@ -76,7 +76,9 @@ def test_protocol_leaves_no_cycles(name, folder):
 
 @pytest.mark.parametrize("lossy", [False, True])
 @pytest.mark.parametrize(
-    "protocol", [hs.DPSGD(rounds=4), hs.FedAvg(rounds=4, cohort=6, quorum=0.2)], ids=["d_psgd", "fedavg"]
+    "protocol",
+    [hs.decentralized.DecentralizedSGD(rounds=4), hs.FedAvg(rounds=4, cohort=6, quorum=0.2)],
+    ids=["d_psgd", "fedavg"],
 )
 def test_timeouts_leave_no_cycles(protocol, lossy):
     tracker, settings = GarbageTracker(), {"faults": hs.simulation.FaultPlan(drop=0.1)} if lossy else {}

@@ -133,7 +133,7 @@ class Reporting(Protocol):
 
         return {
             "server": Role(server, {}, starts=True, saves=Done),
-            "client": Role(client, {}, several=True, owns=True),
+            "client": Role(client, {}, multi_party=True, owns_data=True),
         }
 
 

@@ -14,7 +14,7 @@ import hansa as hs
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, HansaError
-from hansa.horizontal import Comparison
+from hansa.horizontal import PersonalizationBaselines
 from hansa.testing import regression
 
 RNG = np.random.default_rng(3)
@@ -33,14 +33,16 @@ DECAYED_LEARNER: Any = replace(LEARNER, optimizer=hs.SGD(0.1, schedule=hs.learne
 """Its learning rate decays to 0 after round 1; local baselines must use the undecayed rate."""
 
 
-def run(comparison: Comparison, protocol: Any = hs.FedAvg, learner: Any = LEARNER, data: Any = DATA) -> Any:
+def run(
+    comparison: PersonalizationBaselines, protocol: Any = hs.FedAvg, learner: Any = LEARNER, data: Any = DATA
+) -> Any:
     settings = protocol(rounds=3, cohort=4, evaluation=hs.Evaluation(compare=comparison))
     return hs.simulate(hs.Plan(settings, learner), data, seed=5)
 
 
 def test_baselines_match_direct_computation() -> None:
     outcome = run(
-        Comparison(tuning_rate=0.1, tuning_epochs=2, local_epochs=4), learner=DECAYED_LEARNER
+        PersonalizationBaselines(tuning_rate=0.1, tuning_epochs=2, local_epochs=4), learner=DECAYED_LEARNER
     ).raise_if_failed()
     parties, global_params, better = outcome.history[-1].parties, outcome.params, []
     for index, name in enumerate(DATA.names):
@@ -48,7 +50,7 @@ def test_baselines_match_direct_computation() -> None:
         assert (
             metrics["common_accuracy"] == metrics["accuracy"] == LEARNER.evaluate(global_params, shard.test)["accuracy"]
         )
-        work = LocalWork(3, epochs=2, learning_rate=0.1)
+        work = LocalWork(3, epochs=2, lr_scale=0.1)
         tuned = global_params + LEARNER.fit(global_params, shard.train, work, key.child(f"{name}/tuned", 3)).delta.array
         assert metrics["tuned_loss"] == pytest.approx(LEARNER.evaluate(tuned, shard.test)["loss"], rel=1e-12)
         zeros = global_params.replaced(np.zeros(global_params.size))
@@ -73,7 +75,7 @@ def test_baselines_match_direct_computation() -> None:
 
 
 def test_local_baseline_handles_missing_last_class() -> None:
-    outcome = run(Comparison(("local",))).raise_if_failed()
+    outcome = run(PersonalizationBaselines(("local",))).raise_if_failed()
     assert not outcome.failures
     assert "local_accuracy" in outcome.history[-1].parties["a"]
 
@@ -81,17 +83,20 @@ def test_local_baseline_handles_missing_last_class() -> None:
 def test_invalid_comparison_is_rejected() -> None:
     network = hs.learners.MLP((4,))
     with pytest.raises(HansaError, match="no complete global model, so 'common' cannot be evaluated"):
-        run(Comparison(), hs.FedPer, network).raise_if_failed()
-    assert "party_local_accuracy" in run(Comparison(("local",)), hs.FedPer, network).raise_if_failed().metrics
+        run(PersonalizationBaselines(), hs.FedPer, network).raise_if_failed()
+    assert (
+        "party_local_accuracy"
+        in run(PersonalizationBaselines(("local",)), hs.FedPer, network).raise_if_failed().metrics
+    )
     values = regression((9, 9, 9, 9))
-    failed = run(Comparison(("prior",)), learner=hs.learners.Linear(), data=values)
+    failed = run(PersonalizationBaselines(("prior",)), learner=hs.learners.Linear(), data=values)
     assert "'prior' needs a classifier" in str(failed.failures[0].error)
-    with pytest.raises(ConfigError, match=r"Comparison.models 'globl' is unknown"):
-        Comparison(("globl",))  # type: ignore[arg-type]
+    with pytest.raises(ConfigError, match=r"PersonalizationBaselines.models 'globl' is unknown"):
+        PersonalizationBaselines(("globl",))  # type: ignore[arg-type]
 
 
 def test_report_compares_baselines(tmp_path: Path) -> None:
-    settings = hs.Ditto(rounds=2, cohort=4, evaluation=hs.Evaluation(compare=Comparison()))
+    settings = hs.Ditto(rounds=2, cohort=4, evaluation=hs.Evaluation(compare=PersonalizationBaselines()))
     outcome = hs.simulate(hs.Plan(settings, LEARNER), DATA, folder=tmp_path / "run").raise_if_failed()
     page = (tmp_path / "run" / "report.html").read_text(encoding="utf-8")
     row = page.partition("fine-tuned locally</th>")[2].partition("</tr>")[0]
@@ -108,7 +113,7 @@ def test_knn_baseline_uses_local_rows() -> None:
     learner: Any = hs.learners.MLP((8,), dtype="float64", batch_size=10, optimizer=hs.SGD(0.1), classes=3)
     permuted = {f"s{shift}": (x, (y + shift) % 3) for shift in range(3) for x, y in [make_client_data((0.3, 0.3, 0.4))]}
     outcome = run(
-        Comparison(("common", "neighbours")),
+        PersonalizationBaselines(("common", "neighbours")),
         learner=learner,
         data=hs.data.from_parties({**permuted, "a": make_client_data((0.4, 0.3, 0.3))}),
     )
@@ -124,6 +129,8 @@ def test_knn_baseline_supports_binary_labels() -> None:
         }
     )
     learner: Any = hs.learners.MLP((8,), batch_size=10, optimizer=hs.SGD(0.1), classes=2)
-    protocol = hs.FedAvg(rounds=1, cohort=2, evaluation=hs.Evaluation(compare=Comparison(("neighbours",))))
+    protocol = hs.FedAvg(
+        rounds=1, cohort=2, evaluation=hs.Evaluation(compare=PersonalizationBaselines(("neighbours",)))
+    )
     outcome = hs.simulate(hs.Plan(protocol, learner), data).raise_if_failed()
     assert outcome.metrics["party_neighbours_accuracy"] > 0.7

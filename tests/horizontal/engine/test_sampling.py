@@ -61,7 +61,7 @@ def test_weighted_samples_proportionally_without_replacement() -> None:
 
 @given(parties=st.integers(1, 60), cohort=st.integers(1, 70))
 def test_round_robin_respects_minimum_separation(parties: int, cohort: int) -> None:
-    separation = Terms(None, None, cohort, drawing="turns").separation(parties)
+    separation = Terms(None, None, cohort, sampling="turns").separation(parties)
     last, rounds = dict[str, int](), 3 * separation + 3
     for round in range(1, rounds + 1):
         sampled = RoundRobin().draw(Key.root(0), Roster("client", parties), cohort, round)

@@ -17,7 +17,7 @@ from hansa.core.update import Mean, Update
 from hansa.errors import ConfigError, NonFinite, QuorumNotReached
 from hansa.horizontal.engine.algorithm import moved
 from hansa.horizontal.engine.client import PartyState
-from hansa.horizontal.engine.early_stopping import Best, Stop
+from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import Evaluation
 from hansa.horizontal.engine.round import RoundState
 from hansa.horizontal.engine.sampling import Fixed, Poisson
@@ -277,7 +277,8 @@ def test_early_stop_triggers_federated_evaluation(data: SmallData) -> None:
     losses = values(full_run, "test_loss")
     target = losses[6]
     outcome = run(
-        fedavg(rounds=20, cohort=8, evaluation=Evaluation(), stop=Stop(metric="test_loss", target=target)), data
+        fedavg(rounds=20, cohort=8, evaluation=Evaluation(), stop=EarlyStopping(metric="test_loss", target=target)),
+        data,
     )
     first = next(i for i, loss in enumerate(losses) if loss <= target)
     assert outcome.history[-1].round == first < 20
@@ -288,13 +289,13 @@ def test_early_stop_triggers_federated_evaluation(data: SmallData) -> None:
 def test_early_stop_on_federated_metric(data: SmallData) -> None:
     plan = Evaluation(every=0, parties=8, parties_every=1)
     full_run = values(run(fedavg(rounds=12, cohort=8, evaluation=plan), data), "party_error")
-    stop = Stop(metric="party_error", target=full_run[4])
+    stop = EarlyStopping(metric="party_error", target=full_run[4])
     outcome = run(fedavg(rounds=12, cohort=8, evaluation=plan, stop=stop), data)
     assert outcome.history[-1].round == next(i for i, error in enumerate(full_run) if error <= full_run[4])
 
 
 def test_patience_counts_reports_without_improvement() -> None:
-    stop, best = Stop(metric="test_accuracy", patience=2), Best()
+    stop, best = EarlyStopping(metric="test_accuracy", patience=2), Best()
     for round, value in enumerate([0.5, 0.6, 0.6]):
         best = stop.updated(best, round, {"test_accuracy": value})
         assert not stop.reached(best)
@@ -318,12 +319,12 @@ def test_patience_counts_reports_without_improvement() -> None:
     ],
 )
 def test_early_stop_infers_metric_direction(metric: str, mode: Any, value: float, reached: bool) -> None:
-    stop = Stop(metric=metric, target=0.9, mode=mode)
+    stop = EarlyStopping(metric=metric, target=0.9, mode=mode)
     assert stop.reached(stop.updated(Best(), 1, {metric: value})) == reached
 
 
 def test_nan_is_never_the_best_value() -> None:
-    stop, best = Stop(metric="test_loss", target=0.1, patience=3), Best()
+    stop, best = EarlyStopping(metric="test_loss", target=0.1, patience=3), Best()
     for round, value in enumerate([float("nan"), 0.5, float("nan")]):
         best = stop.updated(best, round, {"test_loss": value})
     assert (best.value, best.round, best.rounds_since) == (0.5, 1, 1)
@@ -336,7 +337,7 @@ def test_nan_is_never_the_best_value() -> None:
 @pytest.mark.parametrize("wrong", [{"patience": 0}, {"target": float("nan")}, {"target": float("inf")}, {"mode": "up"}])
 def test_invalid_stop_settings_are_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(ConfigError):
-        Stop(**wrong)
+        EarlyStopping(**wrong)
 
 
 @pytest.mark.parametrize("wrong", [{"every": -1}, {"parties": -1}, {"parties_every": -2}])

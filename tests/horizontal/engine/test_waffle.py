@@ -15,7 +15,7 @@ from hansa.core.learner import LocalWork, overfit
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
-from hansa.export.protection.trigger_set import FALSE_CLAIM, TriggerSet, unlikely
+from hansa.export.protection.trigger_set import P_VALUE_THRESHOLD, TriggerSet, unlikely
 from hansa.horizontal import TrainTask
 from tests.export.protection.test_watermark import Tensors, prune, quantize_int8
 
@@ -46,7 +46,7 @@ def run(data: Any, kind: Any = hs.FedAvg, server: str = "", **settings: Any) -> 
 
 
 def is_watermarked(params: Any) -> bool:
-    return unlikely(TRIGGERS.right(LEARNER.predict(params, TRIGGERS.questions).argmax(1)), 4) <= FALSE_CLAIM
+    return unlikely(TRIGGERS.right(LEARNER.predict(params, TRIGGERS.questions).argmax(1)), 4) <= P_VALUE_THRESHOLD
 
 
 def test_every_model_after_round_one_carries_the_watermark(data: Any, questions: str) -> None:

@@ -128,13 +128,13 @@ def test_model_of_0_2_rounds_its_inputs_to_float32():
         ({"shown": True, "bagging": True}, hs.mean()),
         ({"shown": True, "cyclic": True}, hs.mean()),
         pytest.param({}, hs.clip(1.0) | hs.secure_sum(), marks=pytest.mark.slow),
-        ({"row_noise": hs.analytics.RowNoise(epsilon=10.0), "ranges": ((1e9 - 0.5, 1e9 + 6.5),)}, hs.mean()),
+        ({"row_noise": hs.analytics.RecordLevelDP(epsilon=10.0), "ranges": ((1e9 - 0.5, 1e9 + 6.5),)}, hs.mean()),
     ],
 )
 def test_run_separates_values_that_float32_merges(settings, aggregation):
     x, learner = FEW["shifted by 1e9"][:, None], BoostedTrees(depth=1, bins=8, learning_rate=1.0)
     data = hs.data.arrays(x, (WEEK > 3).astype(int)).partition(hs.data.IID(), parties=3)
-    run = hs.simulate(hs.Plan(hs.Boosting(rounds=1, **settings), learner, aggregation), data).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.FederatedGBDT(rounds=1, **settings), learner, aggregation), data).raise_if_failed()
     assert run.metrics["test_accuracy"] == 1
 
 

@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.aggregation.dp.record_level import RowNoise
+from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.core.examples import Examples, Shard
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError, MessageRefused, PlanError, QuorumNotReached
 from hansa.horizontal.gbdt.client import RowScores, build_histograms
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise
-from hansa.horizontal.gbdt.server import Boosting
+from hansa.horizontal.gbdt.server import FederatedGBDT
 from hansa.horizontal.gbdt.tasks import LeafTask
 from hansa.learners import BoostedTrees
 from hansa.learners.boosting.boosted_trees import encode_trees
@@ -28,7 +28,7 @@ from hansa.testing import FakeParty, laws
 from tests.analytics.test_row_noise import gaussian_delta
 
 RANGE = ((-2.0, 2.0),)
-NOISE = RowNoise(epsilon=2.0, delta=1e-6)
+NOISE = RecordLevelDP(epsilon=2.0, delta=1e-6)
 SMALL: Any = {"depth": 2, "bins": 7, "learning_rate": 0.5}
 
 
@@ -86,7 +86,7 @@ def test_client_rejects_requests_outside_the_budget() -> None:
 
 def test_resumed_run_skips_possibly_answered_requests() -> None:
     """The first attempt may have stopped at the last level of its trees, and clients reject a repeated query."""
-    program = Boosting(rounds=2, row_noise=NOISE, ranges=RANGE).roles(BoostedTrees(**SMALL, classes=2), hs.mean())
+    program = FederatedGBDT(rounds=2, row_noise=NOISE, ranges=RANGE).roles(BoostedTrees(**SMALL, classes=2), hs.mean())
     requested, state = list[int](), None
     for attempt in range(2):
         me = FakeParty("server", roster={"client": ["a", "b"]}, saved=state)
@@ -104,7 +104,10 @@ def test_row_with_unknown_label_is_skipped() -> None:
         Trees("logistic", mechanism.bins(3), np.zeros(1), [replace(root, left=np.zeros((1, 1), np.bool_))])
     )
     task = LeafTask(1, 1.0, 1, 1, {}, 1, model, model, Tensor(np.zeros((1, 2), np.int32)), 2.0**-PRECISION)
-    role, sent = Boosting(rounds=3, row_noise=NOISE, ranges=RANGE).roles(BoostedTrees(**SMALL), hs.mean())["client"], []
+    role, sent = (
+        FederatedGBDT(rounds=3, row_noise=NOISE, ranges=RANGE).roles(BoostedTrees(**SMALL), hs.mean())["client"],
+        [],
+    )
     for labels in ([0, 1] * 4 + [2], [0, 1] * 4):
         rows = Examples(np.zeros((len(labels), 3), np.float32), np.array(labels))
         me = FakeParty("a", received=[("server", task)], data=Shard(rows, rows))
@@ -121,7 +124,7 @@ def make_table(rows: int) -> Any:
 
 def test_dp_trees_learn_on_large_data() -> None:
     data = make_table(5_000).partition(hs.data.IID(), parties=2)
-    plan = hs.Plan(Boosting(rounds=3, row_noise=NOISE, ranges=RANGE), BoostedTrees(**SMALL))
+    plan = hs.Plan(FederatedGBDT(rounds=3, row_noise=NOISE, ranges=RANGE), BoostedTrees(**SMALL))
     outcome = hs.simulate(plan, data).raise_if_failed()
     assert outcome.metrics["test_accuracy"] > 0.85
     assert statement(plan).guarantee.startswith(
@@ -131,7 +134,9 @@ def test_dp_trees_learn_on_large_data() -> None:
 
 
 def test_resume_reproduces_the_same_noise() -> None:
-    plan = hs.Plan(Boosting(rounds=2, row_noise=RowNoise(50.0), ranges=RANGE, shown=True), BoostedTrees(**SMALL))
+    plan = hs.Plan(
+        FederatedGBDT(rounds=2, row_noise=RecordLevelDP(50.0), ranges=RANGE, shown=True), BoostedTrees(**SMALL)
+    )
     data = make_table(300).partition(hs.data.IID(), parties=2)
     laws.resumes_identically(plan, data)
     laws.survives_state_loss(plan, data)
@@ -146,7 +151,7 @@ def test_settings_without_dp_guarantee_are_rejected() -> None:
         ({"ranges": RANGE, "bagging": True}, {}, "remove bagging"),
         ({"ranges": RANGE, "evaluation": hs.Evaluation(unseen=1)}, {}, "evaluation.unseen"),
         ({"ranges": RANGE, "row_noise": None}, {}, "remove ranges"),
-        ({"ranges": RANGE, "row_noise": RowNoise(100.0)}, {}, "the server would see each party's histograms"),
+        ({"ranges": RANGE, "row_noise": RecordLevelDP(100.0)}, {}, "the server would see each party's histograms"),
     ):
         with pytest.raises((ConfigError, PlanError), match=pattern):
-            hs.Plan(Boosting(**{"rounds": 1, "row_noise": NOISE, **settings}), BoostedTrees(**learner))  # type: ignore[arg-type]
+            hs.Plan(FederatedGBDT(**{"rounds": 1, "row_noise": NOISE, **settings}), BoostedTrees(**learner))  # type: ignore[arg-type]

@@ -16,7 +16,7 @@ from hansa.core.tensor import Array
 from hansa.deployment.machine.policy import Policy, RunRequest, check
 from hansa.errors import ConfigError, DataError, PlanError, PolicyRefused, QuorumNotReached
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask
-from hansa.horizontal.gbdt.server import Boosting
+from hansa.horizontal.gbdt.server import FederatedGBDT
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask
 from hansa.learners import BoostedTrees, GradientBoosting
 from hansa.learners.boosting.boosted_trees import decode_trees as read
@@ -55,7 +55,7 @@ def train_gbdt(
     **settings: Any,
 ) -> Run:
     aggregation = aggregation or hs.mean()
-    protocol = Boosting(rounds=rounds, **{"shown": not aggregation.hides, "evaluation": QUIET, **settings})
+    protocol = FederatedGBDT(rounds=rounds, **{"shown": not aggregation.is_secure, "evaluation": QUIET, **settings})
     return hs.simulate(hs.Plan(protocol, learner or BoostedTrees(**SMALL), aggregation), data, faults=faults)
 
 
@@ -123,7 +123,7 @@ def test_secure_aggregation_prevents_differencing_after_dropout() -> None:
 
 def test_resumed_secure_run_needs_all_clients() -> None:
     """The first attempt may have revealed the sum over all clients."""
-    protocol = Boosting(rounds=1, quorum=0.5, evaluation=QUIET)
+    protocol = FederatedGBDT(rounds=1, quorum=0.5, evaluation=QUIET)
     program = protocol.roles(BoostedTrees(classes=2), SECURE)["server"].program
     quorums, state = list[int](), None
     for attempt in range(2):
@@ -137,16 +137,16 @@ def test_resumed_secure_run_needs_all_clients() -> None:
 
 
 def test_discloses_only_histograms_and_trees() -> None:
-    plan = hs.Plan(Boosting(rounds=2, shown=True, evaluation=QUIET), BoostedTrees(loss="squared_error", **SMALL))
+    plan = hs.Plan(FederatedGBDT(rounds=2, shown=True, evaluation=QUIET), BoostedTrees(loss="squared_error", **SMALL))
     declared: Any = {"server": {Contribution}, "client": {BinTask, LeafTask}}
     laws.discloses_only(plan, regression((30, 40, 35)), declared, single_updates={"server"})
-    bags = hs.Plan(Boosting(rounds=2, bagging=True, shown=True, evaluation=QUIET), plan.learner)
+    bags = hs.Plan(FederatedGBDT(rounds=2, bagging=True, shown=True, evaluation=QUIET), plan.learner)
     declared = {"server": {Contribution, OwnTrees}, "client": {BinTask, TreeTask}}
     laws.discloses_only(bags, regression((30, 40, 35)), declared, single_updates={"server"})
 
 
 def test_resumes_from_checkpoint() -> None:
-    plan = hs.Plan(Boosting(rounds=2, shown=True), BoostedTrees(loss="squared_error", **SMALL))
+    plan = hs.Plan(FederatedGBDT(rounds=2, shown=True), BoostedTrees(loss="squared_error", **SMALL))
     laws.resumes_identically(plan, regression((30, 40)))
     laws.survives_state_loss(plan, regression((30, 40)))
 
@@ -154,14 +154,14 @@ def test_resumes_from_checkpoint() -> None:
 @pytest.mark.slow
 def test_no_schedule_deadlocks() -> None:
     quick: Any = {"shown": True, "quorum": 0.5, "deadline": 10.0, "evaluation": QUIET}
-    plan = hs.Plan(Boosting(rounds=2, **quick), BoostedTrees(loss="squared_error", **SMALL))
+    plan = hs.Plan(FederatedGBDT(rounds=2, **quick), BoostedTrees(loss="squared_error", **SMALL))
     laws.never_deadlocks(plan, regression((30, 40, 35)), examples=20)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bagging", [False, True])
 def test_runs_over_network(bagging: bool) -> None:
-    plan = hs.Plan(Boosting(rounds=2, bagging=bagging), BoostedTrees(loss="squared_error", **SMALL), SECURE)
+    plan = hs.Plan(FederatedGBDT(rounds=2, bagging=bagging), BoostedTrees(loss="squared_error", **SMALL), SECURE)
     laws.runs_over_a_network(plan, regression((30, 40, 35)), rtol=0, atol=0)
 
 
@@ -183,7 +183,7 @@ def test_early_stopping_keeps_best_model() -> None:
     x, y = table(2)
     data = hs.data.arrays(np.nan_to_num(x), np.random.default_rng(0).permutation(y)).partition(hs.data.IID(), parties=2)
     run = train_gbdt(
-        data, rounds=50, evaluation=hs.Evaluation(parties=0), stop=hs.Stop("test_loss", patience=3)
+        data, rounds=50, evaluation=hs.Evaluation(parties=0), stop=hs.EarlyStopping("test_loss", patience=3)
     ).raise_if_failed()
     best = int(run.metrics["best_round"])
     assert len(run.history) == best + 4 < 50
@@ -195,7 +195,7 @@ def test_run_predicts_new_rows(tmp_path: Path) -> None:
     lines = [f"{a:.4f},{b:g},{c:g},{'abc'[label]}".replace("nan", "") for (a, b, c), label in zip(x, y, strict=True)]
     (tmp_path / "rows.csv").write_text("\n".join(["age,ward,dose,risk", *lines]))
     source = hs.data.load(f"csv:{tmp_path / 'rows.csv'}", target="risk", missing="keep")
-    plan = hs.Plan(Boosting(rounds=10, shown=True), BoostedTrees(**SMALL))
+    plan = hs.Plan(FederatedGBDT(rounds=10, shown=True), BoostedTrees(**SMALL))
     hs.simulate(plan, source.partition(hs.data.IID(), parties=3), folder=tmp_path / "run").raise_if_failed()
     predictions = hs.read_run(tmp_path / "run").predict(tmp_path / "rows.csv")
     assert np.mean([prediction == "abc"[label] for prediction, label in zip(predictions, y, strict=True)]) > 0.75
@@ -242,7 +242,9 @@ def test_bagging_excludes_dropout_or_misses_quorum() -> None:
 
 
 def test_no_secure_aggregation_claim_for_local_trees() -> None:
-    summed, bagged = (hs.Plan(Boosting(rounds=1, bagging=bagging), BoostedTrees(), SECURE) for bagging in (False, True))
+    summed, bagged = (
+        hs.Plan(FederatedGBDT(rounds=1, bagging=bagging), BoostedTrees(), SECURE) for bagging in (False, True)
+    )
     assert statement(summed).guarantee.startswith("no party sees a single update")
     assert statement(bagged).guarantee.startswith("all see the trees of each party's own rows. No noise is added")
     request = RunRequest("r1", bagged.digest, "ada", "hearts", ("a", "b", "c"))
@@ -259,7 +261,7 @@ def test_no_secure_aggregation_claim_for_local_trees() -> None:
 def test_bagging_and_cyclic_pass_protocol_conformance(how: str) -> None:
     data = pooled_data(2).partition(hs.data.IID(), parties=3)
     settings: Any = {"rounds": 5 if how == "cyclic" else 2, how: True, "evaluation": QUIET}
-    plan = hs.Plan(Boosting(**settings), BoostedTrees(**SMALL, rows=0.8, columns=0.7), SECURE)
+    plan = hs.Plan(FederatedGBDT(**settings), BoostedTrees(**SMALL, rows=0.8, columns=0.7), SECURE)
     laws.resumes_identically(plan, data)
     laws.survives_state_loss(plan, data)
 
@@ -267,16 +269,16 @@ def test_bagging_and_cyclic_pass_protocol_conformance(how: str) -> None:
 @pytest.mark.parametrize(
     ("protocol", "learner", "aggregation", "pattern"),
     [
-        (Boosting(rounds=1), BoostedTrees(), hs.mean(), "each party's histograms.*'secure_sum'"),
-        (Boosting(rounds=1), hs.learners.Softmax(), SECURE, "Boosting grows trees, and Softmax has none"),
+        (FederatedGBDT(rounds=1), BoostedTrees(), hs.mean(), "each party's histograms.*'secure_sum'"),
+        (FederatedGBDT(rounds=1), hs.learners.Softmax(), SECURE, "Boosting grows trees, and Softmax has none"),
         (
-            Boosting(rounds=1),
+            FederatedGBDT(rounds=1),
             BoostedTrees(),
             hs.clip(9.0) | hs.skellam(1.0) | hs.secure_sum(),
             "use row_noise",
         ),
         (
-            Boosting(rounds=1, shown=True),
+            FederatedGBDT(rounds=1, shown=True),
             BoostedTrees(),
             hs.quantize(8) | hs.mean(),
             "'Quantize' would change the sums",

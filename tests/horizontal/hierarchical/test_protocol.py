@@ -12,7 +12,7 @@ import pytest
 
 import hansa as hs
 from hansa.aggregation import Contribution
-from hansa.core.privacy.events import Gaussian, SelfComposed
+from hansa.core.privacy.events import GaussianEvent, SelfComposed
 from hansa.core.protocol import Withdraw
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, PlanError, QuorumNotReached
@@ -20,7 +20,7 @@ from hansa.horizontal import EvaluateTask, Hierarchical, Scores, TrainTask
 from hansa.horizontal.hierarchical.latency import assign_edges
 from hansa.monitoring.progress import Lines
 from hansa.simulation import Run
-from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, Partition
+from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
 from hansa.testing import LeastSquares, laws, regression
 from hansa.testing.laws import TOLERANCE
 from hansa.testing.small_data import Vector
@@ -104,7 +104,7 @@ def test_progress_counts_server_rounds_and_accounting_counts_client_rounds() -> 
     deep, screen = plan(edges=TREE, edge_rounds=(2, 3)), StringIO()
     hs.simulate(deep, DATA, trackers=(Lines(screen),)).raise_if_failed()
     assert f"round {ROUNDS}/{ROUNDS} " in screen.getvalue()
-    assert deep.protocol.terms().event(Gaussian(1.0), 6) == SelfComposed(Gaussian(1.0), ROUNDS * 2 * 3)
+    assert deep.protocol.terms().event(GaussianEvent(1.0), 6) == SelfComposed(GaussianEvent(1.0), ROUNDS * 2 * 3)
 
 
 @pytest.mark.parametrize(("edge_quorum", "ends"), [(0.5, False), (1.0, True)])
@@ -135,7 +135,9 @@ def test_latency_grouping_assigns_nearby_clients() -> None:
 
 
 def test_probe_timeout_still_yields_an_assignment() -> None:
-    silent = FaultPlan(partitions=(Partition(("client-1",), 0.0, 5.0), Partition(("edge-1-2",), 0.0, 5.0)))
+    silent = FaultPlan(
+        partitions=(NetworkPartition(("client-1",), 0.0, 5.0), NetworkPartition(("edge-1-2",), 0.0, 5.0))
+    )
     run = hs.simulate(
         plan(edges=(1, 2), cohort=3, grouping="links", quorum=0.5), DATA, devices=two_site_devices(), faults=silent
     )
@@ -167,7 +169,7 @@ def test_failed_edge_loses_only_its_region() -> None:
 
 
 def test_edge_without_quorum_withdraws_instead_of_sending_zero() -> None:
-    faults = FaultPlan(partitions=(Partition(("client-2",), 0.0, 1e9),))
+    faults = FaultPlan(partitions=(NetworkPartition(("client-2",), 0.0, 1e9),))
     run = hs.simulate(plan(edges=3, cohort=2), DATA, faults=faults)
     assert run.error is None
     np.testing.assert_allclose(run.results["server"].flat, oracle([[0, 1], [4, 5]], 1), rtol=0, atol=TOLERANCE)
@@ -253,8 +255,8 @@ def test_invalid_configuration_is_rejected(make: Callable[[], object], message: 
 
 
 def test_accounting_assumes_no_amplification_within_a_region() -> None:
-    event = Hierarchical(rounds=2, edges=2, cohort=5, edge_rounds=5).terms().event(Gaussian(1.0), 100)
-    assert event == SelfComposed(Gaussian(1.0), 10)
-    assert hs.FedAvg(rounds=10, cohort=5).terms().event(Gaussian(1.0), 100) != event, (
+    event = Hierarchical(rounds=2, edges=2, cohort=5, edge_rounds=5).terms().event(GaussianEvent(1.0), 100)
+    assert event == SelfComposed(GaussianEvent(1.0), 10)
+    assert hs.FedAvg(rounds=10, cohort=5).terms().event(GaussianEvent(1.0), 100) != event, (
         "uniform sampling would be amplified"
     )

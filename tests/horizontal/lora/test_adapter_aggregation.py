@@ -136,8 +136,8 @@ def test_merged_model_matches_trained_adapters(rank: int) -> None:
     local = ClientRound(1, first, {}, {}, data=data, draw=lambda: key, party="p2")
     work = algorithm.work(local)
     update = LEARNER.fit(first, data, work, key)
-    assert work.start is not None
-    trained = first.replaced(work.start + update.delta.array)
+    assert work.initial_params is not None
+    trained = first.replaced(work.initial_params + update.delta.array)
     folded = first + algorithm.report(local, update)[0].delta.array
     logits = LEARNER.predict(trained, data.x)
     np.testing.assert_allclose(LEARNER.predict(folded, data.x), logits, atol=1e-5)

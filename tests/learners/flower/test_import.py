@@ -116,7 +116,7 @@ def test_secagg_workflow_becomes_secure_sum(tmp_path):
     with (folder / "tiny_server.py").open("a") as server:
         server.write(SECAGG_MAIN)
     plan = hs.learners.Flower.from_project(folder)
-    assert plan.aggregation.hides
+    assert plan.aggregation.is_secure
     assert_close(hs.simulate(plan, progress=False).raise_if_failed().model().values(), run_with_flower(legacy=True))
 
 

@@ -10,7 +10,7 @@ from hansa.core.rng import Key
 from hansa.core.site import Site
 from hansa.errors import ConfigError, RunError
 from hansa.learners import Flower
-from hansa.privacy import Privacy
+from hansa.privacy import PrivacyBudget
 from tests.learners.flower.projects import run_with_flower, write_project
 
 pytestmark = pytest.mark.slow
@@ -153,7 +153,7 @@ def test_client_level_dp_noises_only_trainable_arrays():
         learner = Flower(
             app=make_app(train), initial=lambda: make_model() | {"base": np.ones(2)}, roles=roles, **settings
         )
-        plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), learner, privacy=Privacy(epsilon=8))
+        plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), learner, privacy=PrivacyBudget(epsilon=8))
         return hs.simulate(plan, PARTIES, progress=False).raise_if_failed()
 
     run = simulate(buffers="local")

@@ -16,7 +16,7 @@ from hansa.core.params import Params
 from hansa.core.tensor import Dense, Tensor
 from hansa.core.update import Update
 from hansa.horizontal import FedProx, Scaffold
-from hansa.privacy import Privacy
+from hansa.privacy import PrivacyBudget
 from hansa.simulation import session
 from hansa.simulation.engine import checkpoint, scheduler
 from hansa.simulation.engine.message_log import MessageLog
@@ -85,7 +85,7 @@ class Batched:
     def evaluate_many(self, params, datas):
         return [self.evaluate(params, data) for data in datas]
 
-    def chunk(self, params):
+    def clients_per_batch(self, params):
         return self.capacity
 
 
@@ -188,7 +188,9 @@ def test_a_missed_quorum_equals_coroutines(missed_quorum):
 
 
 def test_a_privacy_budget_equals_coroutines():
-    assert compare(hs.Plan(FEDAVG, Batched(), hs.clip(1.0) | hs.mean("uniform"), privacy=Privacy(8.0)), digest=True)
+    assert compare(
+        hs.Plan(FEDAVG, Batched(), hs.clip(1.0) | hs.mean("uniform"), privacy=PrivacyBudget(8.0)), digest=True
+    )
 
 
 def test_packed_data_and_traffic_beyond_the_entry_limit_equal_coroutines(monkeypatch):

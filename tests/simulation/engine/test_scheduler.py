@@ -18,7 +18,7 @@ from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.rng import Key
 from hansa.errors import DeadlineExpired, Deadlock, PartyFailed, RunError
-from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, Partition
+from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
 from hansa.simulation.engine.party import Inbox, SimulatedParty
 from hansa.testing import LeastSquares
 from tests.simulation.harness import Harness, Note, Ping, Pong, echo, gather, invite, ping_all, silent
@@ -720,7 +720,7 @@ def test_partition_blocks_both_directions_during_interval() -> None:
             received += [(time, sender) for time, sender, _ in await gather(me, within=10.0)]
         return received
 
-    partition = Partition(("client-0", "client-2"), 5.0, 15.0)
+    partition = NetworkPartition(("client-0", "client-2"), 5.0, 15.0)
     harness = Harness(server, echo, faults=FaultPlan(partitions=(partition,)))
     assert harness.run() == [(0.0, f"client-{i}") for i in range(3)] + [(10.0, "client-1")] + [
         (20.0, f"client-{i}") for i in range(3)
@@ -742,7 +742,9 @@ def test_parties_on_same_side_of_partition_communicate() -> None:
             await me.sleep(10.0)
             await me.send("server", Pong(ping.number))
 
-    harness = Harness(server, client, faults=FaultPlan(partitions=(Partition(("client-0", "client-1"), 5.0, 15.0),)))
+    harness = Harness(
+        server, client, faults=FaultPlan(partitions=(NetworkPartition(("client-0", "client-1"), 5.0, 15.0),))
+    )
     assert harness.run() == ["client-1"]
 
 

@@ -73,7 +73,7 @@ class FaultyLearner:
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
         return self.inner.evaluate_many(params, datas)
 
-    def chunk(self, params: Params) -> int:
+    def clients_per_batch(self, params: Params) -> int:
         return self.size
 
 

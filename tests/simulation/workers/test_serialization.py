@@ -149,7 +149,7 @@ def test_large_requests_and_responses_do_not_deadlock(calls: Batching) -> None:
     jobs = []
     for number in range(12):
         jobs.append(calls.submit(pid_and_increment, (np.full(300_000, number),)))
-        work = LocalWork(round=1, linear=linear)
+        work = LocalWork(round=1, gradient_correction=linear)
         arguments = (params, DATA.shard(number % PARTIES).train, work, Key.root(number))
         jobs.append(calls.submit(learner.fit, arguments))
     results = [calls.result(job) for job in reversed(jobs)]

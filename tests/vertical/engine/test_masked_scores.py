@@ -35,8 +35,8 @@ class Scored(Protocol):
             await aggregate_scores(me, SCORES, 1, 9.0)
 
         return {
-            "guest": Role(program, GUEST, starts=True, owns=True),
-            "host": Role(program, HOST, starts=True, several=True, owns=True, peers=True),
+            "guest": Role(program, GUEST, starts=True, owns_data=True),
+            "host": Role(program, HOST, starts=True, multi_party=True, owns_data=True, peers=True),
         }
 
 

@@ -14,7 +14,7 @@ from hansa.core.message import Message
 from hansa.core.tensor import Array, Tensor
 from hansa.crypto.he.modular_arithmetic import FixedBaseTable
 from hansa.errors import ConfigError, NonFinite, QuorumNotReached
-from hansa.simulation.engine.network import FaultPlan, Partition
+from hansa.simulation.engine.network import FaultPlan, NetworkPartition
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from hansa.vertical import MPCRegression, RegressionPart, VerticalRegression
@@ -252,7 +252,7 @@ def test_restart_resume_network_and_failure_conformance() -> None:
 
 
 def test_dropout_error_names_host() -> None:
-    faults = FaultPlan(partitions=(Partition(("phone",), 0.0, math.inf),))
+    faults = FaultPlan(partitions=(NetworkPartition(("phone",), 0.0, math.inf),))
     error = hs.simulate(plan(), data(), faults=faults).error
     assert isinstance(error, QuorumNotReached) and "phone" in str(error)
 

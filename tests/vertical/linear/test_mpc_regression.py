@@ -15,7 +15,7 @@ import hansa as hs
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError, MessageError, QuorumNotReached
-from hansa.simulation.engine.network import FaultPlan, Partition
+from hansa.simulation.engine.network import FaultPlan, NetworkPartition
 from hansa.testing import FakeParty, laws
 from hansa.testing.interception import tampered
 from hansa.vertical import MPCRegression
@@ -110,7 +110,7 @@ def test_restart_resume_network_and_failure_conformance() -> None:
 
 @pytest.mark.parametrize("name", ["phone", "dealer"])
 def test_dropout_error_names_party(name: str) -> None:
-    faults = FaultPlan(partitions=(Partition((name,), 0.0, math.inf),))
+    faults = FaultPlan(partitions=(NetworkPartition((name,), 0.0, math.inf),))
     error = hs.simulate(plan(), data(), faults=faults).error
     assert isinstance(error, QuorumNotReached) and name in str(error)
 

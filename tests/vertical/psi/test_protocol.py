@@ -25,7 +25,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.crypto.primitives import ristretto255
 from hansa.errors import DataError, QuorumNotReached
-from hansa.simulation.engine.network import FaultPlan, Partition
+from hansa.simulation.engine.network import FaultPlan, NetworkPartition
 from hansa.simulation.parties import build_federation
 from hansa.testing import laws
 from hansa.testing.interception import Intercepted, tampered
@@ -112,7 +112,7 @@ def test_no_schedule_deadlocks() -> None:
 
 
 def test_dropout_error_names_party() -> None:
-    faults = FaultPlan(partitions=(Partition(("phone",), 0.0, math.inf),))
+    faults = FaultPlan(partitions=(NetworkPartition(("phone",), 0.0, math.inf),))
     outcome = hs.simulate(hs.Plan(PSI(deadline=10.0)), three_party_data(), faults=faults)
     assert isinstance(outcome.error, QuorumNotReached) and "phone" in str(outcome.error)
 
@@ -206,8 +206,10 @@ class AlignOnly(Protocol):
             return (await common_rows(me, self.align)).alignment
 
         return {
-            "guest": Role(program, GUEST, starts=True, owns=True, result=Alignment),
-            "host": Role(needed(program), HOST, starts=True, several=True, owns=True, peers=True, result=Alignment),
+            "guest": Role(program, GUEST, starts=True, owns_data=True, result=Alignment),
+            "host": Role(
+                needed(program), HOST, starts=True, multi_party=True, owns_data=True, peers=True, result=Alignment
+            ),
         }
 
 

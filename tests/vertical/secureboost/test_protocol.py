@@ -17,7 +17,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, MessageError, MissingExtra, QuorumNotReached
 from hansa.learners.boosting import GradientBoosting, Trees
 from hansa.learners.boosting.grower import Growth
-from hansa.simulation.engine.network import FaultPlan, Partition
+from hansa.simulation.engine.network import FaultPlan, NetworkPartition
 from hansa.testing import FakeParty, laws
 from hansa.testing.interception import tampered
 from hansa.vertical import GuestTrees, OwnSplits, SecureBoost
@@ -208,7 +208,7 @@ def test_restart_resume_network_and_failure_conformance() -> None:
 
 
 def test_dropout_error_names_host() -> None:
-    faults = FaultPlan(partitions=(Partition(("phone",), 0.0, math.inf),))
+    faults = FaultPlan(partitions=(NetworkPartition(("phone",), 0.0, math.inf),))
     error = hs.simulate(plan(), data(), faults=faults).error
     assert isinstance(error, QuorumNotReached) and "phone" in str(error)
 

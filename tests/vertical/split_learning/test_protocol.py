@@ -19,7 +19,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, DataError, QuorumNotReached
 from hansa.learners import MLP, SGD
 from hansa.learners.metrics import roc_auc
-from hansa.simulation.engine.network import Device, Devices, FaultPlan, Partition
+from hansa.simulation.engine.network import Device, Devices, FaultPlan, NetworkPartition
 from hansa.testing import LeastSquares, laws
 from hansa.testing.interception import tampered
 from hansa.vertical import JointPrediction, NetworkPart, Predictions, SplitLearning
@@ -215,7 +215,7 @@ def test_result_is_independent_of_host_speed() -> None:
 
 
 def test_dropout_error_names_host() -> None:
-    faults = FaultPlan(partitions=(Partition(("phone",), 0.0, math.inf),))
+    faults = FaultPlan(partitions=(NetworkPartition(("phone",), 0.0, math.inf),))
     error = hs.simulate(plan(), data(), faults=faults).error
     assert isinstance(error, QuorumNotReached) and "phone" in str(error)
 

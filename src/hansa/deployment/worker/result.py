@@ -43,7 +43,7 @@ def wrap_message(result: object, role: Role) -> Result:
     answer = describe_answer(result)
     if answer and isinstance(result, Message):  # the Python API restores it exactly, infinite values included
         answer["frame"] = b64encode(encode(result)).decode()
-    if not answer and not role.owns and isinstance(result, Tabular):
+    if not answer and not role.owns_data and isinstance(result, Tabular):
         answer = {"csv": to_csv(result)}
 
     return Result(None, encode(result) if isinstance(result, Message) else b"", answer=answer or UNSET)

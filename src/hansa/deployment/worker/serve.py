@@ -85,7 +85,7 @@ async def _serve(link: socket.socket, load: Load) -> None:
             _apply_limits(setup)
             compute_thread = _ComputeThread(setup.threads)
             prepared = await compute_thread.run(prepare, setup, load)
-            if not prepared.role.owns:
+            if not prepared.role.owns_data:
                 os.environ[CPU_FALLBACK] = "1"
 
             add_report = pipe.ReportBuffer(writer).add if setup.buffered else report

@@ -96,7 +96,7 @@ def test_result_equals_simulation_with_that_party_cut_off(tmp_path, monkeypatch)
             assert (await fed.end(run)).status == "completed"
             return fed.model(run)
 
-    faults = hs.simulation.FaultPlan(partitions=(hs.simulation.Partition(("node-1",), 0.0, np.inf),))
+    faults = hs.simulation.FaultPlan(partitions=(hs.simulation.NetworkPartition(("node-1",), 0.0, np.inf),))
     expected = hs.simulate(hs.plan.parse(FEDAVG, {})[0], iris(), faults=faults).params
     np.testing.assert_allclose(drive(scenario(), PATIENCE).flat, expected.flat, atol=1e-6)
 
