@@ -28,6 +28,7 @@ _MAX_PROSE: Final = 4000
 _FOLDERS: Final = re.compile(r"[^:=&?]*[/\\]")
 """Matches the directory part of a data source, which could leak a user or project name from the training machine."""
 _DISTRIBUTION_SUFFIXES: Final = ("_mean", "_median", "_worst_decile")
+_MAX_LISTED_PARTIES: Final = 20
 
 
 def model_card(run: SavedRun, license: str = "") -> str:
@@ -41,9 +42,11 @@ def model_card(run: SavedRun, license: str = "") -> str:
         ConfigError: the run has no model.
     """
     params = run.params
-    head = {"license": license or "unknown", "library_name": "hansa", "tags": ["federated-learning"]}
+    front_matter = {"license": license or "unknown", "library_name": "hansa", "tags": ["federated-learning"]}
+    front_lines = [f"{name}: {_yaml(value)}" for name, value in front_matter.items()]
+
     parts = [
-        "---\n" + "\n".join(f"{name}: {_yaml(value)}" for name, value in head.items()) + "\n---",
+        "\n".join(["---", *front_lines, "---"]),
         f"# {_escape_markdown(run.name)}",
         f"A model of {params.size:,} parameters, trained by federated learning{_parties(run)}.",
         _section("Intended use", [_NOT_STATED]),
@@ -55,7 +58,7 @@ def model_card(run: SavedRun, license: str = "") -> str:
         _section("Limitations", _limits(run)),
         _section("License", [license or _NOT_STATED]),
     ]
-    return "\n\n".join(filter(None, parts)) + "\n"
+    return "\n\n".join(part for part in parts if part) + "\n"
 
 
 def _yaml(value: object) -> str:
@@ -74,16 +77,27 @@ def _escape_markdown(value: object, limit: int = 500) -> str:
 
 
 def _section(title: str, lines: Iterable[str]) -> str:
-    body = "\n".join(filter(None, lines))
+    """Return a section of the lines that are not empty; nothing if all are."""
+    body = "\n".join(line for line in lines if line)
     return f"## {title}\n\n{body}" if body else ""
 
 
 def _parties(run: SavedRun) -> str:
-    hidden = run.statement is not None and run.statement.hides_participation
-    count = (not hidden and len(facts.list_contributors(run) or ())) or run.number("parties")
+    """Return the clause that counts the parties: the contributors, unless DP hides who they are, or else all."""
+    count: float | None = None
+    if not _hides_participation(run):
+        count = len(facts.list_contributors(run) or ())
+    count = count or run.number("parties")
+
     if not count:
         return ""
-    return f" among {count:,.0f} {'party' if count == 1 else 'parties'}"
+    noun = "party" if count == 1 else "parties"
+    return f" among {count:,.0f} {noun}"
+
+
+def _hides_participation(run: SavedRun) -> bool:
+    statement = run.statement
+    return statement is not None and statement.hides_participation
 
 
 def _signature(run: SavedRun) -> list[str]:
@@ -98,11 +112,14 @@ def _signature(run: SavedRun) -> list[str]:
 
 def _results(run: SavedRun) -> list[str]:
     last = {name: finite(value) for name, value in run.metrics.items() if saved_run.is_quality_metric(name)}
-    rows = [
-        f"| {_escape_markdown(strip_split(name).replace('_', ' '))} | {describe_split(name)} | {format_metric(strip_split(name), value)} |"
-        for name, value in last.items()
-        if value is not None and not name.startswith("train_") and not name.endswith("_mean")
-    ]
+
+    rows = []
+    for name, value in last.items():
+        if value is None or name.startswith("train_") or name.endswith("_mean"):
+            continue
+        metric = strip_split(name)
+        label = _escape_markdown(metric.replace("_", " "))
+        rows.append(f"| {label} | {describe_split(name)} | {format_metric(metric, value)} |")
     if not rows:
         return ["No test results were recorded."]
 
@@ -112,23 +129,26 @@ def _results(run: SavedRun) -> list[str]:
 
 
 def _data(run: SavedRun) -> list[str]:
-    statement = run.statement
+    lines = []
 
     # A Hugging Face id is owner/name, not a local path.
     names = [name if name.startswith("hf:") else _FOLDERS.sub("", name) for name in facts.list_datasets(run)]
     source = ", ".join(names) if run.virtual and names else facts.describe_data(run)
-    contributors = facts.list_contributors(run)
-    joined = [name for name, reason in run.table("members").items() if not reason]
+    if source:
+        lines.append(f"Source: {_escape_markdown(source)}.\n")
 
     # Client-level DP protects participation, which a list of names would reveal.
-    members = [] if statement is not None and statement.hides_participation else contributors or joined
-    listed = ", ".join(_escape_markdown(facts.name_party(run, name)) for name in members[:20])
-    label = "Parties" if contributors else "Parties that joined the run"
+    contributors = facts.list_contributors(run)
+    joined = [name for name, reason in run.table("members").items() if not reason]
+    members = contributors or joined
+    if members and not _hides_participation(run):
+        label = "Parties" if contributors else "Parties that joined the run"
+        listed = ", ".join(_escape_markdown(facts.name_party(run, name)) for name in members[:_MAX_LISTED_PARTIES])
+        if len(members) > _MAX_LISTED_PARTIES:
+            listed += " and others"
+        lines.append(f"{label}: {listed}.\n")
 
-    return [
-        f"Source: {_escape_markdown(source)}.\n" if source else "",
-        f"{label}: {listed}{' and others' * (len(members) > 20)}.\n" if members else "",
-    ]
+    return lines
 
 
 def _privacy(run: SavedRun) -> list[str]:
@@ -136,39 +156,42 @@ def _privacy(run: SavedRun) -> list[str]:
     if statement is None:
         return ["Not recorded."]
 
-    epsilons = [value for _, value in saved_run.series(run.records, "epsilon") if value is not None]
+    # A model that derives from earlier runs has guarantees that compose theirs with this run's.
     composed = statement.model_guarantees
-    scope = f" {statement.budget_scope}".rstrip()
+    lines = [f"Guarantee of the model: {_escape_markdown(guarantee, _MAX_PROSE)}.\n" for guarantee in composed]
 
-    return [
-        *(f"Guarantee of the model: {_escape_markdown(guarantee, _MAX_PROSE)}.\n" for guarantee in composed),
-        f"Guarantee{' of this run alone' * bool(composed)}: {_escape_markdown(statement.own_guarantee, _MAX_PROSE)}.",
-        f"Epsilon that {'this run alone' if composed else 'the training'} spent: {epsilons[-1]:.3g}{scope}."
-        if epsilons
-        else "",
-        *(f"- {_escape_markdown(effect)}" for _, effect in statement.protections),
-    ]
+    label = "Guarantee of this run alone" if composed else "Guarantee"
+    lines.append(f"{label}: {_escape_markdown(statement.own_guarantee, _MAX_PROSE)}.")
+
+    epsilons = [value for _, value in saved_run.series(run.records, "epsilon") if value is not None]
+    if epsilons:
+        spender = "this run alone" if composed else "the training"
+        scope = f" {statement.budget_scope}".rstrip()
+        lines.append(f"Epsilon that {spender} spent: {epsilons[-1]:.3g}{scope}.")
+
+    lines += [f"- {_escape_markdown(effect)}" for _, effect in statement.protections]
+    return lines
 
 
 def _lineage(run: SavedRun, params: Params) -> list[str]:
+    statement = run.statement
+    packages = dict(run.environment.get("packages") or {})
+    software_label = "software" if run.virtual else "software at the hub"
     entries: dict[str, Any] = {
         "plan digest": run.status.get("digest"),
         "SHA-256 of `model.safetensors`": _digest(run.folder / model_file.FILE),
-        "method": None if run.statement is None else run.statement.method,
-        "model": None if run.statement is None else run.statement.model,
+        "method": None if statement is None else statement.method,
+        "model": None if statement is None else statement.model,
         "tensors": len(params.layout.names),
         "rounds": max((record.round for record in run.records), default=None),
         "run": run.table("settings").get("run"),
-        "software" if run.virtual else "software at the hub": ", ".join(
-            f"{name} {value}" for name, value in dict(run.environment.get("packages") or {}).items()
-        ),
+        software_label: ", ".join(f"{name} {version}" for name, version in packages.items()),
     }
-    ancestors = () if run.statement is None else run.statement.ancestors
 
-    return [
-        *(f"- {name}: {_escape_markdown(value)}" for name, value in entries.items() if value),
-        *(f"- derived from: {_escape_markdown(ancestor.describe())}" for ancestor in ancestors),
-    ]
+    lines = [f"- {name}: {_escape_markdown(value)}" for name, value in entries.items() if value]
+    if statement is not None:
+        lines += [f"- derived from: {_escape_markdown(ancestor.describe())}" for ancestor in statement.ancestors]
+    return lines
 
 
 def _digest(file: Path) -> str:
@@ -177,10 +200,14 @@ def _digest(file: Path) -> str:
 
 
 def _limits(run: SavedRun) -> list[str]:
+    caveats = []
     status = str(run.status.get("status") or "unknown")
-    early = "" if status == "completed" else f"The run's status is {status}; the model is from its last round."
-    if any(name.startswith("party_") for name in run.metrics) and facts.get_kind(run).layout == "decentralized":
-        early += " Each peer was evaluated with its own model; this file holds one peer's."
+    if status != "completed":
+        caveats.append(f"The run's status is {status}; the model is from its last round.")
+
+    has_party_metrics = any(name.startswith("party_") for name in run.metrics)
+    if has_party_metrics and facts.get_kind(run).layout == "decentralized":
+        caveats.append("Each peer was evaluated with its own model; this file holds one peer's.")
 
     simulated = "The parties were simulated on one machine." if run.virtual else ""
-    return [early.strip(), simulated, "Known failure modes and affected groups: not stated."]
+    return [" ".join(caveats), simulated, "Known failure modes and affected groups: not stated."]

@@ -78,7 +78,7 @@ def to_onnx(
     except ImportError:
         raise MissingExtra("an ONNX file", "export") from None
 
-    model = _build_checked_graph(learner, params, tuple(shape), np.dtype(dtype).kind in "iu")
+    model = _build_checked_graph(learner, params, tuple(shape), are_integers=np.dtype(dtype).kind in "iu")
     del model.metadata_props[:]
     onnx.helper.set_model_props(model, dict(sorted((facts or {}).items())))
     if recipe:
@@ -89,8 +89,11 @@ def to_onnx(
 
 
 def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...], are_integers: bool) -> Any:
+    """Convert the model by the means that its library needs, and check that the graph predicts as the learner does."""
     is_dense = isinstance(learner, Linear | Softmax | MLP)
     restored = with_standard_names(learner).to_native(params) if isinstance(learner, SupportsNativeModel) else None
+
+    # A model can only be of a library that is already imported.
     torch = sys.modules.get("torch")
     sklearn = sys.modules.get("sklearn.base")
     if torch is not None and isinstance(restored, torch.nn.Module):
@@ -100,7 +103,8 @@ def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...
     if not isinstance(learner, SupportsPredict):
         raise ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
 
-    if not is_dense and not (sklearn is not None and isinstance(restored, sklearn.BaseEstimator)):
+    is_estimator = sklearn is not None and isinstance(restored, sklearn.BaseEstimator)
+    if not (is_dense or is_estimator):
         formats = ".json, .txt or .safetensors" if isinstance(learner, GrowsTrees) else ".safetensors"
         raise ConfigError(f"{type(learner).__name__} cannot be converted to ONNX; export a {formats} file instead")
 
@@ -112,10 +116,14 @@ def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...
     else:
         model = _convert_sklearn(restored, shape)
 
-    x = Key.root(0).child("export").generator().normal(size=(_PARITY_SAMPLES, *shape)).astype(_get_input_dtype(model))
+    rng = Key.root(0).child("export").generator()
+    x = rng.normal(size=(_PARITY_SAMPLES, *shape)).astype(_get_input_dtype(model))
     expected = np.asarray(learner.predict(params, x))
-    is_classical = any(node.domain == "ai.onnx.ml" for node in model.graph.node)
-    _check_parity(model, {"features": x}, _probabilities(expected) if is_classical else expected)
+
+    # ONNX's classical ML operators return probabilities, where the learner returns their logarithms.
+    if any(node.domain == "ai.onnx.ml" for node in model.graph.node):
+        expected = _probabilities(expected)
+    _check_parity(model, {"features": x}, expected)
 
     return model
 
@@ -129,12 +137,15 @@ def _build_torch_graph(
     if not is_text_model and not isinstance(learner, SupportsPredict):
         raise ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
 
-    shape = shape or ((_TRACED_LENGTH,) if any(map(torch_onnx.is_text_model, module.modules())) else ())
+    if not shape and any(torch_onnx.is_text_model(layer) for layer in module.modules()):
+        shape = (_TRACED_LENGTH,)
     _require_shape(shape)
     model = torch_onnx.convert(module.cpu(), shape, are_integers)
-    dims = model.graph.input[0].type.tensor_type.shape.dim
 
-    other_shape = (max(shape[0] - 3, 2),) if len(dims) == 2 and dims[1].dim_param else shape
+    # The second check has another batch size and, if the graph allows it, another sequence length than the trace.
+    dims = model.graph.input[0].type.tensor_type.shape.dim
+    has_dynamic_length = len(dims) == 2 and dims[1].dim_param
+    other_shape = (max(shape[0] - 3, 2),) if has_dynamic_length else shape
     for rows, example_shape in ((_PARITY_SAMPLES, shape), (1, other_shape)):
         inputs = torch_onnx.make_inputs(module, example_shape, rows, are_integers)
         if isinstance(learner, SupportsPredict) and not is_text_model:
@@ -177,25 +188,23 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
     tensors = []
     value = "features"
     for index, (weight, bias) in enumerate(layers):
-        last = index == len(layers) - 1
-        names = [f"weight_{index}", f"bias_{index}"]
-        tensors += [
-            numpy_helper.from_array(np.ascontiguousarray(array[0]), name)
-            for array, name in zip((weight, bias), names, strict=True)
-        ]
-        nodes.append(helper.make_node("Gemm", [value, *names], ["output" if last else f"sum_{index}"], transB=1))
+        weight_name = f"weight_{index}"
+        bias_name = f"bias_{index}"
+        tensors.append(numpy_helper.from_array(np.ascontiguousarray(weight[0]), weight_name))
+        tensors.append(numpy_helper.from_array(np.ascontiguousarray(bias[0]), bias_name))
 
-        if not last:
+        is_last = index == len(layers) - 1
+        sum_name = "output" if is_last else f"sum_{index}"
+        nodes.append(helper.make_node("Gemm", [value, weight_name, bias_name], [sum_name], transB=1))
+
+        if not is_last:
             value = f"value_{index}"
-            nodes.append(
-                helper.make_node({"relu": "Relu", "tanh": "Tanh"}[network.activation], [f"sum_{index}"], [value])
-            )
+            operator = {"relu": "Relu", "tanh": "Tanh"}[network.activation]
+            nodes.append(helper.make_node(operator, [sum_name], [value]))
 
-    io_infos = [
-        helper.make_tensor_value_info(name, elem_type, ["rows", width])
-        for name, width in (("features", network.widths[0]), ("output", network.widths[-1]))
-    ]
-    graph = helper.make_graph(nodes, "hansa", io_infos[:1], io_infos[1:], tensors)
+    features = helper.make_tensor_value_info("features", elem_type, ["rows", network.widths[0]])
+    output = helper.make_tensor_value_info("output", elem_type, ["rows", network.widths[-1]])
+    graph = helper.make_graph(nodes, "hansa", [features], [output], tensors)
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", _OPSET)], ir_version=10)
 
 
@@ -234,9 +243,8 @@ def _check_parity(model: Any, inputs: Mapping[str, Array], expected: Array) -> N
     magnitude = max(1.0, float(np.abs(expected).max(initial=0.0)))
 
     # Compare flattened: a single output is (n, 1) in ONNX but may be (n,) in the learner.
-    if actual.size != expected.size or not np.allclose(
-        actual.ravel(), expected.ravel(), rtol=0, atol=_PARITY_TOLERANCE * magnitude
-    ):
+    tolerance = _PARITY_TOLERANCE * magnitude
+    if actual.size != expected.size or not np.allclose(actual.ravel(), expected.ravel(), rtol=0, atol=tolerance):
         raise ConfigError("the ONNX graph's predictions differ from the learner's; please report this model")
 
 
@@ -256,28 +264,33 @@ def _prepend_preprocessing(model: Any, affine: Affine) -> None:
 
     graph = model.graph
     graph_input = graph.input[0]
-    nodes = [helper.make_node("Cast", ["table" if affine.scales else "features"], ["table_0"], to=TensorProto.DOUBLE)]
+    input_name = "table" if affine.scales else "features"
+    nodes: list[Any] = []
 
-    def append(operator: str, *inputs: str, **attributes: Any) -> None:
-        nodes.append(helper.make_node(operator, list(inputs), [f"table_{len(nodes)}"], **attributes))
+    def append(operator: str, *inputs: str, **attributes: Any) -> str:
+        """Add a node, and return the name of its output."""
+        output = f"table_{len(nodes)}"
+        nodes.append(helper.make_node(operator, list(inputs), [output], **attributes))
+        return output
 
     def add_constant(name: str, values: Array) -> str:
         graph.initializer.append(numpy_helper.from_array(values, f"table_{name}"))
         return f"table_{name}"
 
+    value = append("Cast", input_name, to=TensorProto.DOUBLE)
     if affine.imputes:
-        append("IsNaN", "table_0")
-        append("Where", "table_1", add_constant("fill", affine.fill), "table_0")
-
+        is_missing = append("IsNaN", value)
+        value = append("Where", is_missing, add_constant("fill", affine.fill), value)
     if affine.scales:
-        append("Sub", nodes[-1].output[0], add_constant("mean", affine.mean))
-        append("Div", nodes[-1].output[0], add_constant("deviation", affine.deviation))
+        value = append("Sub", value, add_constant("mean", affine.mean))
+        value = append("Div", value, add_constant("deviation", affine.deviation))
+    value = append("Cast", value, to=graph_input.type.tensor_type.elem_type)
 
-    append("Cast", nodes[-1].output[0], to=graph_input.type.tensor_type.elem_type)
+    # The model now reads the preprocessed value in place of the graph's input.
     for node in graph.node:
-        node.input[:] = [nodes[-1].output[0] if name == graph_input.name else name for name in node.input]
+        node.input[:] = [value if name == graph_input.name else name for name in node.input]
 
-    graph_input.name = nodes[0].input[0]
+    graph_input.name = input_name
     if affine.needs_float64 or _get_input_dtype(model).kind != "f":
         graph_input.type.tensor_type.elem_type = TensorProto.DOUBLE
 

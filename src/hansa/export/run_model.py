@@ -86,7 +86,8 @@ def _write(artifact: ModelArtifact, file: Path, shape: Sequence[int]) -> None:
         file.write_bytes(to_skops(learner, params, artifact.recipe))
     else:
         convert = to_xgboost if file.suffix == ".json" else to_lightgbm
-        file.write_bytes(convert(learner, params, Affine.of(artifact.recipe).to_recipe(), artifact.signature.features))
+        scaling = Affine.of(artifact.recipe).to_recipe()
+        file.write_bytes(convert(learner, params, scaling, artifact.signature.features))
 
 
 def _export_onnx(artifact: ModelArtifact, shape: Sequence[int]) -> bytes:

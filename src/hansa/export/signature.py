@@ -79,10 +79,12 @@ def sign_export(run: SavedRun, file: Path, signer: Signer) -> Path:
 
     for name, value in lines.items():
         # The run folder is untrusted: a line break could inject a field that names another file.
+        # The appended character makes a break at the very end count too.
         if len(f"{value}.".splitlines()) != 1:
             raise ConfigError(f"the signature field '{name}' must not contain a line break: {value!a}")
 
-    text = "\n".join([_HEADER, *(f"{name}: {value}" for name, value in FORMAT.mark(lines).items())]) + "\n"
+    fields = "".join(f"{name}: {value}\n" for name, value in FORMAT.mark(lines).items())
+    text = f"{_HEADER}\n{fields}"
     signature_path = file.with_name(file.name + SIGNATURE)
     try:
         signature_path.write_text(sign_note(text, signer.name, signer.key), encoding="utf-8")
@@ -136,9 +138,15 @@ def verify_member_export(file: Path, member: str, authority_pem: bytes) -> Mappi
     """
     from hansa.deployment.identity.certificates import read_undated
 
-    certificate_line = next((line for line in _read_note(file).splitlines() if line.startswith("certificate: ")), "")
+    # The note is not verified yet: only the CA's signature makes the certificate's key trustworthy.
+    encoded = ""
+    for line in _read_note(file).splitlines():
+        if line.startswith("certificate: "):
+            encoded = line.removeprefix("certificate: ")
+            break
+
     try:
-        certificate = read_undated(base64.b64decode(certificate_line.partition(": ")[2]), authority_pem)
+        certificate = read_undated(base64.b64decode(encoded), authority_pem)
     except (HansaError, ValueError) as error:
         raise SealError(f"{file} has no valid certificate from this federation: {error}") from None
 

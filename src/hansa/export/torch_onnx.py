@@ -43,7 +43,11 @@ def make_inputs(module: torch.nn.Module, shape: tuple[int, ...], rows: int, are_
     dtype = next((parameter.dtype for parameter in module.parameters()), torch.float32)
     reals = rng.normal(size=(rows, *shape)).astype(np.float64 if dtype == torch.float64 else np.float32)
     layers = [layer for layer in module.modules() if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag)]
-    if not layers or (not are_integers and not is_text_model(module) and _accepts(module, reals)):
+    if not layers:
+        return {"features": reals}
+
+    may_take_reals = not are_integers and not is_text_model(module)
+    if may_take_reals and _accepts(module, reals):
         return {"features": reals}
 
     # A transformer's first embedding is its vocabulary. Elsewhere, each column may have a smaller one of its own.
@@ -57,13 +61,18 @@ def make_inputs(module: torch.nn.Module, shape: tuple[int, ...], rows: int, are_
     if not is_text_model(module):
         return {"features": tokens}
 
+    # Mask one token, so that the mask takes part in the check, unless that would leave its row empty.
     mask = np.ones_like(tokens)
-    mask[0, -1] = shape[-1] == 1
+    if shape[-1] > 1:
+        mask[0, -1] = 0
     return {"input_ids": tokens, "attention_mask": mask}
 
 
 def _accepts(module: torch.nn.Module, x: Array) -> bool:
-    """Return whether the module takes real features, as one does that casts some columns for its embeddings."""
+    """Return whether the module takes real features, as one does that casts some columns for its embeddings.
+
+    If it does, ``x`` is changed in place so that all of its values are valid there.
+    """
     try:
         with torch.no_grad():
             module(torch.from_numpy(np.zeros_like(x)))
@@ -118,7 +127,8 @@ def convert(module: torch.nn.Module, shape: tuple[int, ...], are_integers: bool)
             )
     except Exception as error:
         cause = error.__cause__ or error  # the outer error is only ANSI-coloured debugging advice
-        reason = printable((str(cause).strip().splitlines() or [type(cause).__name__])[0])
+        lines = str(cause).strip().splitlines()
+        reason = printable(lines[0] if lines else type(cause).__name__)
         raise ConfigError(
             f"PyTorch cannot export this module to ONNX for features of shape {shape} and type {examples[0].dtype}: {reason}"
         ) from error
@@ -130,6 +140,7 @@ def convert(module: torch.nn.Module, shape: tuple[int, ...], are_integers: bool)
 
 
 def _takes_shorter(module: torch.nn.Module, inputs: dict[str, Array]) -> bool:
+    """Return whether the module also runs on sequences that are one token shorter."""
     try:
         run(module, {name: np.ascontiguousarray(values[:, 1:]) for name, values in inputs.items()})
     except (RuntimeError, ValueError, IndexError, AssertionError):
@@ -139,12 +150,11 @@ def _takes_shorter(module: torch.nn.Module, inputs: dict[str, Array]) -> bool:
 
 def _name_axes(graph: Any) -> None:
     """Replace PyTorch's symbols for the dynamic axes by ``rows`` and ``length``."""
-    names = {
-        dim.dim_param: name
-        for value in graph.input
-        for dim, name in zip(value.type.tensor_type.shape.dim, ("rows", "length"), strict=False)
-        if dim.dim_param
-    }
+    names = {}
+    for value in graph.input:
+        for dim, name in zip(value.type.tensor_type.shape.dim, ("rows", "length"), strict=False):
+            if dim.dim_param:
+                names[dim.dim_param] = name
     for value in (*graph.input, *graph.output, *graph.value_info):
         for dim in value.type.tensor_type.shape.dim:
             if dim.dim_param in names:

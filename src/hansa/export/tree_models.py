@@ -33,7 +33,8 @@ def to_xgboost(
     Raises:
         ConfigError: the learner is not a tree model.
     """
-    return xgboost_model(_route_missing(_trees("XGBoost", learner, params), recipe), recipe, names)
+    trees = _route_missing(_trees("XGBoost", learner, params), recipe)
+    return xgboost_model(trees, recipe, names)
 
 
 def to_lightgbm(
@@ -50,7 +51,8 @@ def to_lightgbm(
     Raises:
         ConfigError: the learner is not a tree model.
     """
-    return lightgbm_model(_route_missing(_trees("LightGBM", learner, params), recipe), recipe, names)
+    trees = _route_missing(_trees("LightGBM", learner, params), recipe)
+    return lightgbm_model(trees, recipe, names)
 
 
 def _route_missing(trees: Trees, recipe: Mapping[str, Any] | None) -> Trees:
@@ -59,12 +61,15 @@ def _route_missing(trees: Trees, recipe: Mapping[str, Any] | None) -> Trees:
         return trees
 
     fills = (np.array(recipe["fill"]) - recipe.get("mean", 0.0)) / recipe.get("deviation", 1.0)
-    codes = trees.bins.codes(fills[None])[:, 0]
+    fill_bins = trees.bins.codes(fills[None])[:, 0]
+
+    # ``tree.left[node, bin]`` says whether a bin goes left, and the last bin holds the missing values.
     routed = []
     for tree in trees.trees:
-        nodes = np.flatnonzero((tree.column >= 0) & ~np.isnan(fills[tree.column]))
+        is_split = tree.column >= 0
+        nodes = np.flatnonzero(is_split & ~np.isnan(fills[tree.column]))
         left = tree.left.copy()
-        left[nodes, -1] = left[nodes, codes[tree.column[nodes]]]
+        left[nodes, -1] = left[nodes, fill_bins[tree.column[nodes]]]
         routed.append(replace(tree, left=left))
 
     return replace(trees, trees=routed)

@@ -79,6 +79,7 @@ class RateLimitedModel:
         self._log = log
         self._rows = rows
         self._clock = clock
+        # The time and the number of rows of each caller's answered requests, oldest first.
         self._answered: defaultdict[str, deque[tuple[float, int]]] = defaultdict(deque)
         self._lock = threading.Lock()
 
@@ -142,7 +143,8 @@ class RateLimitedModel:
 
     def _write(self, line: dict[str, object]) -> None:
         try:
-            with open(os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "a", encoding="utf-8") as file:
+            descriptor = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+            with open(descriptor, "a", encoding="utf-8") as file:
                 file.write(dumps(line) + "\n")
         except OSError as error:
             raise StoreError(

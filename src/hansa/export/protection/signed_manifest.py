@@ -130,8 +130,9 @@ def sign_manifest(encrypted: BinaryIO, name: str, sender: KeyPair, recipients: S
         f"name: {name}",
         f"sha256: {_digest(encrypted)}",
         *(f"for: {recipient}" for recipient in recipients),
+        f"{KEY}: {FORMAT.marker}",
     ]
-    return sign_note("\n".join([*lines, f"{KEY}: {FORMAT.marker}"]) + "\n", _SENDER, sender.signing)
+    return sign_note("\n".join(lines) + "\n", _SENDER, sender.signing)
 
 
 def check_manifest(manifest: str, encrypted: BinaryIO, sender: PublicKeys, recipient: PublicKeys) -> str:
@@ -146,7 +147,8 @@ def check_manifest(manifest: str, encrypted: BinaryIO, sender: PublicKeys, recip
         raise SealError(f"the manifest is not signed by this sender: {error}") from None
 
     head, *lines = text.splitlines()
-    FORMAT.check(dict(line.split(": ", 1) for line in lines if ": " in line).get(KEY), "the manifest")
+    fields = dict(line.split(": ", 1) for line in lines if ": " in line)
+    FORMAT.check(fields.get(KEY), "the manifest")
     if head != _HEAD or len(lines) < 2:
         raise SealError("the note signed by the sender is not a manifest")
 

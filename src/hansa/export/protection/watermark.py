@@ -84,7 +84,9 @@ class Watermark:
 
         sums, counts = self._project(tensors)
         sqrt_counts = np.sqrt(np.maximum(counts, 1))
-        shift = np.maximum(0.0, _MARGIN - sums / sqrt_counts) / sqrt_counts
+        shortfall = np.maximum(0.0, _MARGIN - sums / sqrt_counts)  # of each z_j
+        shift = shortfall / sqrt_counts  # spread evenly over the weights of group j
+
         marked = params.replaced(params.flat.copy())
         views = marked.tensors()
         for name, groups, signs, scale in self._iter_keyed_tensors(tensors):
@@ -136,10 +138,12 @@ class Watermark:
             if scale == 0:
                 continue
 
-            key_bytes = np.frombuffer(keystream(subkey(self.secret, name), 2 * tensors[name].size), np.uint8).reshape(
-                -1, 2
-            )
-            yield name, key_bytes[:, 0], 1.0 - 2.0 * (key_bytes[:, 1] & 1), scale
+            # Each weight takes two bytes of the key stream: one is its group, and the other gives its sign.
+            stream = keystream(subkey(self.secret, name), 2 * tensors[name].size)
+            key_bytes = np.frombuffer(stream, np.uint8).reshape(-1, 2)
+            groups = key_bytes[:, 0]
+            signs = 1.0 - 2.0 * (key_bytes[:, 1] & 1)
+            yield name, groups, signs, scale
 
 
 def watermark_p_value(matches: int) -> float:
