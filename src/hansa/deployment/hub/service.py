@@ -1,4 +1,8 @@
-"""The hub's gRPC service: five methods, each of which first authenticates and authorizes the caller."""
+"""The hub's gRPC service: five methods, each of which first authenticates and authorizes the caller.
+
+The *caller* is the holder of the TLS certificate. The *actor* (``who``) is the identity whose rights apply: the caller
+itself, or the logged-in user for whom an operator's console calls.
+"""
 
 from __future__ import annotations
 
@@ -51,17 +55,35 @@ MAX_FETCHES_PER_MINUTE: Final = 60
 """Rate limit on fetches per member and minute, counted separately per console. Each blocks the hub on an audit write."""
 MAX_AUDITED_DENIALS_PER_MINUTE: Final = 30
 """Maximum denials audited per member and minute. Each audit write blocks all other callers on the disk."""
+_MAX_CACHED_CERTIFICATES: Final = 10_000
+_INTERNAL_ERROR: Final = "internal error in the hub; its log has the traceback"
 
 Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
+
+
+@final
+class _Interrupter:
+    """Lets the hub end the current task's RPC, and remembers why. That tells it from a caller who has disconnected."""
+
+    def __init__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self.reason = ""
+
+    def close(self, reason: str) -> None:
+        """Cancel the task."""
+        self.reason = reason
+        self._task.cancel()
 
 
 @final
 class Service:
     """The hub's gRPC service."""
 
-    def __init__(self, hub: Hub, visitors: IdleConnections) -> None:
+    def __init__(self, hub: Hub, connections: IdleConnections) -> None:
         self._hub = hub
-        self._visitors = visitors
+        self._connections = connections
         self._certificate_cache: dict[bytes, Certificate] = {}
         self._writing = asyncio.Lock()
         self._summaries = Summaries(hub.runs.table, hub.clock)
@@ -89,34 +111,34 @@ class Service:
 
     async def call(self, frame: bytes, context: Context) -> bytes:
         """Handle a unary request. Errors are returned as ``Problem`` responses."""
-        who = None
+        caller = None
         try:
-            who = self._authenticate(context)
+            caller = self._authenticate(context)
             with _naming_first_release(frame):
                 request = decode(frame, api.REQUESTS, packets.MAX_PACKET)
 
-            reader = self._reader(who, context)
-            if reader is not who and not isinstance(request, api.DELEGABLE):
-                refuse(who.identity.kind, who.identity.name, "represent", "member")
+            who = self._find_actor(caller, context)
+            if who is not caller and not isinstance(request, api.DELEGABLE):
+                refuse(caller.identity.kind, caller.identity.name, "represent", "member")
 
-            answer = await self._answer(who, reader, request, self._visitors.address_of(context))
+            answer = await self._answer(caller, who, request, self._connections.address_of(context))
 
             # Make the effect durable before acknowledging it.
             self._hub.database.commit()
         except HansaError as error:
-            self._record_refusal(who, context, error)
+            self._record_refusal(caller, context, error)
             kind, _, what = rpc.error_text(error).partition(": ")
             code = error.code if isinstance(error.code, Code) else None
             answer = api.ProblemWithCode(kind, what, encode_code(code))
         except Exception as error:
-            self._hub.log.failed("internal error in RPC", error, peer=None if who is None else who.identity.name)
+            self._hub.log.failed("internal error in RPC", error, peer=None if caller is None else caller.identity.name)
             answer = api.ProblemWithCode("LinkError", _INTERNAL_ERROR)
 
         return encode(translation.downgrade(answer, _read_protocol(context)))
 
     async def submit(self, _: object, context: Context) -> bytes:
         """Handle the submission of a plan whose input model files follow in chunks."""
-        who = await self._caller(context)
+        who = await self._authenticate_or_abort(context)
         read = rpc.reader(context.read)
         limits = self._hub.settings.limits
         async with self._aborting(who, context), self._while_valid(who):
@@ -155,17 +177,19 @@ class Service:
         """Stream a run's events as they occur."""
         async with self._reading(context) as (_, who):
             request = decode(frame, api.ReadEvents, packets.MAX_PACKET)
-            record = self._run(who, request.run, "watch")
+            record = self._get_authorized_run(who, request.run, "watch")
 
-            logs = may(who.identity.kind, who.identity.name, "see", _object("logs", record))
+            # The other kinds of event are the run's logs, which may quote a party's errors.
+            may_see_logs = may(who.identity.kind, who.identity.name, "see", Resource("logs", record.owner))
             protocol = _read_protocol(context)
             after = request.after
             while True:
+                # Subscribe before reading, so that no event is missed that occurs while others are sent.
                 news = self._hub.runs.run_events.news(request.run)
                 while events := self._hub.runs.table.events(request.run, after):
                     for event in events:
                         after = event.number
-                        if logs or event.kind in ("status", "round"):
+                        if may_see_logs or event.kind in ("status", "round"):
                             yield encode(translation.downgrade(event, protocol))
 
                 current = self._hub.runs.table.get(request.run)
@@ -180,8 +204,8 @@ class Service:
             with _naming_first_release(frame):
                 request = decode(frame, api.Fetch, packets.MAX_PACKET)
 
-            record = self._run(who, request.run, "fetch", "metrics")
-            access = Access.of(who.identity.kind, who.identity.name, self._object(record, "model"))
+            record = self._get_authorized_run(who, request.run, "fetch", "metrics")
+            access = Access.of(who.identity.kind, who.identity.name, self._to_resource(record, "model"))
             model = request.model and access.result
             self._fetches.count(f"{caller.identity.name} {who.identity.name}", "fetches")
             self._hub.record("fetched", who, run=record.run, model=model, through=_name_console(caller, who))
@@ -207,7 +231,7 @@ class Service:
         if record.status in TERMINAL and self._complete.get(record.run) == record.ended and folder.is_dir():
             return folder
 
-        rounds = self._rounds(record.run, asyncio.get_running_loop())
+        rounds = self._stream_events(record.run, asyncio.get_running_loop())
         view = self._hub.runs.view(record)
         traffic = self._hub.runs.table.traffic(record.run)
         accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
@@ -220,6 +244,7 @@ class Service:
         try:
             await asyncio.shield(writing)
         except (OSError, StoreError):
+            # If the run was deleted meanwhile, that is the cause, and it is reported below.
             if self._hub.runs.table.get(record.run) is not None:
                 raise
         finally:
@@ -239,147 +264,182 @@ class Service:
 
         return folder
 
-    def _rounds(self, run: str, loop: asyncio.AbstractEventLoop) -> Iterator[api.Event]:
+    def _stream_events(self, run: str, loop: asyncio.AbstractEventLoop) -> Iterator[api.Event]:
         """Yield a run's events to a worker thread, loading one page at a time on the event loop."""
 
-        async def page(after: int) -> list[api.Event]:
+        async def read_page(after: int) -> list[api.Event]:
             return self._hub.runs.table.events(run, after)
 
         after = 0
-        while events := asyncio.run_coroutine_threadsafe(page(after), loop).result():
+        while events := asyncio.run_coroutine_threadsafe(read_page(after), loop).result():
             yield from events
             after = events[-1].number
 
     async def link(self, _: object, context: Context) -> None:
         """Serve a node's persistent bidirectional stream."""
-        who = await self._caller(context)
-        async with self._aborting(who, context):
-            allow(
-                who.identity.kind, who.identity.name, "link", Resource("link", (who.identity.kind, who.identity.name))
-            )
-            if self._hub.draining:
+        hub = self._hub
+        node = await self._authenticate_or_abort(context)
+        kind = node.identity.kind
+        name = node.identity.name
+
+        async with self._aborting(node, context):
+            allow(kind, name, "link", Resource("link", (kind, name)))
+            if hub.draining:
                 raise LinkError("the hub is shutting down; retry later")
+            if not hub.connected(name) and hub.nodes() >= hub.settings.limits.connections:
+                raise LinkError(f"the hub has {hub.nodes()} nodes connected, which is its limit")
+            self._streams.count(self._connections.address_of(context), "streams")
 
-            connected = self._hub.connected(who.identity.name)
-            if not connected and self._hub.nodes() >= self._hub.settings.limits.connections:
-                raise LinkError(f"the hub has {self._hub.nodes()} nodes connected, which is its limit")
-
-            self._streams.count(self._visitors.address_of(context), "streams")
             hello = await read_hello(rpc.reader(context.read))
-            hub = self._hub
-            task = asyncio.current_task()
-            closed = ""
-            assert task is not None
-
-            def close(reason: str) -> None:
-                nonlocal closed
-                closed = reason
-                task.cancel()
-
-            async with hub.stream(who, hello, close) as link:
+            interrupter = _Interrupter()
+            async with hub.stream(node, hello, interrupter.close) as link:
                 try:
                     answer = welcome(hub.authority.federation, hub.clock(), link, protocol=hello.protocol)
                     await context.write(encode(answer))
                     received = lanes_received(hello, link)
                     await link.serve(rpc.reader(context.read), context.write, received, protocol=hello.protocol)
                 except asyncio.CancelledError:
-                    if not closed:
+                    if not interrupter.reason:
                         raise  # the node disconnected
-                    raise LinkError(closed) from None
+                    raise LinkError(interrupter.reason) from None
+
+    # Unary requests.
 
     async def _answer(self, caller: Certificate, who: Actor, request: Message, address: str) -> Message:
-        hub = self._hub
-        identity = who.identity
-        by = describe_actor(who)
+        """Authorize a request and carry it out. ``address`` is the caller's network address."""
         through = _name_console(caller, who)
-        kind = identity.kind
-        name = identity.name
-        owner = (identity.kind, identity.name)
-        if isinstance(request, api.Greet):
-            return api.Greeting(
-                identity.federation, packets.SOFTWARE, packets.PROTOCOL, packets.OLDEST, hub.clock(), name, kind
-            )
-
-        if isinstance(request, api.Attest):
-            allow(kind, name, "link", Resource("link", owner))
-            self._attestations.count(name, "attestation requests")
-            plan = self._run(who, request.run, "see").described.summary.digest if request.run else ""
-            return await evidence_from(
-                hub.settings.attestation.program, bound_data(request.nonce, hub.credentials.certificate.tls, plan)
-            )
-
-        if isinstance(request, api.Enrol):
-            self._enrolments.count(address, "enrolments")
-            allow(kind, name, "enrol", Resource("invitation", owner))
-            return hub.enrol(caller, request)
-
-        if isinstance(request, api.Renew):
-            allow(kind, name, "renew", Resource("member", owner))
-            self._renewals.count(name, "renewals")
-            return hub.renew_member(caller, request)
-
-        if isinstance(request, api.Submit):
-            return await self._submit_run(caller, request)
-        if isinstance(request, api.ListRuns):
-            return page(hub.runs, kind, name, request)
-
-        if isinstance(request, ListResults):
-            record = self._run(who, request.run, "see")
-            access = Access.of(kind, name, self._object(record, "model"))
-            return list_results(record, hub.runs.table.seats(record.run), access)
-
-        if isinstance(request, SummarizeRuns):
-            return await self._summaries.answer(
-                request, lambda run: may(kind, name, "see", self._object(run, "metrics"))
-            )
-
-        if isinstance(request, api.StopRun):
-            hub.runs.stop(self._run(who, request.run, "stop").run, by)
-            hub.record("stopped", who, run=request.run, through=through)
-            return api.Done()
-
-        if isinstance(request, api.ReleaseParty):
-            hub.runs.running.release(self._run(who, request.run, "release"), request.party, f"{kind} {name}")
-            hub.record("released", who, run=request.run, name=request.party)
-            return api.Done()
-
-        if isinstance(request, api.ResumeRun):
-            resumed_run = hub.runs.resume(self._run(who, request.run, "resume").run, by)
-            hub.record("resumed", who, run=request.run, going=resumed_run, through=through)
-            return api.Submitted(resumed_run)
-
-        if isinstance(request, api.ForgetRun):
-            hub.forget(self._run(who, request.run, "forget").run, f"{kind} {name}")
-            return api.Done()
-
-        if isinstance(request, api.Invite):
-            allow(kind, name, "invite", Resource("invitation"))
-            return hub.invite(request, describe_actor(who, with_kind=False), through=through)
-
-        if isinstance(request, api.Revoke):
-            allow(kind, name, "revoke", Resource("member"))
-            await hub.revoke(request.name, describe_actor(who, with_kind=False), through=through)
-            return api.Done()
-
-        if isinstance(request, api.RecordBackup):
-            allow(kind, name, "record", Resource("audit"))
-            hub.record("backed-up", who)
-            return api.Done()
-
-        if isinstance(request, ListNodes):
-            allow(kind, name, "see", Resource("catalogue", owner if kind == "node" else None))
-            return hub.directory.list_nodes(kind, name, request)
-
-        if isinstance(request, api.ListMembers):
-            allow(kind, name, "see", Resource("member"))
-            return api.MemberList(tuple(hub.member_view(member) for member in hub.members.all()))
-
-        if isinstance(request, api.ListCredentials):
-            allow(kind, name, "see", Resource("invitation"))
-            return membership.list_credentials(hub.members, hub.authority.certificate_pem, hub.clock())
+        match request:
+            case api.Submit():
+                return await self._submit_run(caller, request)
+            case api.Greet() | api.Attest() | api.Enrol() | api.Renew():
+                return await self._answer_about_identity(caller, who, request, address)
+            case api.ListRuns() | ListResults() | SummarizeRuns():
+                return await self._read_runs(who, request)
+            case api.StopRun() | api.ReleaseParty() | api.ResumeRun() | api.ForgetRun():
+                return self._control_run(who, request, through)
+            case api.Invite() | api.Revoke() | api.RecordBackup():
+                return await self._administer(who, request, through)
+            case ListNodes() | api.ListMembers() | api.ListCredentials():
+                return self._read_members(who, request)
         raise ConfigError(f"{type(request).__name__} is not a unary request")
 
-    def _run(self, who: Actor, run: str, verb: str, thing: str = "run") -> Record:
+    async def _answer_about_identity(
+        self, caller: Certificate, who: Actor, request: api.Greet | api.Attest | api.Enrol | api.Renew, address: str
+    ) -> Message:
+        hub = self._hub
+        kind = who.identity.kind
+        name = who.identity.name
+
+        match request:
+            case api.Greet():
+                return api.Greeting(
+                    federation=who.identity.federation,
+                    software=packets.SOFTWARE,
+                    protocol=packets.PROTOCOL,
+                    oldest=packets.OLDEST,
+                    time=hub.clock(),
+                    name=name,
+                    kind=kind,
+                )
+            case api.Attest():
+                allow(kind, name, "link", Resource("link", (kind, name)))
+                self._attestations.count(name, "attestation requests")
+                digest = (
+                    self._get_authorized_run(who, request.run, "see").described.summary.digest if request.run else ""
+                )
+                report_data = bound_data(request.nonce, hub.credentials.certificate.tls, digest)
+                return await evidence_from(hub.settings.attestation.program, report_data)
+            case api.Enrol():
+                self._enrolments.count(address, "enrolments")
+                allow(kind, name, "enrol", Resource("invitation", (kind, name)))
+                return hub.enrol(caller, request)
+            case api.Renew():
+                allow(kind, name, "renew", Resource("member", (kind, name)))
+                self._renewals.count(name, "renewals")
+                return hub.renew_member(caller, request)
+
+    async def _read_runs(self, who: Actor, request: api.ListRuns | ListResults | SummarizeRuns) -> Message:
+        kind = who.identity.kind
+        name = who.identity.name
+
+        match request:
+            case api.ListRuns():
+                return page(self._hub.runs, kind, name, request)
+            case ListResults():
+                record = self._get_authorized_run(who, request.run, "see")
+                access = Access.of(kind, name, self._to_resource(record, "model"))
+                return list_results(record, self._hub.runs.table.seats(record.run), access)
+            case SummarizeRuns():
+                return await self._summaries.answer(
+                    request, may_see=lambda run: may(kind, name, "see", self._to_resource(run, "metrics"))
+                )
+
+    def _control_run(
+        self, who: Actor, request: api.StopRun | api.ReleaseParty | api.ResumeRun | api.ForgetRun, through: str | None
+    ) -> Message:
+        hub = self._hub
+        member = f"{who.identity.kind} {who.identity.name}"
+
+        match request:
+            case api.StopRun():
+                record = self._get_authorized_run(who, request.run, "stop")
+                hub.runs.stop(record.run, describe_actor(who))
+                hub.record("stopped", who, run=request.run, through=through)
+                return api.Done()
+            case api.ReleaseParty():
+                record = self._get_authorized_run(who, request.run, "release")
+                hub.runs.running.release(record, request.party, member)
+                hub.record("released", who, run=request.run, name=request.party)
+                return api.Done()
+            case api.ResumeRun():
+                record = self._get_authorized_run(who, request.run, "resume")
+                resumed_run = hub.runs.resume(record.run, describe_actor(who))
+                hub.record("resumed", who, run=request.run, going=resumed_run, through=through)
+                return api.Submitted(resumed_run)
+            case api.ForgetRun():
+                record = self._get_authorized_run(who, request.run, "forget")
+                hub.forget(record.run, member)
+                return api.Done()
+
+    async def _administer(
+        self, who: Actor, request: api.Invite | api.Revoke | api.RecordBackup, through: str | None
+    ) -> Message:
+        kind = who.identity.kind
+        name = who.identity.name
+
+        match request:
+            case api.Invite():
+                allow(kind, name, "invite", Resource("invitation"))
+                return self._hub.invite(request, describe_actor(who, with_kind=False), through=through)
+            case api.Revoke():
+                allow(kind, name, "revoke", Resource("member"))
+                await self._hub.revoke(request.name, describe_actor(who, with_kind=False), through=through)
+                return api.Done()
+            case api.RecordBackup():
+                allow(kind, name, "record", Resource("audit"))
+                self._hub.record("backed-up", who)
+                return api.Done()
+
+    def _read_members(self, who: Actor, request: ListNodes | api.ListMembers | api.ListCredentials) -> Message:
+        hub = self._hub
+        kind = who.identity.kind
+        name = who.identity.name
+
+        match request:
+            case ListNodes():
+                owner = (kind, name) if kind == "node" else None  # a node may see only its own entry
+                allow(kind, name, "see", Resource("catalogue", owner))
+                return hub.directory.list_nodes(kind, name, request)
+            case api.ListMembers():
+                allow(kind, name, "see", Resource("member"))
+                return api.MemberList(tuple(hub.member_view(member) for member in hub.members.all()))
+            case api.ListCredentials():
+                allow(kind, name, "see", Resource("invitation"))
+                return membership.list_credentials(hub.members, hub.authority.certificate_pem, hub.clock())
+
+    # Authentication and authorization.
+
+    def _get_authorized_run(self, who: Actor, run: str, verb: str, thing: str = "run") -> Record:
         """Return a run if the caller is authorized. A missing run raises the same error as a forbidden one.
 
         Raises:
@@ -388,10 +448,10 @@ class Service:
         record = self._hub.runs.table.get(run)
         if record is None:
             refuse(who.identity.kind, who.identity.name, verb, thing)
-        allow(who.identity.kind, who.identity.name, verb, self._object(record, thing))
+        allow(who.identity.kind, who.identity.name, verb, self._to_resource(record, thing))
         return record
 
-    def _object(self, record: Record, thing: str = "run") -> Resource:
+    def _to_resource(self, record: Record, thing: str = "run") -> Resource:
         """Return the authorization object for a run or its outputs. Only nodes that accepted the run are party to its outputs."""
         seats = self._hub.runs.table.seats(record.run)
         parties = frozenset(seat.host for seat in seats if thing == "run" or seat.answer == "accepted")
@@ -403,24 +463,26 @@ class Service:
         Raises:
             IdentityError: the certificate is not valid in this federation.
         """
-        self._visitors.count(context)
+        self._connections.count(context)
         pems = list(context.auth_context().get("x509_pem_cert", ()))
         if len(pems) != 1:
             raise IdentityError("no client certificate; join the federation first")
 
-        certificate = self._certificate_cache.get(pems[0])
+        # The cache saves verifying the signature. Revocation and expiry are checked at every call.
+        (pem,) = pems
+        certificate = self._certificate_cache.get(pem)
         if certificate is None:
-            certificate = self._hub.verified(pems[0])
-            if len(self._certificate_cache) > 10_000:
+            certificate = self._hub.verified(pem)
+            if len(self._certificate_cache) > _MAX_CACHED_CERTIFICATES:
                 self._certificate_cache.clear()
-            self._certificate_cache[pems[0]] = certificate
+            self._certificate_cache[pem] = certificate
         elif certificate.identity.kind != "invited" and not self._hub.members.is_valid(certificate.serial):
-            return self._hub.verified(pems[0])  # raises if the certificate was revoked
+            return self._hub.verified(pem)  # raises if the certificate was revoked
 
         certificate.require_valid(self._hub.clock())
         return certificate
 
-    def _reader(self, caller: Certificate, context: Context) -> Actor:
+    def _find_actor(self, caller: Certificate, context: Context) -> Actor:
         """Return the member or single sign-on user on whose behalf an operator's console acts, or else the caller.
 
         Raises:
@@ -445,16 +507,17 @@ class Service:
     @contextlib.asynccontextmanager
     async def _reading(self, context: Context) -> AsyncIterator[tuple[Certificate, Actor]]:
         """Yield the caller of a streaming RPC and the member it reads for. Abort if either certificate becomes invalid."""
-        caller = await self._caller(context)
+        caller = await self._authenticate_or_abort(context)
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(self._aborting(caller, context))
             await stack.enter_async_context(self._while_valid(caller))
-            who = self._reader(caller, context)
+            who = self._find_actor(caller, context)
             if who is not caller:
                 await stack.enter_async_context(self._while_valid(who))
             yield caller, who
 
-    async def _caller(self, context: Context) -> Certificate:
+    async def _authenticate_or_abort(self, context: Context) -> Certificate:
+        """Authenticate the caller of a streaming RPC, or abort the RPC."""
         try:
             return self._authenticate(context)
         except IdentityError as error:
@@ -483,51 +546,32 @@ class Service:
         Raises:
             IdentityError: the certificate is no longer valid.
         """
-        task = asyncio.current_task()
-        closed = ""
-        assert task is not None
-
-        def close(reason: str) -> None:
-            nonlocal closed
-            closed = reason
-            task.cancel()
-
-        with self._hub.streaming(who, close):
+        interrupter = _Interrupter()
+        with self._hub.streaming(who, interrupter.close):
             try:
                 yield
             except asyncio.CancelledError:
-                if not closed:
+                if not interrupter.reason:
                     raise  # the caller disconnected
-                raise IdentityError(closed) from None
+                raise IdentityError(interrupter.reason) from None
 
     def _record_refusal(self, who: Certificate | None, context: Context, error: HansaError) -> None:
-        peer = who.identity.name if who is not None else None
-        self._hub.metrics.refusals.add(type(error).__name__)
-        log = self._hub.log.warning if not isinstance(error, ConfigError) else self._hub.log.info
-        log(
-            "refused",
-            peer=peer,
-            address=self._visitors.address_of(context),
-            kind=type(error).__name__,
-            reason=str(error),
-        )
+        """Count and log a rejected request, and audit it if access was denied."""
+        peer = None if who is None else who.identity.name
+        address = self._connections.address_of(context)
+        kind = type(error).__name__
+        self._hub.metrics.refusals.add(kind)
+
+        log = self._hub.log.info if isinstance(error, ConfigError) else self._hub.log.warning
+        log("refused", peer=peer, address=address, kind=kind, reason=str(error))
         if not isinstance(error, NotAuthorized | IdentityError):
             return
 
         # Every denial is answered, but audit writes are rate-limited so that they cannot stall other callers.
-        suppressed = self._audited_denials.take(peer or self._visitors.address_of(context))
-        if suppressed is not None:
-            extra_fields = {"left_out": suppressed} if suppressed else {}
-            self._hub.audit.append(
-                "refused",
-                peer=peer or "",
-                address=self._visitors.address_of(context),
-                reason=str(error),
-                **extra_fields,
-            )
-
-
-_INTERNAL_ERROR: Final = "internal error in the hub; its log has the traceback"
+        n_suppressed = self._audited_denials.take(peer or address)
+        if n_suppressed is not None:
+            extra_fields = {"left_out": n_suppressed} if n_suppressed else {}
+            self._hub.audit.append("refused", peer=peer or "", address=address, reason=str(error), **extra_fields)
 
 
 @contextlib.contextmanager
@@ -555,10 +599,6 @@ def _name_console(caller: Certificate, who: Actor) -> str | None:
     return None if who is caller else f"{caller.identity.kind} {caller.identity.name}"
 
 
-def _object(thing: str, record: Record) -> Resource:
-    return Resource(thing, record.owner)
-
-
 @contextlib.asynccontextmanager
 async def serving(hub: Hub, address: Address) -> AsyncIterator[Address]:
     """Serve on ``address`` and the tunnel's, for the duration of the context. Yield the address with the bound port.
@@ -570,37 +610,39 @@ async def serving(hub: Hub, address: Address) -> AsyncIterator[Address]:
     files_each = 1 if tunnel.listen is None else FILES_PER_TUNNEL
     max_connections = rpc.reserve_connections(hub.settings.limits.connections, files_each=files_each)
     server = grpc.aio.server(options=rpc.server_options(max_connections))
-    visitors = IdleConnections(max_connections)
-    server.add_generic_rpc_handlers((Service(hub, visitors).handlers(),))
+    connections = IdleConnections(max_connections)
+    server.add_generic_rpc_handlers((Service(hub, connections).handlers(),))
 
-    try:
-        port = server.add_secure_port(str(address), rpc.server_credentials(lambda: hub.credentials))
-    except RuntimeError:
-        port = 0
-
-    if port == 0:
-        reason = os.strerror(errno.EADDRINUSE)
-        try:
-            await asyncio.to_thread(require_free, address)
-        except ConfigError as error:
-            reason = str(error)
-
-        raise ConfigError(
-            f"the hub cannot listen on {address}: {reason}; stop the process that uses it, or choose another "
-            "local address"
-        )
-
+    port = await _bind(server, address, hub)
     await server.start()
-    watcher = asyncio.ensure_future(visitors.watch(port))
+    watcher = asyncio.ensure_future(connections.watch(port))
     hub.address = Address(address.host, port)
 
     async with contextlib.AsyncExitStack() as stack:  # tunnels close last, so that they carry the goodbyes
         try:
             await stack.enter_async_context(
-                serve_tunnel(tunnel, hub.address, visitors.origins, max_connections, hub.log)
+                serve_tunnel(tunnel, hub.address, connections.origins, max_connections, hub.log)
             )
             yield hub.address
         finally:
             watcher.cancel()
             await hub.drain()
             await server.stop(1.0)
+
+
+async def _bind(server: grpc.aio.Server, address: Address, hub: Hub) -> int:
+    """Bind the server's address, and return its port."""
+    with contextlib.suppress(RuntimeError):
+        port = server.add_secure_port(str(address), rpc.server_credentials(lambda: hub.credentials))
+        if port != 0:
+            return port
+
+    # gRPC does not say why it failed, so bind the address again to find out.
+    reason = os.strerror(errno.EADDRINUSE)
+    try:
+        await asyncio.to_thread(require_free, address)
+    except ConfigError as error:
+        reason = str(error)
+    raise ConfigError(
+        f"the hub cannot listen on {address}: {reason}; stop the process that uses it, or choose another local address"
+    )

@@ -40,6 +40,7 @@ class AbsentParties:
     offline: set[str] = field(default_factory=set)
     # By remote party, the last round that each local party sent it.
     _last_rounds: dict[str, dict[str, int]] = field(default_factory=dict)
+    # By local peer, the latest round in which it has sent anything.
     _peer_rounds: dict[str, int] = field(default_factory=dict)
     # By sender and offline receiver, the sequence numbers of a round that began while it was offline.
     _queued: dict[tuple[str, str], list[int]] = field(default_factory=dict)
@@ -58,7 +59,11 @@ class AbsentParties:
         """Replace the set of offline parties; ``current`` as in :meth:`excuse`."""
         added = sorted(set(parties) - self.offline - self.gone)
         self.offline = set(parties)
-        self._queued = {key: numbers for key, numbers in self._queued.items() if key[1] in self.offline}
+        self._queued = {
+            (sender, receiver): numbers
+            for (sender, receiver), numbers in self._queued.items()
+            if receiver in self.offline
+        }
 
         for party in added:
             for sender, round in self._find_rounds(party, current).items():
@@ -66,6 +71,7 @@ class AbsentParties:
                     self.deliver(party, sender, make_withdrawal(round, OFFLINE))
 
     def _find_rounds(self, party: str, current: Mapping[str, int]) -> dict[str, int]:
+        """Return the round in which each local party may be waiting for a remote one. Later sources are more exact."""
         return {**current, **self._last_rounds.get(party, {}), **self._peer_rounds}
 
     def replace_backlog(self, sender: str, receiver: str, round: int, number: int) -> list[int]:
@@ -74,8 +80,9 @@ class AbsentParties:
         These belong to a round that began and ended while the party was offline. On its return it would otherwise
         train for every round that it missed. Call this before :meth:`note_sent`.
         """
-        key = sender, receiver
-        if self._last_rounds.get(receiver, {}).get(sender, round) < round:
+        key = (sender, receiver)
+        last_round = self._last_rounds.get(receiver, {}).get(sender)
+        if last_round is not None and last_round < round:
             obsolete = self._queued.get(key, [])
             self._queued[key] = [number]
             return obsolete
@@ -89,10 +96,13 @@ class AbsentParties:
         """Record a local party's message, and answer it with a withdrawal if the receiver is absent."""
         self._last_rounds.setdefault(receiver, {})[sender] = round
         absent: Collection[str] = [receiver]
+
+        # A peer also waits for parties to which it sends nothing, so its first message of a round withdraws them all.
         if sender in self.peers:
             if round <= self._peer_rounds.get(sender, -1):
                 return
-            self._peer_rounds[sender], absent = round, sorted(self.gone | self.offline)
+            self._peer_rounds[sender] = round
+            absent = sorted(self.gone | self.offline)
 
         for party in absent:
             if party in self.gone:

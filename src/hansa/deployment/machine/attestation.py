@@ -99,6 +99,7 @@ class RequiredEvidence:
         if unexpected:
             raise ConfigError(f"platform {self.platform!r} does not support {' or '.join(unexpected)}")
 
+        # The policies validate their values when they are built.
         self._build_policy()
         if self.gpu is not None:
             GpuPolicy(_parse_indices(self.gpu))
@@ -137,9 +138,8 @@ class RequiredEvidence:
         if self.gpu is not None:
             if not evidence.gpu:
                 raise TrustError("the evidence has no GPU report, but the policy requires one")
-            verify_gpu(
-                evidence.gpu, evidence.gpu_certificates, GpuPolicy(_parse_indices(self.gpu)), gpu_nonce(data), at
-            )
+            gpu_policy = GpuPolicy(_parse_indices(self.gpu))
+            verify_gpu(evidence.gpu, evidence.gpu_certificates, gpu_policy, gpu_nonce(data), at)
 
     def _build_policy(self) -> SnpPolicy | TdxPolicy | SgxPolicy | NitroPolicy | bytes:
         """Build the platform's policy object, or return the public key of a test issuer."""
@@ -158,7 +158,8 @@ class RequiredEvidence:
             return SgxPolicy(measurements, statuses)
 
         if self.platform == "test-issuer":
-            if not re.fullmatch(r"[0-9a-f]{64}", issuer := self.issuer or ""):
+            issuer = self.issuer or ""
+            if not re.fullmatch(r"[0-9a-f]{64}", issuer):
                 raise ConfigError(f"issuer must be 64 hexadecimal digits, got {issuer[:80]!a}")
             return bytes.fromhex(issuer)
 

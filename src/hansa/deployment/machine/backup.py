@@ -148,23 +148,17 @@ def take(home: Path, file: Path, now: float) -> BackupResult:
 
 def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
     """Return the source path of each archive member, first copying any file that may change into ``staged``."""
-    sources: dict[str, Path] = {}
-    bodies: dict[str, int] = {}
-    store = load_hub(home / "hub.toml").store if kind == "hub" and (home / "hub.toml").exists() else Store()
-    url = store.url
-    if kind in DATABASES and (url or (home / DATABASES[kind]).exists()):
-        # The database is copied first, because the files on which it relies must be newer.
-        sources[DATABASES[kind]] = staged / DATABASES[kind]
-        if url:
-            _snapshot_postgresql(url, sources[DATABASES[kind]])
-        else:
-            snapshot(home / DATABASES[kind], sources[DATABASES[kind]])
+    store = Store()
+    if kind == "hub" and (home / "hub.toml").exists():
+        store = load_hub(home / "hub.toml").store
 
-        bodies = list_referenced_blobs(sources[DATABASES[kind]])
-        if store.object_store_url:
-            keys = Credentials.load(home, 0.0, even_expired=True).sealing
-            copies = open_replicas(store.object_store_url, epoch_of(sources[DATABASES[kind]]), keys)
-            Spool(home / "spool", copies=copies).fetch(bodies)
+    # The database is copied first, because the files on which it relies must be newer.
+    sources: dict[str, Path] = {}
+    blob_sizes: dict[str, int] = {}
+    database = DATABASES.get(kind)
+    if database is not None and (store.url or (home / database).exists()):
+        sources[database] = staged / database
+        blob_sizes = _stage_database(home, store, sources[database])
 
     # Copy the cosigned and signed heads before the log, so that the copied log covers them even if it grows.
     for name in sorted(_list_files(home, kind), key=lambda name: (not name.startswith(COSIGNED), name)):
@@ -173,12 +167,32 @@ def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
         sources[name] = staged / name.replace("/", "~")
         _copy(home / name, sources[name], whole_lines=name == LOG_FILE, locked=name == HEAD_FILE)
 
-    for blob, size in bodies.items():
-        path = sources[f"spool/{blob}"] = home / "spool" / blob
+    # Results are read in place; `_write` fails if one changes meanwhile.
+    for blob, size in blob_sizes.items():
+        path = home / "spool" / blob
         if not path.is_file() or path.stat().st_size != size:
             raise StoreError(f"run result {path} is missing or truncated; the home is damaged")
+        sources[f"spool/{blob}"] = path
 
     return sources
+
+
+def _stage_database(home: Path, store: Store, target: Path) -> dict[str, int]:
+    """Write a snapshot of the database to ``target``, and return the size of each spool file that it refers to.
+
+    Files that only the object store has are downloaded to the spool.
+    """
+    if store.url:
+        _snapshot_postgresql(store.url, target)
+    else:
+        snapshot(home / target.name, target)
+
+    blob_sizes = list_referenced_blobs(target)
+    if store.object_store_url:
+        keys = Credentials.load(home, 0.0, even_expired=True).sealing
+        replicas = open_replicas(store.object_store_url, epoch_of(target), keys)
+        Spool(home / "spool", copies=replicas).fetch(blob_sizes)
+    return blob_sizes
 
 
 def _snapshot_postgresql(url: str, target: Path) -> None:
@@ -209,16 +223,20 @@ def _copy(source: Path, target: Path, whole_lines: bool, locked: bool) -> None:
 
         shutil.copyfileobj(reader, writer, _CHUNK_BYTES)
         if whole_lines:
-            size = writer.tell()
-            while size:
-                begin = max(0, size - _CHUNK_BYTES)
-                writer.seek(begin)
-                end = writer.read(size - begin).rfind(b"\n")
-                size = begin + end + 1 if end >= 0 else begin
-                if end >= 0:
-                    break
+            writer.truncate(_find_end_of_last_line(writer))
 
-            writer.truncate(size)
+
+def _find_end_of_last_line(file: BinaryIO) -> int:
+    """Return the offset after the last line feed before the file's position, or 0 if there is none."""
+    end = file.tell()
+    while end > 0:
+        start = max(0, end - _CHUNK_BYTES)
+        file.seek(start)
+        index = file.read(end - start).rfind(b"\n")
+        if index >= 0:
+            return start + index + 1
+        end = start
+    return 0
 
 
 def _size_and_digest(path: Path) -> tuple[int, str]:

@@ -30,7 +30,9 @@ class GpuSelection:
     warning: str = ""
 
     def __str__(self) -> str:
-        return _ALL if self.visible is None else self.visible or "none"
+        if self.visible is None:
+            return _ALL
+        return self.visible or "none"
 
     @property
     def environment(self) -> dict[str, str]:
@@ -40,10 +42,17 @@ class GpuSelection:
 
 def check_gpus(gpus: Sequence[int | str]) -> list[str]:
     """Return the errors of a ``[limits] gpus`` setting."""
-    valid = all(gpu >= 0 if isinstance(gpu, int) else gpu.startswith(("GPU-", "MIG-")) for gpu in gpus)
-    if list(gpus) == [_ALL] or (valid and len(set(gpus)) == len(gpus)):
+    if list(gpus) == [_ALL]:
         return []
-    return [f'gpus must be distinct, non-negative device indices, GPU-... or MIG-... UUIDs, or ["all"], not {[*gpus]}']
+    if len(set(gpus)) == len(gpus) and all(map(_is_device, gpus)):
+        return []
+    return [
+        f'gpus must be distinct, non-negative device indices, GPU-... or MIG-... UUIDs, or ["all"], not {list(gpus)}'
+    ]
+
+
+def _is_device(gpu: int | str) -> bool:
+    return gpu >= 0 if isinstance(gpu, int) else gpu.startswith(("GPU-", "MIG-"))
 
 
 def select_gpus(gpus: Sequence[int | str]) -> GpuSelection:
@@ -55,9 +64,14 @@ def select_gpus(gpus: Sequence[int | str]) -> GpuSelection:
     inherited = os.environ.get(_VARIABLE)
     allocation = [name.strip() for name in (inherited or "").split(",") if name.strip()]
     if not gpus:
-        hidden = bool(allocation) or (inherited is None and has_nvidia_driver())
-        warning = "[limits] gpus is empty and hides this machine's GPUs, so device 'auto' uses the CPU and 'cuda' fails"
-        return GpuSelection("", f'{warning}; set gpus = ["all"] in node.toml' if hidden else "")
+        hides_gpus = bool(allocation) or (inherited is None and has_nvidia_driver())
+        if not hides_gpus:
+            return GpuSelection("")
+        warning = (
+            "[limits] gpus is empty and hides this machine's GPUs, so device 'auto' uses the CPU and 'cuda' fails; "
+            'set gpus = ["all"] in node.toml'
+        )
+        return GpuSelection("", warning)
 
     if list(gpus) == [_ALL]:
         return GpuSelection(inherited)
@@ -92,8 +106,9 @@ def list_installed_gpus() -> list[str]:
 
 def find_missing_gpus(selection: GpuSelection, installed: Sequence[str]) -> list[str]:
     """Return the selected indices and UUID prefixes that match no line of :func:`list_installed_gpus`."""
-    return [
-        name
-        for name in filter(None, (selection.visible or "").split(","))
-        if not any(line.startswith(f"GPU {name}:") or f"UUID: {name}" in line for line in installed)
-    ]
+
+    def is_installed(name: str) -> bool:
+        return any(line.startswith(f"GPU {name}:") or f"UUID: {name}" in line for line in installed)
+
+    names = (selection.visible or "").split(",")
+    return [name for name in names if name and not is_installed(name)]

@@ -24,6 +24,7 @@ from hansa.errors import ConfigError, HansaError
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between two checks of the file."""
+_MAX_SETTLE_POLLS: Final = 8
 RELOADED: Final = ("data", "policy", "programs", "bundles")
 """The tables that take effect without a restart."""
 
@@ -60,10 +61,13 @@ class SettingsReloader(Generic[S]):
         self.settings: S = settings
         self._path = path
         self._log = log
-        self._seen = self._applied = self._stat()
+        self._seen = self._stat()  # the file at the last poll
+        self._applied = self._seen  # the file when it was last read
+
+        # Changes are measured against the file as it was at the start, without the command line's overrides.
         self._at_start: S = settings
         with contextlib.suppress(HansaError):
-            self._at_start = self._read()[0]  # without the command line's overrides
+            self._at_start, _ = self._read()
 
     async def watch(self, apply: Callable[[Reload[S]], None]) -> None:
         """Call ``apply`` after each valid change, until cancelled."""
@@ -75,7 +79,7 @@ class SettingsReloader(Generic[S]):
 
     async def settle(self) -> None:
         """Wait until a change that has just been saved is in force, unless the file keeps changing."""
-        for _ in range(8):
+        for _ in range(_MAX_SETTLE_POLLS):
             if self._stat() == self._applied:
                 return
             await asyncio.sleep(POLL_INTERVAL)
@@ -84,7 +88,8 @@ class SettingsReloader(Generic[S]):
         """Check the file once, and return the reload if a change has settled and is valid."""
         previous = self._seen
         self._seen = self._stat()
-        if self._seen != previous or self._seen == self._applied:
+        is_still_changing = self._seen != previous
+        if is_still_changing or self._seen == self._applied:
             return None
 
         self._applied = self._seen
@@ -121,13 +126,15 @@ class SettingsReloader(Generic[S]):
                 deferred.append("policy.require_attestation")
                 tables["policy"] = replace(loaded.policy, require_attestation=attestation)
 
-        variables = sorted(set(list_inherited(loaded)) - {*list_inherited(start), *loaded.limits.inherit_env})
-        if variables:
-            deferred.append(f"the SQL sources that read {', '.join(variables)}")
+        # The workers' environment is fixed at the start, so a new SQL source cannot read its connection string yet.
+        new_variables = set(list_inherited(loaded)) - set(list_inherited(start)) - set(loaded.limits.inherit_env)
+        if new_variables:
+            deferred.append(f"the SQL sources that read {', '.join(sorted(new_variables))}")
 
         return replace(self.settings, **tables), deferred
 
     def _read(self) -> tuple[S, str]:
+        """Return the file's settings, and the SHA-256 of its text."""
         try:
             text = read_toml_text(self._path)
         except ConfigError as error:
@@ -138,6 +145,7 @@ class SettingsReloader(Generic[S]):
         return parse(type(self.settings), text, self._path), hashlib.sha256(text.encode()).hexdigest()
 
     def _stat(self) -> tuple[int, ...]:
+        """Return a value that changes whenever the file does."""
         try:
             status = self._path.stat()
         except OSError:

@@ -108,18 +108,26 @@ def _initialize_home(file: Path, home: Path, manifest: Manifest, now: float) -> 
             mark_home(home / "operator")
 
         mark_home(home)
-        left = None
+        summary = None
         if identity.kind in DATABASES:
-            path = home / DATABASES[identity.kind]
-            require_ours(path)
-            upgrade_home(home, now, restoring=True)
-            with contextlib.closing(Database(path)) as database, database.transaction():
-                left = reset_after_restore(database, Spool(home / "spool"), min(manifest.time, now), now)
-            with AuditLog(home / "audit.log", lambda: now, key=credentials.sealing.sign) as audit:
-                audit.restored(taken=manifest.time, software=manifest.software)
+            summary = _reset_machine(home, credentials, manifest, now)
     except HansaError as error:
         raise type(error)(f"{file} cannot be restored: {error}") from None
-    return Restored(manifest, left, credentials.certificate.not_after)
+
+    return Restored(manifest, summary, credentials.certificate.not_after)
+
+
+def _reset_machine(home: Path, credentials: Credentials, manifest: Manifest, now: float) -> RestoreSummary:
+    """Upgrade the database of a hub or a node, end what was in progress, and record the restore in the audit log."""
+    path = home / DATABASES[credentials.identity.kind]
+    require_ours(path)
+    upgrade_home(home, now, restoring=True)
+
+    with contextlib.closing(Database(path)) as database, database.transaction():
+        summary = reset_after_restore(database, Spool(home / "spool"), min(manifest.time, now), now)
+    with AuditLog(home / "audit.log", lambda: now, key=credentials.sealing.sign) as audit:
+        audit.restored(taken=manifest.time, software=manifest.software)
+    return summary
 
 
 def _unpack_all(file: Path, folder: Path) -> Manifest:
@@ -138,6 +146,7 @@ def _unpack_all(file: Path, folder: Path) -> Manifest:
             if extra is not None:
                 _refuse(file, f"member {extra.name[:100]!r} is not in the manifest")
 
+            # A tar file ends with zeros.
             stream.seek(archive.offset)
             while data := stream.read(_CHUNK_BYTES):
                 if data.count(0) != len(data):
@@ -167,22 +176,28 @@ def _read_manifest(file: Path, archive: tarfile.TarFile) -> Manifest:
     if manifest.format < 1 or manifest.kind not in NAMES:
         _refuse(file, f"unknown home kind {manifest.kind[:40]!r} or format {manifest.format}")
 
+    _check_member_names(file, manifest)
+    return manifest
+
+
+def _check_member_names(file: Path, manifest: Manifest) -> None:
+    """Check that a manifest lists each required file, and only names that a home of its kind may have."""
     names = [part.name for part in manifest.files]
     for name in names:
         if not re.fullmatch(NAMES[manifest.kind], name):
             _refuse(file, f"{name[:100]!r} is not allowed in a {manifest.kind} backup")
-
     if len(set(names)) != len(names):
         _refuse(file, "its manifest has a duplicate member")
 
     required = {"identity/authority.pem", "identity/tls.pem", "identity/sealing.pem", "identity/hub.json"}
-    required |= {DATABASES[manifest.kind]} if manifest.kind in DATABASES else set()
-    required |= {"authority/authority.key"} if manifest.kind == "hub" else set()
+    if manifest.kind in DATABASES:
+        required.add(DATABASES[manifest.kind])
+    if manifest.kind == "hub":
+        required.add("authority/authority.key")
+
     missing = sorted(required - set(names))
     if missing:
         _refuse(file, f"{missing[0]} is missing")
-
-    return manifest
 
 
 def _next_member(file: Path, archive: tarfile.TarFile, name: str) -> tarfile.TarInfo:
@@ -227,6 +242,8 @@ def _unpack(file: Path, archive: tarfile.TarFile, member: tarfile.TarInfo, part:
 
 
 class _Versioned(msgspec.Struct, frozen=True):
+    """The one field that the manifest of every release has."""
+
     format: int
 
 

@@ -78,12 +78,9 @@ class Retention:
         self._exists = exists
         self._clock = clock
         home = spool.folder.parent
-        self._folders = [
-            home / STATE_FOLDER,
-            home / LOG_FOLDER,
-            home / SIGNATURE_FOLDER,
-            *([] if folder is None else [folder]),
-        ]
+        self._folders = [home / STATE_FOLDER, home / LOG_FOLDER, home / SIGNATURE_FOLDER]
+        if folder is not None:
+            self._folders.append(folder)
         self._timer: asyncio.TimerHandle | None = None
         self._purges: dict[str, asyncio.Task[None]] = {}  # by run
         self._backup_in_progress = False  # another process is copying the database, so its WAL cannot be scrubbed yet
@@ -109,10 +106,13 @@ class Retention:
             for run, entry in self._db.read("SELECT run, entry FROM removals"):
                 self._finish(run, msgspec.json.decode(entry, type=dict[str, str]))
             self._remove_orphans()
+
             expired = self._due(self._clock() - self._keep, MAX_RUNS_PER_SWEEP) if self._keep else []
             for run, record in expired:
                 self.forget(run, record)
-            wait = RETRY_DELAY if len(expired) == MAX_RUNS_PER_SWEEP or self._backup_in_progress else DAY
+
+            if len(expired) == MAX_RUNS_PER_SWEEP or self._backup_in_progress:
+                wait = RETRY_DELAY
 
         self._schedule_sweep(wait)
 
@@ -158,6 +158,7 @@ class Retention:
         return True
 
     def _record(self, run: str, entry: Mapping[str, str]) -> None:
+        """Record a deletion as complete, once the database's files no longer hold the run's rows either."""
         if not self._db.scrub():
             self._backup_in_progress = True
             return

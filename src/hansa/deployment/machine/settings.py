@@ -55,6 +55,8 @@ LogFormat = Literal["text", "json"]
 
 BINDING_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
 DAY: Final = 86400.0
+_MIN_LIFETIME: Final = 60
+"""The shortest lifetime of a certificate, in seconds."""
 
 Kind = TypeVar("Kind")
 
@@ -230,15 +232,13 @@ class Lifetimes:
             "user_lifetime": self.user_lifetime,
             "invitation": self.invitation,
         }
-        _require(
-            _at_least("ca_lifetime", self.ca_lifetime, 60),
-            *(_at_least(name, seconds, 60) for name, seconds in lifetimes.items()),
-            [
-                f"{name} must not outlive the CA certificate (ca_lifetime), which signs it"
-                for name, seconds in lifetimes.items()
-                if 60 <= self.ca_lifetime < seconds
-            ],
-        )
+        errors = list(_at_least("ca_lifetime", self.ca_lifetime, _MIN_LIFETIME))
+        for name, seconds in lifetimes.items():
+            errors += _at_least(name, seconds, _MIN_LIFETIME)
+        for name, seconds in lifetimes.items():
+            if _MIN_LIFETIME <= self.ca_lifetime < seconds:
+                errors.append(f"{name} must not outlive the CA certificate (ca_lifetime), which signs it")
+        _require(errors)
 
 
 @final
@@ -383,19 +383,26 @@ class HubSettings:
         _require(
             _check_advertised(self.listen, self.address),
             _check_dialable("extra_addresses", self.extra_addresses),
-            ["extra_addresses lists failover hubs, which require a shared [store] url"]
-            if any(isinstance(other, Address) for other in self.extra_addresses) and not self.store.url
-            else [],
+            self._check_failover(),
             _check_console(self.console, self.metrics_listen),
             [f"data.{name}.publish is for nodes; remove it" for name, binding in self.data.items() if binding.publish],
             self._check_tunnel(),
             self.oidc.check_roles(HUB_ROLES),
         )
 
+    def _check_failover(self) -> Iterator[str]:
+        has_other_hubs = any(isinstance(address, Address) for address in self.extra_addresses)
+        if has_other_hubs and not self.store.url:
+            yield "extra_addresses lists failover hubs, which require a shared [store] url"
+
     def _check_tunnel(self) -> Iterator[str]:
-        own = {"address": (self.address,), "extra_addresses": () if self.store.url else self.extra_addresses}
-        for name, addresses in own.items():
-            if self.tunnel.listen is None and any(isinstance(address, TunnelUrl) for address in addresses):
+        if self.tunnel.listen is not None:
+            return
+
+        # With a shared store, the extra addresses may be those of other hubs.
+        local = {"address": (self.address,), "extra_addresses": () if self.store.url else self.extra_addresses}
+        for name, addresses in local.items():
+            if any(isinstance(address, TunnelUrl) for address in addresses):
                 yield (
                     f"{name} has a WebSocket URL, so the ingress needs a port to forward it to; set [tunnel] listen, "
                     "or pass --tunnel 127.0.0.1:7480"
@@ -403,7 +410,8 @@ class HubSettings:
 
     def addresses(self, listens: Address | None = None) -> tuple[str, ...]:
         """Return the advertised addresses of all hubs. ``listens`` is this hub's bound address, if it is running."""
-        return tuple(str(address) for address in (self.address or listens or self.listen, *self.extra_addresses))
+        primary = self.address or listens or self.listen
+        return tuple(str(address) for address in (primary, *self.extra_addresses))
 
 
 def _check_console(console: str, health: Address | None) -> list[str]:
@@ -475,7 +483,9 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
             # Each table's validation errors start with the setting's name, which gives us the line number.
             setting = message.partition(" ")[0]
             line = lines.numbers.get(f"{place}.{setting}" if place else setting) or lines.find(place)
-            errors.append((line, f"{f'line {line}: ' if line else ''}{f'[{place}] ' if place else ''}{message}"))
+            line_prefix = f"line {line}: " if line else ""
+            table_prefix = f"[{place}] " if place else ""
+            errors.append((line, line_prefix + table_prefix + message))
 
     _check_names(table, note)
     value = schema.build(kind, table, "", note)
@@ -483,7 +493,8 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
         value = _resolve(value, path, lines, note)
 
     if errors:
-        raise ConfigError("\n".join(f"{path}: {message}" for _, message in sorted(errors, key=lambda m: m[0])))
+        errors.sort(key=lambda error: error[0])  # by line
+        raise ConfigError("\n".join(f"{path}: {message}" for _, message in errors))
 
     assert isinstance(value, kind)
     return value
@@ -491,44 +502,53 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
 
 def _check_names(table: Mapping[str, Any], note: schema.Note) -> None:
     """Report invalid dataset names, and policy entries that refer to unknown names."""
+    # The table has not been checked against the schema yet. That reports values of a wrong type, so they are skipped.
     data = table.get("data")
-    bound = list(data) if isinstance(data, Mapping) else []
-    for name in bound:
-        if not BINDING_NAME.fullmatch(name):
-            note(
-                f"data.{name}", f"invalid dataset name {name!r}: use at most 63 lower-case letters, digits, '-' and '_'"
-            )
+    if isinstance(data, Mapping):
+        for name in data:
+            if not BINDING_NAME.fullmatch(name):
+                rule = "use at most 63 lower-case letters, digits, '-' and '_'"
+                note(f"data.{name}", f"invalid dataset name {name!r}: {rule}")
 
     policy = table.get("policy")
-    if isinstance(policy, Mapping):
-        _check_policy_names(policy, "policy", note)
-        rules = policy.get("rules")
-        for index, rule in enumerate(rules if isinstance(rules, list) else []):
+    if not isinstance(policy, Mapping):
+        return
+    _check_policy_names(policy, "policy", note)
+
+    rules = policy.get("rules")
+    if isinstance(rules, list):
+        for index, rule in enumerate(rules):
             if isinstance(rule, dict):
-                _check_policy_names(rule, f"policy.rules[{index}]", note)
-                for name in NODE_WIDE & rule.keys():
-                    note(f"policy.rules[{index}]", f"{name} holds across all submitters; move it to [policy]")
-                    del rule[name]  # it is no misspelling
+                _check_rule(rule, f"policy.rules[{index}]", note)
+
+
+def _check_rule(rule: dict[str, Any], place: str, note: schema.Note) -> None:
+    _check_policy_names(rule, place, note)
+    for name in NODE_WIDE & rule.keys():
+        note(place, f"{name} holds across all submitters; move it to [policy]")
+        del rule[name]  # or the schema would also report it, as a misspelling
 
 
 def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note) -> None:
-    valid_names: dict[str, tuple[str, Iterable[str]]] = {
-        "protocols": ("protocol", registry.names("protocols")),
-        "learners": ("learner", registry.names("learners")),
-        "require_stages": ("stage", registry.names("stages")),
-        "forbid_stages": ("stage", registry.names("stages")),
-    }
-    for setting, (what, names) in valid_names.items():
+    """Report the protocols, learners and stages in a policy or a rule that are not registered."""
+    components = {"protocols": "protocol", "learners": "learner", "require_stages": "stage", "forbid_stages": "stage"}
+    for setting, component in components.items():
+        group = f"{component}s"
+        registered = registry.names(group)
         entries = policy.get(setting, policy.get(renames_of(Policy).former(setting)))
-        if isinstance(entries, list):
-            for item in entries:
-                name = item.get("stage") if isinstance(item, Mapping) else item
-                if isinstance(name, str) and name not in names and (name != ANY or what == "stage"):
-                    note(f"{place}.{setting}", f"no {what} is named {name!r}; {registry.suggest(f'{what}s', name)}")
-                elif (
-                    setting == "require_stages" and isinstance(item, Mapping) and isinstance(name, str) and name != ANY
-                ):
-                    _check_bounds(name, item, place, note)
+        if not isinstance(entries, list):
+            continue
+
+        for entry in entries:
+            name = entry.get("stage") if isinstance(entry, Mapping) else entry
+            is_wildcard = name == ANY and component != "stage"
+            if not isinstance(name, str) or is_wildcard:
+                continue
+
+            if name not in registered:
+                note(f"{place}.{setting}", f"no {component} is named {name!r}; {registry.suggest(group, name)}")
+            elif setting == "require_stages" and isinstance(entry, Mapping):
+                _check_bounds(name, entry, place, note)
 
 
 def _check_bounds(stage: str, required: Mapping[str, Any], place: str, note: schema.Note) -> None:
@@ -563,7 +583,11 @@ def _resolve(
     if isinstance(value, HubSettings):
         return replace(value, data=data, policy=replace(value.policy, lines=lines))
 
-    value = replace(value, bundles=value.bundles.resolve_paths(folder))
-    programs = {name: program.resolve_paths(folder) for name, program in value.programs.items()}
-    value = replace(value, ca_file=resolve_ca_file(value.ca_file, folder))
-    return replace(value, data=data, programs=programs, policy=replace(value.policy, lines=lines))
+    return replace(
+        value,
+        data=data,
+        policy=replace(value.policy, lines=lines),
+        bundles=value.bundles.resolve_paths(folder),
+        programs={name: program.resolve_paths(folder) for name, program in value.programs.items()},
+        ca_file=resolve_ca_file(value.ca_file, folder),
+    )

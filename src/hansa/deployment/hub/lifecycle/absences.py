@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from hansa.deployment.hub.lifecycle.causes import explain_shortfall, is_irreplaceable
 from hansa.deployment.hub.run_events import RunEvents
@@ -20,9 +20,17 @@ from hansa.deployment.store.tables.runs import FAILED, LEFT
 from hansa.deployment.wire import events
 from hansa.deployment.wire.packets import Absences
 from hansa.deployment.wire.versions import Peer
+from hansa.deployment.wire.worker_messages import Described
 
 REPORT_OFFLINE_AFTER: Final = 10.0
 """Seconds before a disconnected node is reported in a run's events. Most disconnections are shorter."""
+
+
+class _Absent(NamedTuple):
+    """The parties of a run for which its rounds do not wait."""
+
+    offline: list[str]
+    gone: list[str]
 
 
 @final
@@ -50,17 +58,17 @@ class Absentees:
         self._connected = connected
         self._peers = peers
         self._get_supervisor = get_supervisor
-        self._hosts: dict[str, set[str]] = {}
-        self._announced: dict[str, tuple[list[str], list[str]]] = {}
-        self._timers: dict[str, list[asyncio.TimerHandle]] = {}
-        self._reported: set[str] = set()
-        self._offline: set[str] = set()
+        self._hosts: dict[str, set[str]] = {}  # the nodes of each run
+        self._announced: dict[str, _Absent] = {}  # by run
+        self._timers: dict[str, list[asyncio.TimerHandle]] = {}  # by disconnected node
+        self._reported: set[str] = set()  # the nodes whose disconnection has become an event
+        self._offline: set[str] = set()  # the nodes whose grace period is over
         self.on_offline: Callable[[str], None] = lambda _: None
 
     def begin(self, run: str) -> None:
         """Track a run that has started, or has been recovered after a restart of the hub."""
         self._hosts[run] = {seat.host for seat in self._list_seats(run)} - {HUB}
-        self._announced[run] = [], []
+        self._announced[run] = _Absent(offline=[], gone=[])
         for node in self._hosts[run]:
             if not self._connected(node) and node not in self._timers:
                 self.disconnect(node)
@@ -101,32 +109,37 @@ class Absentees:
     def announce(self, run: str, *, also_to: str = "") -> None:
         """Tell a run's programs who is absent if that has changed, and the node ``also_to`` in any case."""
         record = self._run_events.get(run)
+        plan = record.described
         seats = self._list_seats(run)
+        round = (record.round or 0) + 1
+
+        absent = self._find_absent(plan, seats)
+        changed = absent != self._announced[run]
+        self._announced[run] = absent
+
         supervisor = self._get_supervisor()
         assert supervisor is not None
-        plan = record.described
-        round = (record.round or 0) + 1
+        for party in absent.gone:
+            supervisor.excuse(run, party, round=round)
+        supervisor.set_offline(run, absent.offline, round)
+
+        for node in _find_waiting_nodes(plan, seats):
+            needs_update = changed or node == also_to
+            if needs_update and self._connected(node) and self._peers[node].protocol >= 2:
+                self._run_events.send(node, Absences(run, record.attempt, absent.offline, absent.gone, round))
+
+    def _find_absent(self, plan: Described, seats: list[Seat]) -> _Absent:
         gone = [seat.party for seat in seats if seat.finished in (FAILED, LEFT)]
-        offline = [s.party for s in seats if s.host in self._offline and not s.finished]
+        offline = [seat.party for seat in seats if seat.host in self._offline and not seat.finished]
 
         # Without a quorum among the rest, rounds wait as if nothing were known; none is skipped for lack of parties.
         if any(is_irreplaceable(plan, party) for party in offline) or explain_shortfall(plan, seats, {*gone, *offline}):
             offline = []
-
-        changed = self._announced[run] != (offline, gone)
-        self._announced[run] = (offline, gone)
-        for party in gone:
-            supervisor.excuse(run, party, round=round)
-
-        supervisor.set_offline(run, offline, round)
-        roles = {seat.party: plan.roles[plan.role_of(seat.party)] for seat in seats}
-        for node in {seat.host for seat in seats if roles[seat.party].starts or not roles[seat.party].many} - {HUB}:
-            if (changed or node == also_to) and self._connected(node) and self._peers[node].protocol >= 2:
-                self._run_events.send(node, Absences(run, record.attempt, offline, gone, round))
+        return _Absent(offline, gone)
 
     def get_offline(self, run: str) -> list[str]:
         """Return the parties for which a run's rounds currently do not wait."""
-        return self._announced[run][0]
+        return self._announced[run].offline
 
     def _mark_offline(self, node: str) -> None:
         self._offline.add(node)
@@ -159,3 +172,13 @@ class Absentees:
     def _cancel_timers(self, node: str) -> None:
         for timer in self._timers.pop(node, ()):
             timer.cancel()
+
+
+def _find_waiting_nodes(plan: Described, seats: list[Seat]) -> set[str]:
+    """Return the nodes whose programs wait for other parties: those that run a server, an edge or a peer."""
+    nodes = set()
+    for seat in seats:
+        role = plan.roles[plan.role_of(seat.party)]
+        if seat.host != HUB and (role.starts or not role.many):
+            nodes.add(seat.host)
+    return nodes

@@ -23,7 +23,8 @@ TRANSIENT_ERRORS: Final = ("StoreError", "OversizedMessage")
 def needs_everyone(plan: Described) -> bool:
     """Return whether a plan is vertical: its parties hold different columns, so it tolerates no dropout."""
     terms = plan.summary.terms
-    return sum(role.owns for role in plan.roles.values()) > 1 and terms.quorum == 1 and terms.cohort is None
+    n_data_roles = sum(role.owns for role in plan.roles.values())
+    return n_data_roles > 1 and terms.quorum == 1 and terms.cohort is None
 
 
 def is_irreplaceable(plan: Described, party: str) -> bool:
@@ -32,15 +33,18 @@ def is_irreplaceable(plan: Described, party: str) -> bool:
     That holds for every party of a vertical plan, for the server, and for a role that must not collude with the server,
     such as the second server of ``two_server_sum``. An edge server is subject to its parent's quorum.
     """
+    if needs_everyone(plan):
+        return True
     role = plan.roles[plan.role_of(party)]
-    return needs_everyone(plan) or (not role.many and (role.starts or bool(role.apart)))
+    return not role.many and (role.starts or bool(role.apart))
 
 
 def explain_shortfall(plan: Described, seats: Sequence[Seat], absent: Collection[str]) -> str:
     """Return why no round can reach its quorum without the ``absent`` parties, or "" if one can."""
     terms = plan.summary.terms
     clients = [seat.party for seat in seats if plan.is_one_of_several(seat.party)]
-    n_remaining = sum(party not in absent and (terms.named is None or party in terms.named) for party in clients)
+    eligible = [party for party in clients if terms.named is None or party in terms.named]
+    n_remaining = sum(party not in absent for party in eligible)
     quorum = terms.min_contributions(clients)
     if n_remaining >= quorum:
         return ""
@@ -68,7 +72,8 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
     # Parties that refused come first, because the cause names only the first few.
     missing = sorted(missing, key=lambda seat: (plan.is_one_of_several(seat.party), seat.answer != "refused"))
     reasons = "; ".join(_describe_answer(seat) for seat in missing[:MAX_LISTED])
-    reasons += f"; and {len(missing) - MAX_LISTED} more" if len(missing) > MAX_LISTED else ""
+    if len(missing) > MAX_LISTED:
+        reasons += f"; and {len(missing) - MAX_LISTED} more"
 
     if needs_everyone(plan):
         cause = f"a vertical run needs all its parties: {reasons}"
@@ -79,7 +84,8 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
     else:
         clients = [seat for seat in seats if plan.is_one_of_several(seat.party)]
         n_accepted = sum(seat.answer == "accepted" and seat not in missing for seat in clients)
-        cause = f"{n_accepted} of {len(clients)} parties accepted and {request.least or len(clients)} are required: {reasons}"
+        n_required = request.least or len(clients)
+        cause = f"{n_accepted} of {len(clients)} parties accepted and {n_required} are required: {reasons}"
         remedy = (
             "contact their owners, exclude them by naming the others with --parties, or submit with a lower "
             "--min-parties"
@@ -92,7 +98,8 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
     elif all(seat.answer != "refused" for seat in missing):
         remedy = f"once they are ready, ask them again with: hansa resume {record.run}; or {remedy}"
 
-    return failed("joining", cause, missing[0].party if len(missing) == 1 else "", remedy)
+    responsible = missing[0].party if len(missing) == 1 else ""
+    return failed("joining", cause, responsible, remedy)
 
 
 def _find_rejected_dataset(record: Record, seats: Sequence[Seat], missing: Sequence[Seat]) -> str | None:

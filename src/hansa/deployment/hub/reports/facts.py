@@ -7,7 +7,7 @@ from typing import Any
 from hansa.artifacts.records import MAX_MEMBERS
 from hansa.deployment.hub.run_events import request_of
 from hansa.deployment.store import Record
-from hansa.deployment.wire.api import RunView
+from hansa.deployment.wire.api import RolePlacement, RunView
 from hansa.deployment.wire.timeline import Timeline
 from hansa.deployment.wire.waiting import describe_wait
 
@@ -15,11 +15,11 @@ from hansa.deployment.wire.waiting import describe_wait
 def list_datasets(record: Record) -> dict[str, str]:
     """Return the name of the dataset that the nodes of each data-owning role were asked for."""
     request = request_of(record)
-    return {
-        name: (request.roles[name].data if name in request.roles else "") or request.data
-        for name, role in record.described.roles.items()
-        if role.owns
-    }
+    datasets = {}
+    for name, role in record.described.roles.items():
+        if role.owns:
+            datasets[name] = request.roles.get(name, RolePlacement()).data or request.data
+    return datasets
 
 
 def describe_deployment(record: Record, view: RunView, timeline: Timeline) -> dict[str, Any]:

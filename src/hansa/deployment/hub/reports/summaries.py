@@ -34,21 +34,26 @@ _MAX_BYTES: Final = packets.MAX_PACKET // 2
 
 @dataclass
 class _Tally:
-    """What a run's events up to the number ``after`` amount to."""
+    """What a run's events up to the number ``after`` amount to. ``metrics`` has each one's last, lowest and highest value."""
 
     after: int = 0
     timeline: Timeline = field(default_factory=Timeline)
     metrics: dict[str, tuple[float, float, float]] = field(default_factory=dict)
 
     def add(self, event: Event) -> None:
-        self.after, record = event.number, self.timeline.add(event)
-        for name, value in () if record is None else record.metrics.items():
+        record = self.timeline.add(event)
+        self.after = event.number
+        if record is None:
+            return
+
+        for name, value in record.metrics.items():
+            if len(name) > _MAX_NAME_CHARS:
+                continue
             _, low, high = self.metrics.get(name, (value, math.inf, -math.inf))
             if math.isfinite(value):
                 low = min(low, value)
                 high = max(high, value)
-            if len(name) <= _MAX_NAME_CHARS:
-                self.metrics[name] = value, low, high
+            self.metrics[name] = (value, low, high)
 
 
 @final
@@ -63,6 +68,7 @@ class Summaries:
     def __init__(self, table: RunTable, clock: Callable[[], float]) -> None:
         self._table = table
         self._clock = clock
+        # This returns the same tally for a run every time, or an empty one if the cache has evicted it.
         self._get_tally = lru_cache(_CACHED_RUNS)(lambda _run: _Tally())
 
     async def answer(self, request: SummarizeRuns, may_see: Callable[[Record], bool]) -> RunSummaries:
@@ -95,14 +101,16 @@ class Summaries:
                 tally.add(event)
             await asyncio.sleep(0)
 
+        seconds = None
+        if tally.timeline.began is not None:
+            seconds = tally.timeline.measure_seconds(record.ended or self._clock())
+
         settings = msgspec.json.encode({} if statement is None else statement.settings)
         return RunSummary(
             run=record.run,
             settings=settings if len(settings) <= _MAX_SETTINGS_BYTES else b"{}",
             datasets=tuple(dict.fromkeys(list_datasets(record).values())),
             metrics=dict(tally.metrics),
-            seconds=None
-            if tally.timeline.began is None
-            else tally.timeline.measure_seconds(record.ended or self._clock()),
+            seconds=seconds,
             epsilon=statement.dp[0].epsilon if statement is not None and statement.dp else None,
         )
