@@ -40,7 +40,8 @@ class Alignment(Resumable, frozen=True):
 
     def table(self) -> dict[str, Array]:
         """Return the aligned rows' indices in the party's table, in the shared order."""
-        return {"row": (self.rows if self.positions is None else self.positions).array}
+        indices = self.rows if self.positions is None else self.positions
+        return {"row": indices.array}
 
 
 def fingerprint_ids(ids: Array) -> bytes:
@@ -50,8 +51,9 @@ def fingerprint_ids(ids: Array) -> bytes:
     True
     """
     dtype = ids.dtype
-    if dtype.kind in "TU":
-        dtype = np.dtype(f"<U{max(1, np.strings.str_len(ids).max(initial=1))}")
+    if dtype.kind in "TU":  # strings are hashed at the width of the longest one
+        longest = max(1, np.strings.str_len(ids).max(initial=1))
+        dtype = np.dtype(f"<U{longest}")
 
     hasher = blake2b(f"{dtype.str} {ids.shape}".encode(), digest_size=32, person=b"hansa.ids")
     for start in range(0, len(ids), _CHUNK):
@@ -141,4 +143,5 @@ class Aligned:
 
 def count_train_rows(rows: int, test: float) -> int:
     """Return the number of training rows when the fraction ``test`` is held out: at least one, unless ``rows`` is 0."""
-    return rows - min(round(rows * test), max(rows - 1, 0))
+    max_test_rows = max(rows - 1, 0)
+    return rows - min(round(rows * test), max_test_rows)

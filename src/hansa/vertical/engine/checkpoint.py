@@ -62,8 +62,11 @@ class Resumable(Message, frozen=True, kw_only=True, omit_defaults=True):
 
     def digest(self, party: str) -> bytes:
         """Return the digest of a party's state, which reveals nothing about it without :attr:`blind`."""
+        name = party.encode()
+        state_parts = parts(replace(self, digests=[]))
+
         hasher = blake2b(self.blind, digest_size=32, person=b"hansa.part")
-        for piece in (len(party.encode()).to_bytes(8, "big"), party.encode(), *parts(replace(self, digests=[]))):
+        for piece in (len(name).to_bytes(8, "big"), name, *state_parts):
             hasher.update(piece)
         return hasher.digest()
 
@@ -114,8 +117,10 @@ async def resume_checkpoint(me: Party, kind: type[S], seconds: float) -> S | Non
 
     # A checkpoint from an earlier version has no attempt, and therefore no id.
     by_id = {_checkpoint_id(state): state for state in states if state is not None and state.attempt}
-    common = (await _agree_on_checkpoint(me, SavedStates(0, list(by_id)), seconds)).names
-    return _strip_history(by_id[common[0]]) if common else None
+    agreed = await _agree_on_checkpoint(me, SavedStates(round=0, names=list(by_id)), seconds)
+    if not agreed.names:
+        return None
+    return _strip_history(by_id[agreed.names[0]])
 
 
 async def compute_on_start(me: Party, function: Callable[..., R], *arguments: object) -> R:
@@ -138,9 +143,11 @@ async def save_checkpoint(me: Party, state: S, before: S | None = None) -> S:
         before: the state at the start of this step: the last checkpoint, or the initial state. None if the protocol
             has only one step.
     """
-    state = replace(state, attempt=me.agreement, step=1 if before is None else before.step + 1)
-    if before is not None:
-        state = replace(state, before=replace(_strip_history(before), attempt=before.attempt or me.agreement))
+    if before is None:
+        state = replace(state, attempt=me.agreement, step=1)
+    else:
+        previous = replace(_strip_history(before), attempt=before.attempt or me.agreement)
+        state = replace(state, attempt=me.agreement, step=before.step + 1, before=previous)
     await me.save(state)
     return state
 
@@ -157,14 +164,15 @@ async def finalize_part(me: Party, state: S, seconds: float) -> S:
     if state.digests:
         return state
 
-    name = _checkpoint_id(state)
+    checkpoint_id = _checkpoint_id(state)
     state = replace(_strip_history(state), blind=me.secret("part"))
     digest = state.digest(me.name)
-    digests = (await _agree_on_checkpoint(me, SavedStates(1, [name], [digest]), seconds)).digests
-    if digest not in digests or len(digests) != 1 + len(me.roster["host"]):
+
+    agreed = await _agree_on_checkpoint(me, SavedStates(round=1, names=[checkpoint_id], digests=[digest]), seconds)
+    if digest not in agreed.digests or len(agreed.digests) != 1 + len(me.roster["host"]):
         raise MessageError(f"invalid digest list from the guest: it omits '{me.name}' or has the wrong length")
 
-    state = replace(state, digests=digests)
+    state = replace(state, digests=agreed.digests)
     await me.save(state)
     return state
 
@@ -175,8 +183,11 @@ def _get_previous(state: S) -> S | None:
 
 def _strip_history(state: S) -> S:
     """Return the state without its previous checkpoint, and without the final digests of an earlier attempt."""
-    state = replace(state, blind=b"", digests=[]) if state.digests else state
-    return state if _get_previous(state) is None else replace(state, before=None)
+    if state.digests:
+        state = replace(state, blind=b"", digests=[])
+    if _get_previous(state) is not None:
+        state = replace(state, before=None)
+    return state
 
 
 def _checkpoint_id(state: Resumable) -> bytes:
@@ -187,22 +198,28 @@ def _checkpoint_id(state: Resumable) -> bytes:
 async def _agree_on_checkpoint(me: Party, local: SavedStates, seconds: float) -> SavedStates:
     """Return the guest's reply: its first checkpoint id that every host also has, if any, and all parties' digests."""
     (guest,) = me.roster["guest"]
-    hosts = me.roster["host"]
     if me.name == guest:
-        offers = await expect_from_each(me, SavedStates, hosts, seconds, local.round)
-        for host, reply in offers.items():
-            if len(reply.digests) != len(local.digests):
-                raise MessageError(f"'{host}' sent {len(reply.digests)} digests of its part, not {len(local.digests)}")
-
-        common = [name for name in local.names if all(name in reply.names for reply in offers.values())][:1]
-        digests = [*local.digests, *(digest for host in hosts for digest in offers[host].digests)]
-        reply = SavedStates(local.round, common, digests)
-        await broadcast(me, hosts, reply)
-
-        return reply
+        return await _choose_checkpoint(me, local, seconds)
 
     await me.send(guest, local)
     _, reply = await expect(me, SavedStates, [guest], seconds, local.round, exact=True)
     if not set(reply.names) <= set(local.names):
         raise MessageError(f"'{guest}' resumes from a checkpoint that '{me.name}' has not saved")
+    return reply
+
+
+async def _choose_checkpoint(me: Party, local: SavedStates, seconds: float) -> SavedStates:
+    """At the guest, collect the hosts' checkpoint ids and digests, and broadcast and return the reply."""
+    hosts = me.roster["host"]
+    offers = await expect_from_each(me, SavedStates, hosts, seconds, local.round)
+
+    digests = list(local.digests)
+    for host, offer in offers.items():
+        if len(offer.digests) != len(local.digests):
+            raise MessageError(f"'{host}' sent {len(offer.digests)} digests of its part, not {len(local.digests)}")
+        digests += offer.digests
+
+    common = [name for name in local.names if all(name in offer.names for offer in offers.values())]
+    reply = SavedStates(local.round, names=common[:1], digests=digests)
+    await broadcast(me, hosts, reply)
     return reply

@@ -66,11 +66,13 @@ async def aggregate_scores(me: Party, local_scores: Array, round: int, seconds: 
     hosts = me.roster["host"]
     if me.name != guest:
         keys = await agree_on_mask_keys(me, round, seconds)
-        await me.send(guest, HostScores(round, Tensor(await me.compute(mask_scores, local_scores, keys))))
+        masked = await me.compute(mask_scores, local_scores, keys)
+        await me.send(guest, HostScores(round, Tensor(masked)))
         return None
 
     summands = [_to_fixed_point(local_scores)]
-    for host, message in (await expect_from_each(me, HostScores, hosts, seconds, round)).items():
+    messages = await expect_from_each(me, HostScores, hosts, seconds, round)
+    for host, message in messages.items():
         scores = message.scores.array
         if scores.dtype != np.uint64 or scores.shape != local_scores.shape:
             raise MessageError(
@@ -93,13 +95,16 @@ async def agree_on_mask_keys(me: Party, round: int, seconds: float) -> Sequence[
     secret = me.secret("scores", round)
     await broadcast(me, peers, MaskKey(round, public_key(secret)))
 
+    peer_keys = await expect_from_each(me, MaskKey, peers, seconds, round)
+
     keys = []
-    for peer, message in (await expect_from_each(me, MaskKey, peers, seconds, round)).items():
+    for peer, message in peer_keys.items():
         try:
             key = agreed_key(secret, message.key, me.agreement, f"scores/{round}/{sorted((me.name, peer))}")
         except SealError as error:
             raise MessageError(f"invalid mask key from '{peer}': {error}") from None
-        keys.append((key, me.name > peer))
+        subtracts = me.name > peer  # of each pair, one host adds the mask and the other subtracts it
+        keys.append((key, subtracts))
 
     return keys
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -23,6 +23,16 @@ METRICS: Final[Mapping[Targets, tuple[str, ...]]] = {
     "times": ("c_index",),
 }
 """The metrics for each kind of target."""
+_LIFT_FRACTION: Final = 0.1
+"""Lift is measured in the top decile of the scores."""
+
+
+class _RankingMetrics(NamedTuple):
+    """How well scores rank one class above the others."""
+
+    roc_auc: float
+    ks: float
+    lift: float
 
 
 def compute_metrics(kind: Targets, target: Array, predicted: Array, weights: Array | None = None) -> dict[str, float]:
@@ -40,7 +50,8 @@ def compute_metrics(kind: Targets, target: Array, predicted: Array, weights: Arr
     elif weights is not None:
         measured = _measure_weighted_classes(target, predicted.astype(np.float64), weights / weights.sum())
     else:
-        measured = values(measure({name: registry.find("metrics", name) for name in METRICS[kind]}, target, predicted))
+        metrics = {name: registry.find("metrics", name) for name in METRICS[kind]}
+        measured = values(measure(metrics, target, predicted))
 
     return {f"test_{name}": measured[name] for name in METRICS[kind]}
 
@@ -50,34 +61,60 @@ def measure_errors(target: Array, predicted: Array, weights: Array | None) -> di
     errors = (predicted - target).reshape(len(target), -1)
     shifted = (target - target[0]).reshape(errors.shape)  # a large offset would cancel the digits of the variance
     centered = shifted - np.average(shifted, axis=0, weights=weights)
-    mse, variance, mae = (np.average(v, axis=0, weights=weights) for v in (errors**2, centered**2, np.abs(errors)))
+    mse = np.average(errors**2, axis=0, weights=weights)
+    variance = np.average(centered**2, axis=0, weights=weights)
+    mae = np.average(np.abs(errors), axis=0, weights=weights)
 
-    return {
-        "root_mean_squared_error": float(np.sqrt(mse.mean())),
-        "mean_absolute_error": float(mae.mean()),
-        "r2": float((1 - mse[variance > 0] / variance[variance > 0]).mean()) if variance.any() else float("nan"),
-    }
+    # R^2 is averaged over the outputs that are not constant.
+    r2 = float("nan")
+    if variance.any():
+        varies = variance > 0
+        r2 = float((1 - mse[varies] / variance[varies]).mean())
+
+    return {"root_mean_squared_error": float(np.sqrt(mse.mean())), "mean_absolute_error": float(mae.mean()), "r2": r2}
 
 
 def _measure_weighted_classes(target: Array, predicted: Array, weights: Array) -> dict[str, float]:
     """Return the classification metrics for weights that sum to 1; ranking metrics are macro-averaged."""
-    probs = np.column_stack([1 - predicted, predicted]) if predicted.ndim == 1 else predicted
     labels = target.astype(np.intp)
-    rankings = []
-    for label in (1,) if predicted.ndim == 1 else range(probs.shape[1]):
-        ranks = np.unique(-probs[:, label], return_inverse=True)[1]
-        tp, fp = (
-            np.append(0.0, np.bincount(ranks, weights * rows).cumsum()) for rows in (labels == label, labels != label)
-        )
-        if tp[-1] and fp[-1]:
-            tpr = tp / tp[-1]
-            fpr = fp / fp[-1]
-            rankings.append((np.trapezoid(tpr, fpr), np.abs(tpr - fpr).max(), np.interp(0.1, tp + fp, tpr) / 0.1))
+    if predicted.ndim == 1:  # the probability of class 1
+        probs = np.column_stack([1 - predicted, predicted])
+        ranked_classes = [1]
+    else:
+        probs = predicted
+        ranked_classes = list(range(probs.shape[1]))
 
-    ranking = np.mean(rankings, axis=0).tolist() if rankings else [float("nan")] * 3
+    per_class = [_measure_ranking(probs[:, label], labels == label, weights) for label in ranked_classes]
+    defined = [metrics for metrics in per_class if metrics is not None]
+    if defined:
+        roc_auc, ks, lift = np.mean(defined, axis=0).tolist()
+    else:
+        roc_auc = ks = lift = float("nan")
+
     eps = np.finfo(np.float64).eps
-
-    return dict(zip(("roc_auc", "ks", "lift"), ranking, strict=True)) | {
+    label_probs = np.clip(probs[np.arange(len(labels)), labels], eps, 1 - eps)
+    return {
+        "roc_auc": roc_auc,
+        "ks": ks,
+        "lift": lift,
         "accuracy": float(weights @ (probs.argmax(axis=1) == labels)),
-        "log_loss": float(-weights @ np.log(np.clip(probs[np.arange(len(labels)), labels], eps, 1 - eps))),
+        "log_loss": float(-weights @ np.log(label_probs)),
     }
+
+
+def _measure_ranking(scores: Array, is_positive: Array, weights: Array) -> _RankingMetrics | None:
+    """Return the metrics of a weighted ROC curve; None unless both positives and negatives have weight."""
+    # Rows with equal scores share a rank, and so one point of the curve.
+    _, ranks = np.unique(-scores, return_inverse=True)
+    tp = np.append(0.0, np.bincount(ranks, weights * is_positive).cumsum())
+    fp = np.append(0.0, np.bincount(ranks, weights * ~is_positive).cumsum())
+    if not tp[-1] or not fp[-1]:
+        return None
+
+    tpr = tp / tp[-1]
+    fpr = fp / fp[-1]
+    return _RankingMetrics(
+        roc_auc=float(np.trapezoid(tpr, fpr)),
+        ks=float(np.abs(tpr - fpr).max()),
+        lift=float(np.interp(_LIFT_FRACTION, tp + fp, tpr) / _LIFT_FRACTION),
+    )

@@ -1,9 +1,15 @@
-"""The fitted preprocessor that each party stores in its part of a vertical model."""
+"""The fitted preprocessor that each party stores in its part of a vertical model.
+
+A table becomes features in two steps, and :mod:`hansa.vertical.inference.new_rows` repeats both on new rows:
+
+1. The table reader parses and encodes the columns. The *recipe* holds its options, and a codebook entry per column.
+2. The features are standardized, if the source asks for it, and rounded. :meth:`PartyPreprocessor.finish` does that.
+"""
 
 from __future__ import annotations
 
 import json
-from typing import Any, final
+from typing import Any, NamedTuple, TypedDict, cast, final
 
 import msgspec
 import numpy as np
@@ -13,6 +19,27 @@ from hansa.core.tensor import Array, Tensor
 from hansa.data.dataset import Dataset, moments
 from hansa.data.raw import MAX_OFFSET
 from hansa.data.readers.inference_rows import parse_options
+
+
+class Recipe(TypedDict, total=False):
+    """The entries of a dataset's recipe that are needed to encode new rows.
+
+    Args:
+        reading: the table reader's options as plain data, with the ``codebook``. A matrix has none until it is fitted.
+        detected: the number and date formats that were detected in the training table.
+        scale: the number by which the source divided all features.
+    """
+
+    reading: dict[str, Any]
+    detected: dict[str, Any]
+    scale: float
+
+
+class _Standardization(NamedTuple):
+    """The fields of :class:`PartyPreprocessor` with these names."""
+
+    moments: Tensor | None
+    unrounded: list[int]
 
 
 @final
@@ -47,66 +74,97 @@ class PartyPreprocessor(msgspec.Struct, frozen=True, omit_defaults=True):
         with np.errstate(over="ignore"):
             if self.moments is None:
                 return x if self.float64 else x.astype(np.float32)
+
             mean, std = self.moments.array[:, indices]
-            x = np.where(np.isin(indices, self.unrounded), x, x.astype(np.float32))
-            standardized: Array = ((x - mean) / std).astype(np.float32)
-        return standardized
+            is_unrounded = np.isin(indices, self.unrounded)
+            rounded = np.where(is_unrounded, x, x.astype(np.float32))
+            standardized: Array = ((rounded - mean) / std).astype(np.float32)
+            return standardized
 
 
 def fit_preprocessor(shard: Shard) -> PartyPreprocessor | None:
     """Return the preprocessor of a party's training data; None unless the data is a table or matrix of features."""
     dataset: Dataset | None = shard.dataset
-    if dataset is None or dataset.x.ndim != 2 or (dataset.raw.has_table and not dataset.has_table):
+    if dataset is None or dataset.x.ndim != 2:
+        return None
+    if dataset.raw.has_table and not dataset.has_table:  # the features were replaced after the table was read
         return None
 
-    recipe = {key: value for key, value in dataset.recipe.items() if key in ("reading", "detected", "scale")}
-    options = parse_options(recipe)
-    columns = list[str]()
-    for column in dataset.recipe.get("columns", ()):
-        is_one_hot = column in dataset.mappings and options.categories == "onehot"
-        columns += [column] * (len(dataset.mappings[column]) - options.drop_first if is_one_hot else 1)
-
+    recipe = cast(Recipe, {key: value for key, value in dataset.recipe.items() if key in Recipe.__annotations__})
+    columns = _list_source_columns(dataset, recipe)
     if len(columns) != dataset.x.shape[1]:
         return None
 
-    x = dataset.x
-    fitted = None
-    unrounded = list[int]()
-    if dataset.standardize != "none":
-        x, _ = dataset.raw.restore_offsets(x)
-        mean, std = moments(x)
-        with np.errstate(over="ignore"):
-            is_unrounded = (x != dataset.x).any(axis=0) | (np.abs(mean) > MAX_OFFSET * std)
-        fitted = Tensor(np.stack([mean, std]))
-        unrounded = np.flatnonzero(is_unrounded).tolist()
+    if dataset.standardize == "none":
+        x = dataset.x
+        standardization = _Standardization(moments=None, unrounded=[])
+    else:
+        x, _ = dataset.raw.restore_offsets(dataset.x)
+        standardization = _fit_standardization(x, dataset.x)
 
-    from_arrays = "reading" not in recipe
     source = dataset.raw.source
-    recipe["reading"] = _add_fills(recipe, columns, x)
-
     return PartyPreprocessor(
-        recipe=json.dumps(recipe),
+        recipe=json.dumps({**recipe, "reading": _add_fills(recipe, columns, x)}),
         features=list(dataset.features),
         columns=columns,
         float64=shard.train.x.dtype != np.float32,
-        moments=fitted,
-        unrounded=unrounded,
-        from_arrays=from_arrays,
+        moments=standardization.moments,
+        unrounded=standardization.unrounded,
+        from_arrays="reading" not in recipe,
         threshold=None if source is None else source.options.threshold,
     )
 
 
-def _add_fills(recipe: dict[str, Any], columns: list[str], x: Array) -> dict[str, Any]:
+def _list_source_columns(dataset: Dataset, recipe: Recipe) -> list[str]:
+    """Return the table column of each feature. A one-hot column is listed once for each of its indicators."""
+    options = parse_options(recipe)
+    columns = []
+    for column in dataset.recipe.get("columns", ()):
+        width = 1
+        if column in dataset.mappings and options.categories == "onehot":
+            width = len(dataset.mappings[column])
+            if options.drop_first:
+                width -= 1
+        columns += [column] * width
+
+    return columns
+
+
+def _fit_standardization(x: Array, stored_x: Array) -> _Standardization:
+    """Fit the moments of the features ``x``; ``stored_x`` holds them as the dataset does, before offsets are restored."""
+    mean, std = moments(x)
+
+    # A feature whose mean dwarfs its deviation would lose its digits in float32, so it is standardized unrounded.
+    with np.errstate(over="ignore"):
+        was_restored = (x != stored_x).any(axis=0)
+        has_large_offset = np.abs(mean) > MAX_OFFSET * std
+
+    unrounded = np.flatnonzero(was_restored | has_large_offset).tolist()
+    return _Standardization(moments=Tensor(np.stack([mean, std])), unrounded=unrounded)
+
+
+def _add_fills(recipe: Recipe, columns: list[str], x: Array) -> dict[str, Any]:
     """Return the recipe's options with the training mean of each numeric column, for new rows read with ``missing=mean``."""
     present = ~np.isnan(x)
     means = x.sum(axis=0, dtype=np.float64, where=present) / np.maximum(present.sum(axis=0), 1)
-    reading = recipe.get("reading", {} if present.all() else {"missing": "keep"})
 
-    codes = dict(reading.get("codebook", {}))
-    for column, mean in zip(columns, means.tolist(), strict=True):
-        code = codes.get(column, {})
-        fill = (mean * code.get("deviation", 1.0) + code.get("mean", 0.0)) * recipe.get("scale", 1.0)
-        if not code.get("categories") and code.get("fill") is None and np.isfinite(fill):
-            codes[column] = {**code, "fill": fill}
+    if "reading" in recipe:
+        reading = recipe["reading"]
+    elif present.all():
+        reading = {}
+    else:  # a matrix that was trained with missing values
+        reading = {"missing": "keep"}
 
-    return {**reading, "codebook": codes}
+    codebook = dict(reading.get("codebook", {}))
+    for column, feature_mean in zip(columns, means.tolist(), strict=True):
+        entry = codebook.get(column, {})
+        if entry.get("categories") or entry.get("fill") is not None:
+            continue
+
+        # A fill is in the table's units, so undo the codebook's standardization and then the source's scale.
+        unstandardized = feature_mean * entry.get("deviation", 1.0) + entry.get("mean", 0.0)
+        fill = unstandardized * recipe.get("scale", 1.0)
+        if np.isfinite(fill):
+            codebook[column] = {**entry, "fill": fill}
+
+    return {**reading, "codebook": codebook}

@@ -44,12 +44,16 @@ def randomize_labels(labels: Array, epsilon: float, key: bytes, classes: int = 2
         )
 
     classes = max(int(labels.max()) + 1, classes)
-    draws = np.frombuffer(keystream(subkey(key, "keep"), 8 * len(labels)), "<u8")
-    shifts = np.frombuffer(keystream(subkey(key, "other"), 8 * len(labels)), "<u8") % np.uint64(
-        classes - 1
-    ) + np.uint64(1)
-    odds = (classes - 1) * math.exp(-epsilon)
+
+    # A label that changes moves on by 1 to k - 1 classes, cyclically.
+    shift_draws = np.frombuffer(keystream(subkey(key, "other"), 8 * len(labels)), "<u8")
+    shifts = shift_draws % np.uint64(classes - 1) + np.uint64(1)
+    other_labels = (labels + shifts.astype(np.int64)) % classes
 
     # Round the probability of a change up, in integers: as a float, 1 - p would be off by enough to raise a large epsilon.
-    unchanged = draws < np.uint64(2**64 - max(1, math.ceil(odds / (1 + odds) * 2**64)))
-    return np.where(unchanged, labels, (labels + shifts.astype(np.int64)) % classes)
+    change_odds = (classes - 1) * math.exp(-epsilon)
+    changing_draws = max(1, math.ceil(change_odds / (1 + change_odds) * 2**64))
+    keep_draws = np.frombuffer(keystream(subkey(key, "keep"), 8 * len(labels)), "<u8")
+    is_kept = keep_draws < np.uint64(2**64 - changing_draws)
+
+    return np.where(is_kept, labels, other_labels)

@@ -32,14 +32,15 @@ async def expect(
         QuorumNotReached: the wait timed out or a party failed; the error names the missing parties.
     """
     expiry = me.now() + seconds
+    last_round = round if exact else None
     try:
         while True:
             sender, message = await me.recv(
-                (kind, Withdraw), within=expiry - me.now(), sender=parties, until=round if exact else None
+                (kind, Withdraw), within=expiry - me.now(), sender=parties, until=last_round
             )
-            if not isinstance(message, Numbered) or message.round >= (round or 0):
-                break
-            if isinstance(message, Withdraw) and not message.round:  # its program has failed
+            is_duplicate = isinstance(message, Numbered) and message.round < (round or 0)
+            has_failed = isinstance(message, Withdraw) and message.round == 0  # as :func:`needed` reports it
+            if has_failed or not is_duplicate:
                 break
     except DeadlineExpired:
         raise QuorumNotReached(
@@ -72,7 +73,7 @@ async def expect_from_each(
     Raises:
         QuorumNotReached: the wait timed out or a party failed.
     """
-    messages = dict[str, M]()
+    messages: dict[str, M] = {}
     while missing := set(parties) - set(messages):
         party, message = await expect(me, kind, missing, seconds, round, exact=True)
         messages[party] = message
@@ -86,7 +87,7 @@ def needed(program: Callable[[Party], Coroutine[Any, Any, R]]) -> Callable[[Part
         try:
             return await program(me)
         except Exception as error:
-            await me.send(me.roster["guest"][0], Withdraw(0, type(error).__name__))
+            await me.send(me.roster["guest"][0], Withdraw(round=0, reason=type(error).__name__))
             raise
 
     return withdraw_on_failure

@@ -25,7 +25,10 @@ def normalize_weights(rows: Aligned, *, is_guest: bool) -> Array | None:
     if not weights.any():
         raise DataError(f"all {len(weights)} aligned training rows have the weight 0; check the column in weight=")
 
-    return None if (weights == weights[0]).all() else weights / weights.mean()
+    if (weights == weights[0]).all():
+        return None
+    normalized: Array = weights / weights.mean()
+    return normalized
 
 
 def compute_moments(x: Array, weights: Array | None = None) -> tuple[Array, Array]:

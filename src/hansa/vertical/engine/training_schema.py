@@ -35,7 +35,13 @@ class WeightedBins(msgspec.Struct, frozen=True, omit_defaults=True):
     @classmethod
     def of(cls, bins: Bins, weights: Array) -> WeightedBins:
         """Build the encoding from fitted bins and their weights."""
-        return cls(bins.count, [Tensor(edges) for edges in bins.edges], list(bins.categorical), Tensor(weights), True)
+        return cls(
+            bins=bins.count,
+            edges=[Tensor(edges) for edges in bins.edges],
+            categorical=list(bins.categorical),
+            weights=Tensor(weights),
+            float64=True,
+        )
 
     def part(self, columns: Array) -> WeightedBins:
         """Return the encoding of the features with these indices."""
@@ -52,9 +58,9 @@ class WeightedBins(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def read(self, x: Array) -> Array:
         """Replace each value of ``x`` by the WoE of its bin."""
-        codes = Bins(
-            self.bins, tuple(edges.array for edges in self.edges), tuple(self.categorical), not self.float64
-        ).codes(x)
+        edges = tuple(column_edges.array for column_edges in self.edges)
+        reads_float32 = not self.float64
+        codes = Bins(self.bins, edges, tuple(self.categorical), reads_float32).codes(x)  # shape (features, rows)
         return np.take_along_axis(self.weights.array, codes.astype(np.intp), axis=1).T
 
 
@@ -83,26 +89,33 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
     @classmethod
     def of(cls, me: Party) -> TrainedOn:
         """Return the schema of this run: its hosts, and the party's features or those that an earlier run selected."""
-        selected = get_selection(me)
+        selection = get_selection(me)
+        schema = cls._describe_table(me) if selection is None else selection.read
         return msgspec.structs.replace(
-            cls._table(me) if selected is None else selected.read,
+            schema,
             hosts=list(me.roster["host"]),
             classes=list(me.data.classes),
             preprocessor=fit_preprocessor(me.data),
         )
 
     @classmethod
-    def _table(cls, me: Party) -> TrainedOn:
+    def _describe_table(cls, me: Party) -> TrainedOn:
+        """Return the schema of all features of the party's current table."""
         names = me.data.features
         codes = me.data.codes or ("",) * len(names)
         columns = [f"{len(name)} {name}{code}" for name, code in zip(names, codes, strict=True)]
         digests = [blake2b(column.encode(), digest_size=16).digest() for column in columns]
-        return cls(list(me.roster["host"]), digests, names=list(names), classes=list(me.data.classes))
+        return cls(hosts=list(me.roster["host"]), columns=digests, names=list(names), classes=list(me.data.classes))
 
     def part(self, columns: Array, weighted: WeightedBins | None) -> TrainedOn:
         """Return the schema restricted to the features with these indices."""
-        digests, names = ([values[column] for column in columns.tolist()] for values in (self.columns, self.names))
-        return TrainedOn(self.hosts, digests, weighted, names)
+        indices = columns.tolist()
+        return TrainedOn(
+            hosts=self.hosts,
+            columns=[self.columns[index] for index in indices],
+            weighted=weighted,
+            names=[self.names[index] for index in indices],
+        )
 
     def check_hosts(self, me: Party) -> None:
         """Check that this run has exactly the hosts of the training.
@@ -146,7 +159,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         Raises:
             DataError: a feature is missing or encoded differently.
         """
-        present = TrainedOn._table(me).columns
+        present = TrainedOn._describe_table(me).columns
         if not self.columns:  # non-tabular data, such as images
             return x
         if me.data.dataset is not None and me.data.dataset.raw.error:
@@ -162,8 +175,11 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
                 "and give both tables the same codebook="
             )
 
-        features: Array = x if present == self.columns else x[:, [present.index(column) for column in self.columns]]
-        return features if self.weighted is None else self.weighted.read(features)
+        if present != self.columns:
+            x = x[:, [present.index(column) for column in self.columns]]
+        if self.weighted is not None:
+            x = self.weighted.read(x)
+        return x
 
 
 class SelectedColumns(Resumable, frozen=True):

@@ -17,7 +17,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, Literal, final
+from itertools import pairwise
+from typing import Any, ClassVar, Final, Literal, NamedTuple, final
 
 import numpy as np
 
@@ -36,7 +37,7 @@ from hansa.errors import ConfigError, DataError, MessageError
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.row_weights import compute_moments, normalize_weights
 from hansa.vertical.feature_selection.he_inner_products import EncryptedInnerProducts
-from hansa.vertical.psi import common_rows as opening
+from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 
@@ -150,7 +151,8 @@ class Correlations(Message, frozen=True):
             "party": np.array(self.parties),
             "column": np.array(indices),
             "inflation": self.inflation.array,
-        } | columns
+            **columns,
+        }
 
 
 GUEST: Final = sent_by("host", kinds=(MaskedProducts, HostProducts))
@@ -161,6 +163,20 @@ HOST: Final = (
     | sent_by("guest", kinds=(Inflation,))
 )
 """The messages that a host receives in :func:`run_host`."""
+
+
+class _DecryptedProducts(NamedTuple):
+    """A party's inner products with the later hosts, which are still masked.
+
+    Args:
+        key: the party's serialized public key; empty if it encrypted nothing.
+        products: its products with each later host.
+        n_features: the total number of those hosts' features.
+    """
+
+    key: list[bytes]
+    products: list[Tensor]
+    n_features: int
 
 
 @final
@@ -222,25 +238,27 @@ class JointCorrelation(Protocol):
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> Correlations:
-            correlations = await run_guest(self, me, *await _read_rows(self, me))
+            x, weights = await _read_rows(self, me)
+            correlations = await run_guest(self, me, x, weights)
             await me.send(OBSERVER, Progress(0, {"columns": float(len(correlations.parties))}))
             return correlations
 
         async def host(me: Party) -> Inflation:
-            return await run_host(self, me, *await _read_rows(self, me))
+            x, weights = await _read_rows(self, me)
+            return await run_host(self, me, x, weights)
 
         weights = sent_by("guest", kinds=(RowWeights,)) if self.share_weights else {}
         return {
             "guest": Role(
                 guest,
-                opening.GUEST | GUEST | sent_by("host", kinds=(Withdraw,)),
+                alignment_messages.GUEST | GUEST | sent_by("host", kinds=(Withdraw,)),
                 starts=True,
                 owns_data=True,
                 result=Correlations,
             ),
             "host": Role(
                 needed(host),
-                opening.HOST | HOST | weights,
+                alignment_messages.HOST | HOST | weights,
                 starts=True,
                 multi_party=True,
                 owns_data=True,
@@ -271,7 +289,8 @@ async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Arra
         weights = np.ones(len(rows)) if weights is None else weights
         await broadcast(me, me.roster["host"], RowWeights(Tensor(weights)))
     else:
-        weights = (await expect(me, RowWeights, [guest], protocol.deadline))[1].values.array
+        _, message = await expect(me, RowWeights, [guest], protocol.deadline)
+        weights = message.values.array
         if weights.shape != (len(rows),) or not (np.isfinite(weights).all() and weights.min() >= 0 and weights.any()):
             raise MessageError(f"malformed row weights from '{guest}': expected {len(rows)} non-negative numbers")
 
@@ -282,19 +301,23 @@ async def run_guest(protocol: JointCorrelation, me: Party, x: Array, weights: Ar
     """Assemble the correlation matrix at the guest, whose features of the aligned rows are ``x``."""
     features = _standardize(me, x, weights)
     hosts = me.roster["host"]
-    key, products, _ = await _request_products(protocol, me, features, hosts)
-    parts = {me.name: HostProducts(Tensor(features.T @ features / len(features)), [], products, key)}
+    decrypted = await _request_products(protocol, me, features, hosts)
+
+    local_block = Tensor(features.T @ features / len(features))
+    parts = {me.name: HostProducts(own=local_block, masks=[], opened=decrypted.products, key=decrypted.key)}
     for host in hosts:
         _, parts[host] = await expect(me, HostProducts, [host], protocol.deadline)
 
     matrix = _assemble_matrix(protocol, len(features), list(parts.values()))
     vifs = compute_vif(matrix)
-    ends = np.cumsum([len(part.own.array) for part in parts.values()])
-    for host, host_vifs in zip(hosts, np.split(vifs, ends[:-1])[1:], strict=True):
+
+    widths = [len(part.own.array) for part in parts.values()]
+    _, *vifs_by_host = np.split(vifs, np.cumsum(widths)[:-1])
+    for host, host_vifs in zip(hosts, vifs_by_host, strict=True):
         await me.send(host, Inflation(Tensor(host_vifs)))
 
-    parties = [name for name, part in parts.items() for _ in part.own.array]
-    return Correlations(parties, Tensor(matrix), Tensor(vifs))
+    owners = [name for name, part in parts.items() for _ in part.own.array]
+    return Correlations(owners, Tensor(matrix), Tensor(vifs))
 
 
 async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Array | None = None) -> Inflation:
@@ -304,66 +327,80 @@ async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Arr
     hosts = me.roster["host"]
 
     position = hosts.index(me.name)
-    masks = list[bytes]()
-    n_other = 0
-    for i, other in enumerate([guest, *hosts[:position]]):
-        _, columns = await expect(me, EncryptedColumns, [other], protocol.deadline)
-        n_other += columns.columns
-        masks.append(me.secret("mask", i))
-        if not columns.columns:
-            continue
-
-        encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, len(features), columns.columns)
-        products = await me.compute(
-            encryption.multiply,
-            columns.key,
-            columns.values.array,
-            encryption.encode(features),
-            masks[-1],
-            me.secret("coins", i),
-        )
-        await me.send(other, MaskedProducts(Tensor(products)))
-
-    key, decrypted, n_later = await _request_products(protocol, me, features, hosts[position + 1 :])
+    masks, n_earlier = await _multiply_for_earlier(protocol, me, features, [guest, *hosts[:position]])
+    decrypted = await _request_products(protocol, me, features, hosts[position + 1 :])
 
     # The other parties may pool their features. They cannot read a product with this host's before the next message.
-    if len(features) <= n_other + n_later + features.shape[1]:
+    n_other = n_earlier + decrypted.n_features
+    if len(features) <= n_other + features.shape[1]:
         others = ", ".join(f"'{name}'" for name in (guest, *hosts) if name != me.name)
         raise DataError(
-            f"too few aligned rows: with {n_other + n_later} features at {others} and {len(features)} rows, the "
+            f"too few aligned rows: with {n_other} features at {others} and {len(features)} rows, the "
             f"correlations would reveal the values of '{me.name}'; use fewer features or more rows"
         )
 
-    await me.send(guest, HostProducts(Tensor(features.T @ features / len(features)), masks, decrypted, key))
-    return (await expect(me, Inflation, [guest], protocol.deadline))[1]
+    local_block = Tensor(features.T @ features / len(features))
+    await me.send(guest, HostProducts(own=local_block, masks=masks, opened=decrypted.products, key=decrypted.key))
+    _, inflation = await expect(me, Inflation, [guest], protocol.deadline)
+    return inflation
+
+
+async def _multiply_for_earlier(
+    protocol: JointCorrelation, me: Party, features: Array, parties: Sequence[str]
+) -> tuple[list[bytes], int]:
+    """Send each party its masked products with this host's features; return the mask seeds and their feature count."""
+    masks = []
+    n_features = 0
+    for i, party in enumerate(parties):
+        _, encrypted = await expect(me, EncryptedColumns, [party], protocol.deadline)
+        n_features += encrypted.columns
+        mask = me.secret("mask", i)
+        masks.append(mask)
+        if not encrypted.columns:
+            continue
+
+        encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, len(features), encrypted.columns)
+        products = await me.compute(
+            encryption.multiply,
+            encrypted.key,
+            encrypted.values.array,
+            encryption.encode(features),
+            mask,
+            me.secret("coins", i),
+        )
+        await me.send(party, MaskedProducts(Tensor(products)))
+
+    return masks, n_features
 
 
 async def _request_products(
     protocol: JointCorrelation, me: Party, features: Array, others: Sequence[str]
-) -> tuple[list[bytes], list[Tensor], int]:
-    """Send the encrypted features to ``others``.
-
-    Returns: the public key, their decrypted, masked products, and their total number of features.
-    """
+) -> _DecryptedProducts:
+    """Send the encrypted features to ``others``, and decrypt the products that they return."""
     if not others:
-        return [], [], 0
+        return _DecryptedProducts(key=[], products=[], n_features=0)
 
     if not features.shape[1]:  # a guest with labels only
-        await broadcast(me, others, EncryptedColumns([], 0, Tensor(np.zeros(0, np.uint8))))
-        return [], [Tensor(np.zeros(0, np.uint8)) for _ in others], 0
+        empty = Tensor(np.zeros(0, np.uint8))
+        await broadcast(me, others, EncryptedColumns(key=[], columns=0, values=empty))
+        return _DecryptedProducts(key=[], products=[empty for _ in others], n_features=0)
 
-    encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, *features.shape)
+    rows, columns = features.shape
+    encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, rows, columns)
     secret = me.secret("key")
     key, values = await me.compute(
         encryption.encrypt_features, secret, encryption.encode(features), me.secret("columns")
     )
-    await broadcast(me, others, EncryptedColumns(key, features.shape[1], Tensor(values)))
+    await broadcast(me, others, EncryptedColumns(key, columns, Tensor(values)))
+
     decrypted = []
     for other in others:
         _, products = await expect(me, MaskedProducts, [other], protocol.deadline)
-        decrypted.append(Tensor(await me.compute(encryption.decrypt_masked, secret, products.values.array)))
+        masked = await me.compute(encryption.decrypt_masked, secret, products.values.array)
+        decrypted.append(Tensor(masked))
 
-    return key, decrypted, encryption.count_features(key, sum(part.shape[0] for part in decrypted))
+    n_ciphertexts = sum(part.shape[0] for part in decrypted)
+    return _DecryptedProducts(key, decrypted, encryption.count_features(key, n_ciphertexts))
 
 
 def _assemble_matrix(protocol: JointCorrelation, rows: int, parts: Sequence[HostProducts]) -> Array:
@@ -374,16 +411,23 @@ def _assemble_matrix(protocol: JointCorrelation, rows: int, parts: Sequence[Host
     """
     widths = [len(part.own.array) for part in parts]
     ends = np.cumsum([0, *widths])
+    spans = [slice(start, end) for start, end in pairwise(ends)]  # each party's rows and columns of the matrix
+
     matrix = np.eye(int(ends[-1]))
     for i, part in enumerate(parts):
-        if part.own.array.shape != (widths[i],) * 2 or len(part.masks) != i or len(part.opened) != len(parts) - 1 - i:
+        n_later = len(parts) - 1 - i
+        if part.own.array.shape != (widths[i], widths[i]) or len(part.masks) != i or len(part.opened) != n_later:
             raise MessageError("malformed HostProducts: wrong block shape, or wrong number of masks or products")
-        matrix[ends[i] : ends[i + 1], ends[i] : ends[i + 1]] = part.own.array
+
+        matrix[spans[i], spans[i]] = part.own.array
+        if not widths[i]:
+            continue
+
         encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, rows, widths[i])
-        for j, masked in enumerate(part.opened if widths[i] else (), i + 1):
+        for j, masked in enumerate(part.opened, i + 1):
             block = encryption.unmask(part.key, masked.array, parts[j].masks[i], widths[j])
-            matrix[ends[i] : ends[i + 1], ends[j] : ends[j + 1]] = block
-            matrix[ends[j] : ends[j + 1], ends[i] : ends[i + 1]] = block.T
+            matrix[spans[i], spans[j]] = block
+            matrix[spans[j], spans[i]] = block.T
 
     return matrix
 
@@ -420,5 +464,8 @@ def compute_vif(correlations: Array) -> Array:
     eigenvalues, eigenvectors = np.linalg.eigh(correlations)
     is_null = eigenvalues < _MIN_EIGENVALUE
     vifs: Array = (eigenvectors[:, ~is_null] ** 2 / eigenvalues[~is_null]).sum(axis=1)
-    vifs[(eigenvectors[:, is_null] ** 2).sum(axis=1) > _MIN_EIGENVALUE] = np.inf
+
+    # A feature with a component in the null space is a linear combination of others.
+    is_collinear = (eigenvectors[:, is_null] ** 2).sum(axis=1) > _MIN_EIGENVALUE
+    vifs[is_collinear] = np.inf
     return vifs

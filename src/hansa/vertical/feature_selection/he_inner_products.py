@@ -66,7 +66,7 @@ class EncryptedInnerProducts:
             coins: a secret 32-byte seed that is used for no other encryption.
         """
         key = secret_key(self.scheme, secret, self.level)
-        plaintexts = list[int]()
+        plaintexts: list[int] = []
         for group in self._groups(key.public):
             part = columns[:, group]
             plaintexts += Packing(_SLOT_BITS, part.shape[1]).join(part)
@@ -131,11 +131,12 @@ class EncryptedInnerProducts:
 
         masked = (int.from_bytes(row.tobytes(), "little", signed=True) for row in decrypted)
         masks = self._masks(mask, len(decrypted), width)
+        plaintexts = [number - r for number, r in zip(masked, masks, strict=True)]
 
-        plaintexts = [number - mask for number, mask in zip(masked, masks, strict=True)]
         blocks = []
         for i, group in enumerate(groups):
-            packing = Packing(_SLOT_BITS, len(range(self.columns)[group]))
+            group_size = min(group.stop, self.columns) - group.start
+            packing = Packing(_SLOT_BITS, group_size)
             part = plaintexts[i * others : (i + 1) * others]
             if any(number.bit_length() >= packing.total - 1 for number in part):
                 raise MessageError("inner products out of range for standardized features")
@@ -153,13 +154,16 @@ class EncryptedInnerProducts:
         return [slice(start, start + size) for start in range(0, self.columns, size)]
 
     def _group_size(self, key: PublicKey) -> int:
-        return min((key.plaintext_bits - _STATISTICAL_BITS - 8) // _SLOT_BITS, self.columns)
+        """Return how many features fit into a plaintext, beside the mask's extra bits and a byte for the sign."""
+        available_bits = key.plaintext_bits - _STATISTICAL_BITS - 8
+        return min(available_bits // _SLOT_BITS, self.columns)
 
     def _width(self, key: PublicKey) -> int:
         """Return the bytes of a full group's masked inner products, including the sign."""
         return (self._group_size(key) * _SLOT_BITS + _STATISTICAL_BITS) // 8 + 1
 
     def _masks(self, secret: bytes, count: int, width: int) -> list[int]:
+        """Expand a seed into ``count`` masks, each one byte shorter than ``width``."""
         size = width - 1
         stream = keystream(secret, size * count)
         return [int.from_bytes(stream[offset : offset + size], "little") for offset in range(0, size * count, size)]

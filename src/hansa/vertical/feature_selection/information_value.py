@@ -37,7 +37,7 @@ from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.feature_selection.weight_of_evidence import compute_iv_woe, merge_bins
-from hansa.vertical.psi import common_rows as opening
+from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows, get_party_columns, randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.he_histograms import HistogramCipher
@@ -106,7 +106,8 @@ class AllEvidence(Message, frozen=True):
         """Return each feature's owner, local index and IV."""
         names = [name for name, part in self.parties.items() for _ in part.values.array]
         parts = [part.table() for part in self.parties.values()]
-        return {"party": np.array(names)} | {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+        columns = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+        return {"party": np.array(names), **columns}
 
 
 GUEST: Final = sent_by("host", kinds=(LabelSums,))
@@ -199,20 +200,22 @@ class InformationValue(Protocol):
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> AllEvidence:
-            evidence = await run_guest(self, me, await common_rows(me, self.align, missing=True))
+            rows = await common_rows(me, self.align, missing=True)
+            evidence = await run_guest(self, me, rows)
             columns = sum(len(part.values.array) for part in evidence.parties.values())
             await me.send(OBSERVER, Progress(0, {"columns": float(columns)}))
             return evidence
 
         async def host(me: Party) -> Evidence:
-            return await run_host(self, me, (await common_rows(me, self.align, missing=True)).x)
+            rows = await common_rows(me, self.align, missing=True)
+            return await run_host(self, me, rows.x)
 
-        responses = opening.GUEST | GUEST | sent_by("host", kinds=(Withdraw,))
+        responses = alignment_messages.GUEST | GUEST | sent_by("host", kinds=(Withdraw,))
         return {
             "guest": Role(guest, responses, starts=True, owns_data=True, result=AllEvidence),
             "host": Role(
                 needed(host),
-                opening.HOST | HOST,
+                alignment_messages.HOST | HOST,
                 starts=True,
                 multi_party=True,
                 owns_data=True,
@@ -235,7 +238,8 @@ class InformationValue(Protocol):
         if self.min_bin_share is None:
             values, weights = compute_iv_woe(sums)
         else:
-            min_rows = self.min_bin_share * sums[:1, :, 2].sum()
+            n_rows = sums[:1, :, 2].sum()  # every feature's bins hold all rows
+            min_rows = self.min_bin_share * n_rows
             values, weights = compute_iv_woe(sums, merge_bins(sums, min_rows, categorical), min_rows)
         return Evidence(Tensor(values), Tensor(weights))
 
@@ -258,7 +262,8 @@ async def run_host(protocol: InformationValue, me: Party, x: Array) -> Evidence:
         me.secret("sums"),
     )
     await me.send(guest[0], LabelSums(Tensor(counts), Tensor(sums), Tensor(bins.is_categorical)))
-    return (await expect(me, Evidence, guest, protocol.deadline))[1]
+    _, evidence = await expect(me, Evidence, guest, protocol.deadline)
+    return evidence
 
 
 async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> AllEvidence:
@@ -274,36 +279,41 @@ async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> All
     if not (weights[rows.y == 0].any() and weights[rows.y == 1].any()):
         raise DataError("information value needs a positive sample weight in both classes among the aligned rows")
 
-    classes = quantize(np.stack([rows.y, 1 - rows.y], axis=1) * (weights / weights.mean())[:, None])
+    # SecureBoost's histograms sum two values per row. Here those are the row's weights in class 1 and in class 0.
+    class_weights = quantize(np.stack([rows.y, 1 - rows.y], axis=1) * (weights / weights.mean())[:, None])
+    step = quantization_step(class_weights)
+
     encryption = HistogramCipher(protocol.scheme, protocol.security_level, len(rows), protocol.bins)
     zeros = await me.compute(encryption.encrypt_zeros, secret, me.secret("labels"))
-    key, ciphertexts = await me.compute(
-        encryption.encrypt_gradients, secret, classes, quantization_step(classes), zeros
-    )
+    key, ciphertexts = await me.compute(encryption.encrypt_gradients, secret, class_weights, step, zeros)
     await broadcast(me, hosts, EncryptedLabels(key, Tensor(ciphertexts)))
-    local_sums = build_histograms(bins.codes(rows.x), [np.arange(len(rows))], classes, protocol.bins)[0]
 
+    (local_sums,) = build_histograms(bins.codes(rows.x), [np.arange(len(rows))], class_weights, protocol.bins)
     evidence = {me.name: protocol.evidence(local_sums, bins.is_categorical)}
-    totals = np.append(classes.sum(axis=0), len(rows))[None]
+
+    totals = np.append(class_weights.sum(axis=0), len(rows))[None]
     for host in hosts:
         _, sums = await expect(me, LabelSums, [host], protocol.deadline)
-        counts = sums.counts.array
-        categorical = sums.categorical.array
-        if (
-            counts.dtype != np.int32
-            or counts.ndim != 3
-            or counts.shape[::2] != (1, protocol.bins)
-            or categorical.shape != (counts.shape[1],)
-        ):
-            raise MessageError(
-                f"malformed label histograms from '{host}': expected int32 counts for {protocol.bins} bins per feature"
-            )
-
+        _check_label_sums(sums, host, protocol.bins)
         histograms = await me.compute(
-            encryption.decrypt_histograms, secret, counts, sums.values.array, totals, quantization_step(classes)
+            encryption.decrypt_histograms, secret, sums.counts.array, sums.values.array, totals, step
         )
-        evidence[host] = protocol.evidence(histograms[0], categorical)
+        evidence[host] = protocol.evidence(histograms[0], sums.categorical.array)
         woe = evidence[host].weights if protocol.woe_encode else Tensor(np.zeros((0, 0)))
         await me.send(host, Evidence(evidence[host].values, woe))
 
     return AllEvidence(dict(sorted(evidence.items())))
+
+
+def _check_label_sums(sums: LabelSums, host: str, bins: int) -> None:
+    """Check that a host sent int32 counts of shape (1, features, bins), and one flag per feature."""
+    counts = sums.counts.array
+    if (
+        counts.dtype != np.int32
+        or counts.ndim != 3
+        or counts.shape != (1, counts.shape[1], bins)
+        or sums.categorical.array.shape != (counts.shape[1],)
+    ):
+        raise MessageError(
+            f"malformed label histograms from '{host}': expected int32 counts for {bins} bins per feature"
+        )

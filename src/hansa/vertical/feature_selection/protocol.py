@@ -32,7 +32,7 @@ from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role,
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, MessageError
-from hansa.vertical.engine import checkpoint as resumption
+from hansa.vertical.engine import checkpoint
 from hansa.vertical.engine.checkpoint import resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.training_schema import SelectedColumns, TrainedOn, WeightedBins, check_no_selection
@@ -40,7 +40,7 @@ from hansa.vertical.feature_selection import correlation as joint_correlation
 from hansa.vertical.feature_selection import information_value
 from hansa.vertical.feature_selection.correlation import JointCorrelation, compute_vif
 from hansa.vertical.feature_selection.information_value import Evidence, InformationValue
-from hansa.vertical.psi import common_rows as opening
+from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 
@@ -122,6 +122,7 @@ class FeatureSelection(Protocol):
         if self.max_vif <= 1:
             raise ConfigError(f"FeatureSelection.max_vif must be above 1, not {self.max_vif:g}")
 
+        # Building the two steps validates the settings that they take.
         self.value()
         self.correlation()
 
@@ -161,11 +162,19 @@ class FeatureSelection(Protocol):
             return await _select(self, me)
 
         responses = (
-            opening.GUEST | information_value.GUEST | joint_correlation.GUEST | sent_by("host", kinds=(Withdraw,))
+            alignment_messages.GUEST
+            | information_value.GUEST
+            | joint_correlation.GUEST
+            | sent_by("host", kinds=(Withdraw,))
+            | checkpoint.GUEST
         )
-        requests = opening.HOST | information_value.HOST | joint_correlation.HOST | sent_by("guest", kinds=(Kept,))
-        responses |= resumption.GUEST
-        requests |= resumption.HOST
+        requests = (
+            alignment_messages.HOST
+            | information_value.HOST
+            | joint_correlation.HOST
+            | sent_by("guest", kinds=(Kept,))
+            | checkpoint.HOST
+        )
 
         return {
             "guest": Role(owner, responses, starts=True, owns_data=True, saves=SelectedColumns, result=SelectedColumns),
@@ -189,48 +198,67 @@ async def _select(protocol: FeatureSelection, me: Party) -> SelectedColumns:
         return selected
 
     check_no_selection(me)
-    guest = me.roster["guest"][0]
-    iv_step = protocol.value()
-    vif_step = protocol.correlation()
+    is_guest = me.name == me.roster["guest"][0]
     rows = await common_rows(me, protocol.align, missing=protocol.woe_encode)
-    all_evidence = dict[str, Evidence]()
-    x = rows.x
-    if me.name == guest:
-        all_evidence = (await information_value.run_guest(iv_step, me, rows)).parties
 
-    evidence = all_evidence[guest] if all_evidence else await information_value.run_host(iv_step, me, x)
-    informative = _filter_by_iv(protocol, evidence)
-    weighted = None
-    if protocol.woe_encode:
-        weighted = WeightedBins.of(iv_step.bins_of(me, x), evidence.weights.array).part(informative)
-
-    x = x[:, informative] if weighted is None else weighted.read(x[:, informative])
-    if me.name == guest:
-        correlations = await joint_correlation.run_guest(vif_step, me, x)
-        parts = [all_evidence[name] for name in dict.fromkeys(correlations.parties)]
-        values = np.concatenate([part.values.array[_filter_by_iv(protocol, part)] for part in parts])
-        global_mask = _eliminate_by_vif(protocol, correlations, values)
-        parties = np.array(correlations.parties)
-        for host in me.roster["host"]:
-            await me.send(host, Kept(Tensor(global_mask[parties == host])))
-
-        mask = global_mask[parties == me.name]
-        await me.send(OBSERVER, Progress(0, {"columns": float(global_mask.sum())}))
+    # Step 1: keep the features with enough information value.
+    iv_step = protocol.value()
+    if is_guest:
+        all_evidence = await information_value.run_guest(iv_step, me, rows)
+        evidence = all_evidence.parties[me.name]
     else:
-        await joint_correlation.run_host(vif_step, me, x)
-        mask = (await expect(me, Kept, [guest], protocol.deadline))[1].columns.array
-        if mask.dtype != np.bool_ or mask.shape != informative.shape:
-            raise MessageError(
-                f"malformed selection: expected {len(informative)} booleans, got {mask.dtype} {mask.shape}"
-            )
+        evidence = await information_value.run_host(iv_step, me, rows.x)
+    informative = _filter_by_iv(protocol, evidence)
 
-    if weighted is not None:
-        weighted = weighted.part(np.flatnonzero(mask))
+    x = rows.x[:, informative]
+    woe_bins = None
+    if protocol.woe_encode:
+        woe_bins = WeightedBins.of(iv_step.bins_of(me, rows.x), evidence.weights.array).part(informative)
+        x = woe_bins.read(x)
 
+    # Step 2: of those, drop the collinear ones.
+    if is_guest:
+        is_kept = await _eliminate_at_guest(protocol, me, x, all_evidence.parties)
+    else:
+        is_kept = await _eliminate_at_host(protocol, me, x)
+
+    if woe_bins is not None:
+        woe_bins = woe_bins.part(np.flatnonzero(is_kept))
+    indices = informative[is_kept]
     selected = SelectedColumns(
-        TrainedOn.of(me).part(informative[mask], weighted), Tensor(informative[mask]), evidence.values
+        read=TrainedOn.of(me).part(indices, woe_bins), places=Tensor(indices), values=evidence.values
     )
     return await save_checkpoint(me, selected)
+
+
+async def _eliminate_at_guest(
+    protocol: FeatureSelection, me: Party, x: Array, evidence: Mapping[str, Evidence]
+) -> Array:
+    """Decide which of all parties' features to keep, tell each host, and return the mask of the guest's features ``x``."""
+    correlations = await joint_correlation.run_guest(protocol.correlation(), me, x)
+
+    # Put the information values into the order of the correlation matrix.
+    parts = [evidence[name] for name in dict.fromkeys(correlations.parties)]
+    values = np.concatenate([part.values.array[_filter_by_iv(protocol, part)] for part in parts])
+    is_kept = _eliminate_by_vif(protocol, correlations, values)
+
+    owners = np.array(correlations.parties)
+    for host in me.roster["host"]:
+        await me.send(host, Kept(Tensor(is_kept[owners == host])))
+    await me.send(OBSERVER, Progress(0, {"columns": float(is_kept.sum())}))
+    return is_kept[owners == me.name]
+
+
+async def _eliminate_at_host(protocol: FeatureSelection, me: Party, x: Array) -> Array:
+    """Take part in computing the correlations, and return the guest's mask of this host's features ``x``."""
+    await joint_correlation.run_host(protocol.correlation(), me, x)
+
+    _, message = await expect(me, Kept, [me.roster["guest"][0]], protocol.deadline)
+    is_kept = message.columns.array
+    n_features = x.shape[1]
+    if is_kept.dtype != np.bool_ or is_kept.shape != (n_features,):
+        raise MessageError(f"malformed selection: expected {n_features} booleans, got {is_kept.dtype} {is_kept.shape}")
+    return is_kept
 
 
 def _filter_by_iv(protocol: FeatureSelection, evidence: Evidence) -> Array:
@@ -253,5 +281,7 @@ def _eliminate_by_vif(protocol: FeatureSelection, correlations: joint_correlatio
         collinear = (vifs > protocol.max_vif) & ~is_last
         if not collinear.any():
             return selected
+
+        # The last key of lexsort is the primary one.
         order = np.lexsort((values[indices], -np.where(collinear, vifs, 0.0)))
         selected[indices[order[0]]] = False

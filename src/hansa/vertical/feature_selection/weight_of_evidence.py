@@ -42,12 +42,16 @@ def compute_iv_woe(sums: Array, groups: Array | None = None, min_rows: float = 1
         np.add.at(merged, (columns, groups), sums)
         sums = merged
 
+    class_weights = sums[..., :2]
     large_enough = sums[..., 2] >= min_rows
-    p = np.where(large_enough[..., None], (sums[..., :2] + PSEUDOCOUNT) / sums[..., :2].sum(axis=1, keepdims=True), 1.0)
+    fractions = (class_weights + PSEUDOCOUNT) / class_weights.sum(axis=1, keepdims=True)
+    p = np.where(large_enough[..., None], fractions, 1.0)  # equal fractions give a WoE of 0
+
     woe = np.log(p[..., 0] / p[..., 1])
     iv = ((p[..., 0] - p[..., 1]) * woe).sum(axis=1)
-
-    return iv, woe if groups is None else woe[columns, groups]
+    if groups is not None:
+        woe = woe[columns, groups]  # each bin gets its group's WoE
+    return iv, woe
 
 
 def merge_bins(sums: Array, min_rows: float, categorical: Array) -> Array:
@@ -60,15 +64,22 @@ def merge_bins(sums: Array, min_rows: float, categorical: Array) -> Array:
         min_rows: the minimum group size.
         categorical: whether each feature is categorical.
     """
-    leaders = np.tile(np.arange(sums.shape[1]), (len(sums), 1))
-    woe = compute_iv_woe(sums)[1]
-    for column, is_categorical in enumerate(categorical.tolist()):
-        order = np.argsort(woe[column, :-1], kind="stable") if is_categorical else leaders[column, :-1].copy()
-        groups = find_monotonic_groups(sums[column, order], sums[column, :, :2].sum(axis=0), min_rows)
-        firsts = np.unique(groups, return_index=True)[1]
-        leaders[column, order] = order[firsts[groups]]
+    n_features, n_bins, _ = sums.shape
+    first_bins = np.tile(np.arange(n_bins), (n_features, 1))
+    _, woe = compute_iv_woe(sums)
 
-    return leaders
+    for column, is_categorical in enumerate(categorical.tolist()):
+        if is_categorical:
+            order = np.argsort(woe[column, :-1], kind="stable")
+        else:
+            order = np.arange(n_bins - 1)
+
+        class_totals = sums[column, :, :2].sum(axis=0)
+        groups = find_monotonic_groups(sums[column, order], class_totals, min_rows)
+        _, group_starts = np.unique(groups, return_index=True)
+        first_bins[column, order] = order[group_starts[groups]]
+
+    return first_bins
 
 
 def find_monotonic_groups(bins: Array, totals: Array, min_rows: float) -> Array:
@@ -82,33 +93,59 @@ def find_monotonic_groups(bins: Array, totals: Array, min_rows: float) -> Array:
         totals: the class counts of all rows, including missing values.
         min_rows: the minimum group size. If the bins have fewer rows in total, they form one group.
     """
-    count = len(bins)
-    ends = np.concatenate([np.zeros((1, 2)), bins[:, :2].cumsum(axis=0)])
-    rows = np.maximum(ends[None] - ends[:, None], 0.0)  # class counts of the group [i, j)
-    p = (rows + PSEUDOCOUNT) / totals
+    woe, iv = _score_groups(bins, totals, min_rows)
+
+    best_iv = -np.inf
+    best_starts = [0]
+    for signed_woe in (woe, -woe):  # increasing, then decreasing
+        total_iv, starts = _find_increasing_groups(signed_woe, iv)
+        if total_iv > best_iv:
+            best_iv = total_iv
+            best_starts = starts
+
+    starts_group = np.isin(np.arange(len(bins)), best_starts)
+    return starts_group.cumsum() - 1
+
+
+def _score_groups(bins: Array, totals: Array, min_rows: float) -> tuple[Array, Array]:
+    """Return the WoE and the IV of each group [i, j) of adjacent bins, indexed by (i, j). An invalid one has IV -inf."""
+    cumulative = np.concatenate([np.zeros((1, 2)), bins[:, :2].cumsum(axis=0)])
+    class_weights = np.maximum(cumulative[None] - cumulative[:, None], 0.0)
+    p = (class_weights + PSEUDOCOUNT) / totals
     woe = np.log(p[..., 0] / p[..., 1])
-    sizes = np.append(0.0, (bins[:, 2] if bins.shape[1] > 2 else bins.sum(axis=1)).cumsum())
-    iv = np.where(sizes[None] - sizes[:, None] >= min_rows, (p[..., 0] - p[..., 1]) * woe, -np.inf)
-    iv[np.tril_indices(count + 1)] = -np.inf
 
-    best = -np.inf
-    starts = [0]
-    for signed_woe in (woe, -woe):
-        best_iv = iv.copy()
-        backpointer = np.zeros((count + 1, count + 1), np.intp)
-        for start in range(1, count):
-            monotonic = signed_woe[:start, start, None] <= signed_woe[None, start]
-            earlier = np.where(monotonic, best_iv[:start, start, None], -np.inf)
-            backpointer[start] = earlier.argmax(axis=0)
-            best_iv[start] += earlier.max(axis=0)
+    bin_rows = bins[:, 2] if bins.shape[1] > 2 else bins.sum(axis=1)
+    cumulative_rows = np.append(0.0, bin_rows.cumsum())
+    large_enough = cumulative_rows[None] - cumulative_rows[:, None] >= min_rows
 
-        start = int(best_iv[:count, count].argmax())
-        if best_iv[start, count] > best:
-            best = best_iv[start, count]
-            end = count
-            starts = [start]
-            while start:
-                start, end = int(backpointer[start, end]), start
-                starts.append(start)
+    iv = np.where(large_enough, (p[..., 0] - p[..., 1]) * woe, -np.inf)
+    iv[np.tril_indices(len(bins) + 1)] = -np.inf  # j <= i
+    return woe, iv
 
-    return np.isin(np.arange(count), starts).cumsum() - 1
+
+def _find_increasing_groups(woe: Array, iv: Array) -> tuple[float, list[int]]:
+    """Return the largest total IV of a grouping whose WoE never decreases, and the first bin of each of its groups."""
+    n_bins = len(iv) - 1
+
+    # best_iv[i, j] is the largest IV of the first j bins if their last group is [i, j). previous_start[i, j] is where
+    # the group before that one then starts.
+    best_iv = iv.copy()
+    previous_start = np.zeros(iv.shape, np.intp)
+    for start in range(1, n_bins):
+        is_increasing = woe[:start, start, None] <= woe[None, start]
+        earlier_iv = np.where(is_increasing, best_iv[:start, start, None], -np.inf)
+        previous_start[start] = earlier_iv.argmax(axis=0)
+        best_iv[start] += earlier_iv.max(axis=0)
+
+    # Follow the best grouping of all bins back from its last group.
+    end = n_bins
+    start = int(best_iv[:n_bins, end].argmax())
+    total_iv = float(best_iv[start, end])
+    starts = [start]
+    while start > 0:
+        earlier_start = int(previous_start[start, end])
+        end = start
+        start = earlier_start
+        starts.append(start)
+
+    return total_iv, starts

@@ -8,6 +8,7 @@ learning, its embeddings.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, final
@@ -36,7 +37,7 @@ from hansa.core.protocol import (
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import UNCOUNTED, Terms
 from hansa.errors import ConfigError, DataError, MessageError
-from hansa.vertical.engine import masked_scores as joint
+from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.masked_scores import aggregate_scores
@@ -46,7 +47,7 @@ from hansa.vertical.inference.new_labels import Labels, read_labels
 from hansa.vertical.inference.new_rows import NewRows
 from hansa.vertical.linear.glm import inverse_link
 from hansa.vertical.linear.model import RegressionPart
-from hansa.vertical.psi import common_rows as opening
+from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.model import GuestTrees, OwnSplits
@@ -116,13 +117,16 @@ class Predictions(Message, frozen=True):
         order = np.argsort(self.rows.array)
         columns = {"row": self.rows.array[order]}
         if self.ids is not None and len(order):
-            id_parts = np.array(self.ids.array.tobytes().decode().split("\0")[:-1], object).reshape(len(order), -1)
-            columns |= _to_columns("id", id_parts[order, 0] if id_parts.shape[1] == 1 else id_parts[order])
+            strings = self.ids.array.tobytes().decode().split("\0")[:-1]
+            ids = np.array(strings, object).reshape(len(order), -1)[order]
+            if ids.shape[1] == 1:
+                ids = ids[:, 0]
+            columns |= _to_columns("id", ids)
 
         values = self.values.array[order]
         outputs = np.atleast_2d(values.T)
-        binary = len(self.classes) == 2 and len(outputs) == 1
-        names = self.classes[1:] if binary else self.classes
+        is_binary = len(self.classes) == 2 and len(outputs) == 1
+        names = self.classes[1:] if is_binary else self.classes
         if len(names) != len(outputs):  # regression, or unnamed classes
             return columns | _to_columns("prediction", values)
 
@@ -220,12 +224,15 @@ class JointPrediction(Protocol):
         async def host(me: Party) -> None:
             await _run_host(self, me)
 
-        from_hosts = joint.GUEST | sent_by("host", kinds=(ModelPart, SplitSides, Representation, Withdraw))
+        to_guest = (
+            alignment_messages.GUEST
+            | masked_scores.GUEST
+            | sent_by("host", kinds=(ModelPart, SplitSides, Representation, Withdraw))
+        )
+        to_host = alignment_messages.HOST | masked_scores.HOST
         return {
-            "guest": Role(guest, opening.GUEST | from_hosts, starts=True, owns_data=True, result=Predictions),
-            "host": Role(
-                needed(host), opening.HOST | joint.HOST, starts=True, multi_party=True, owns_data=True, peers=True
-            ),
+            "guest": Role(guest, to_guest, starts=True, owns_data=True, result=Predictions),
+            "host": Role(needed(host), to_host, starts=True, multi_party=True, owns_data=True, peers=True),
         }
 
 
@@ -235,9 +242,11 @@ async def _run_host(protocol: JointPrediction, me: Party) -> None:
     if not isinstance(part, OwnSplits | RegressionPart | NetworkPart) or not part.whole:
         raise missing_model_error(me)
 
+    guest = me.roster["guest"][0]
     table = NewRows(me, part.trained_on, accepts_nan=isinstance(part, OwnSplits))
-    x = table.encode((await table.align(protocol.align)).rows)
-    await me.send(me.roster["guest"][0], ModelPart(part.whole))
+    aligned = await table.align(protocol.align)
+    x = table.encode(aligned.rows)
+    await me.send(guest, ModelPart(part.whole))
 
     for number, start in enumerate(range(0, len(x), BATCH), 1):
         batch = x[start : start + BATCH]
@@ -246,7 +255,8 @@ async def _run_host(protocol: JointPrediction, me: Party) -> None:
         elif isinstance(part, NetworkPart):
             await Side(me, part.network).send_embeddings(part, part.standardized(batch), number)
         else:
-            await me.send(me.roster["guest"][0], SplitSides(number, Tensor(np.packbits(part.sides(batch)))))
+            directions = np.packbits(part.sides(batch))
+            await me.send(guest, SplitSides(number, Tensor(directions)))
 
 
 async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
@@ -255,7 +265,7 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
     if not isinstance(part, GuestTrees | RegressionPart | NetworkPart) or not part.whole:
         raise missing_model_error(me)
 
-    trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
+    trained_on = part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
     table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees))
     rows = await table.align(protocol.align)
     x = table.encode(rows.rows)
@@ -269,27 +279,7 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
 
     batch_outputs = []
     for number, start in enumerate(range(0, len(x), BATCH), 1):
-        batch = x[start : start + BATCH]
-        if isinstance(part, RegressionPart):
-            score = await aggregate_scores(me, part.scores(batch), number, protocol.deadline)
-            assert score is not None
-            batch_outputs.append(inverse_link(part.family, score * part.target[1] + part.target[0]))
-            continue
-
-        if isinstance(part, NetworkPart):
-            joined = await Side(me, part.network).join_embeddings(part, part.standardized(batch), number)
-            batch_outputs.append(await me.compute(predict_top, part, joined))
-            continue
-
-        directions = [part.own.sides(batch)]
-        for owner, host in enumerate(trained_on.hosts, 1):
-            _, message = await expect(me, SplitSides, [host], protocol.deadline, number)
-            directions.append(
-                unpack_directions(message.left.array, int((part.owners.array == owner).sum()), len(batch), host)
-            )
-
-        batch_outputs.append(part.predict(directions))
-
+        batch_outputs.append(await _predict_batch(protocol, me, part, x[start : start + BATCH], number))
     outputs = np.concatenate(batch_outputs) if batch_outputs else np.zeros(0)
     metrics = {}
     if labels is not None and not isinstance(part, NetworkPart):
@@ -299,6 +289,33 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
     return collect_predictions(table, rows.rows, outputs, trained_on.classes)
 
 
+async def _predict_batch(
+    protocol: JointPrediction, me: Party, part: GuestTrees | RegressionPart | NetworkPart, batch: Array, number: int
+) -> Array:
+    """Return the predictions for one batch of the guest's rows, with the hosts' messages of that ``number``."""
+    if isinstance(part, RegressionPart):
+        score = await aggregate_scores(me, part.scores(batch), number, protocol.deadline)
+        assert score is not None
+        return predict_from_score(part, score)
+
+    if isinstance(part, NetworkPart):
+        joined = await Side(me, part.network).join_embeddings(part, part.standardized(batch), number)
+        return await me.compute(predict_top, part, joined)
+
+    directions = [part.own.sides(batch)]
+    for owner, host in enumerate(part.own.trained_on.hosts, 1):
+        _, message = await expect(me, SplitSides, [host], protocol.deadline, number)
+        n_splits = int((part.owners.array == owner).sum())
+        directions.append(unpack_directions(message.left.array, n_splits, len(batch), host))
+    return part.predict(directions)
+
+
+def predict_from_score(part: RegressionPart, score: Array) -> Array:
+    """Return a regression's predictions, given the sum of all parties' scores for the standardized target."""
+    center, scale = part.target
+    return inverse_link(part.family, score * scale + center)
+
+
 async def _evaluate(
     protocol: JointPrediction, me: Party, kind: Targets, rows: Aligned, labels: Labels, outputs: Array
 ) -> dict[str, float]:
@@ -306,6 +323,7 @@ async def _evaluate(
     if protocol.label_epsilon is not None and kind != "classes":
         return {}  # randomized response needs classes
 
+    # Randomized response takes aligned rows, so put the labels into the party's own row order first.
     classes = outputs.shape[1] if outputs.ndim == 2 else 2
     y = np.zeros((len(rows.own), *labels.y.shape[1:]), labels.y.dtype)
     y[rows.rows[labels.known]] = labels.y
@@ -321,7 +339,7 @@ def unpack_directions(bits: Array, splits: int, rows: int, host: str) -> Array:
     Raises:
         MessageError: the number of bits is wrong.
     """
-    if bits.dtype != np.uint8 or bits.shape != (-(-splits * rows // 8),):
+    if bits.dtype != np.uint8 or bits.shape != (math.ceil(splits * rows / 8),):
         raise MessageError(f"malformed split directions from '{host}': expected {rows} rows at {splits} splits")
     return np.unpackbits(bits, count=splits * rows).view(np.bool_).reshape(splits, rows)
 

@@ -35,9 +35,9 @@ def read_labels(me: Party, trained_on: TrainedOn, kind: Targets, positions: Arra
     Raises:
         DataError: a label is not a class of the model, or not a number for a model of numbers.
     """
-    examples = me.data.train
-    classes = me.data.classes
     is_numeric = kind != "classes" and has_integer_names(trained_on.classes)
+
+    # ``labelled_rows`` holds the table's rows that have a label, or is None if all have.
     source = get_source(me.data.dataset)
     if source is not None:
         dataset = _read_targets(source, trained_on, is_numeric, me.data.dataset.name)
@@ -46,21 +46,26 @@ def read_labels(me: Party, trained_on: TrainedOn, kind: Targets, positions: Arra
         y = dataset.raw.unround_targets(dataset.y)
         weights = dataset.weights
         classes = dataset.classes
-        kept = dataset.raw.kept
-    elif examples.labelled:
-        y = examples.y
-        weights = examples.weights
-        kept = None
+        labelled_rows = dataset.raw.kept
+    elif me.data.train.labelled:
+        y = me.data.train.y
+        weights = me.data.train.weights
+        classes = me.data.classes
+        labelled_rows = None
     else:
         return None
 
-    known = np.ones(len(positions), bool) if kept is None else np.isin(positions, kept)
-    rows = positions if kept is None else np.searchsorted(kept, positions[known])
+    if labelled_rows is None:
+        known = np.ones(len(positions), bool)
+        rows = positions
+    else:
+        known = np.isin(positions, labelled_rows)
+        rows = np.searchsorted(labelled_rows, positions[known])
     if not len(rows):
         return None
 
     y = y[rows]
-    if classes and is_numeric and has_integer_names(classes):
+    if classes and is_numeric and has_integer_names(classes):  # numbers that were read as classes
         y = np.array([float(name) for name in classes])[y]
     elif classes and trained_on.classes:
         y = _match_classes(y, classes, trained_on.classes, me.name)
@@ -75,8 +80,20 @@ def _read_targets(source: SourceTable, trained_on: TrainedOn, is_numeric: bool, 
     if not options.target:
         return None
 
-    threshold = options.threshold if fitted is None or fitted.threshold is None else fitted.threshold
-    has_classes = not is_numeric and threshold is None and not (options.event or options.exposure)
+    threshold = options.threshold
+    if fitted is not None and fitted.threshold is not None:
+        threshold = fitted.threshold
+
+    # A model of float targets 0 and 1 has no class names.
+    has_named_classes = bool(trained_on.classes) and not is_numeric
+    if threshold is not None:
+        task = "auto"
+    elif has_named_classes and not (options.event or options.exposure):
+        task = "classification"
+    else:
+        task = "regression"
+
+    markers = tuple(options.spelling.missing_markers(options.target))
 
     # Unlike a codebook's order, the names do not depend on which classes this table holds.
     options = replace(
@@ -88,15 +105,11 @@ def _read_targets(source: SourceTable, trained_on: TrainedOn, is_numeric: bool, 
         missing="drop",
         threshold=threshold,
         standardize="none",
-        task="classification" if has_classes else "auto" if threshold is not None else "regression",
+        task=task,
         codebook={},
         split_by="random",
-        spelling=replace(
-            options.spelling, parse_dates=(), na_values=tuple(options.spelling.missing_markers(options.target))
-        ),
+        spelling=replace(options.spelling, parse_dates=(), na_values=markers),
     )
-    if not (trained_on.classes or is_numeric):  # a model of float targets 0 and 1 has no class names
-        options = replace(options, task="auto" if threshold is not None else "regression")
 
     needed = {options.target, options.weight, options.event, options.exposure}
     table = replace(source.table, columns={key: cells for key, cells in source.table.columns.items() if key in needed})
@@ -107,17 +120,21 @@ def _read_targets(source: SourceTable, trained_on: TrainedOn, is_numeric: bool, 
 
 def _match_classes(y: Array, names: Sequence[str], trained: Sequence[str], party: str) -> Array:
     """Return the model's class index for each label. Where one side only numbers its classes, the order decides."""
+    # Match by name: exactly if possible, and otherwise ignoring case.
     indices = {name.casefold(): index for index, name in enumerate(trained)}
     indices |= {name: index for index, name in enumerate(trained)}
-    matched: Array = np.array([indices.get(name, indices.get(name.casefold(), -1)) for name in names])[y]
+    index_by_class = np.array([indices.get(name, indices.get(name.casefold(), -1)) for name in names])
+    matched: Array = index_by_class[y]
     if (matched >= 0).all():
         return matched
 
+    # The table's labels may be the model's class indices.
     if has_integer_names(names) and not has_integer_names(trained):
         numbers: Array = np.array([int(name) for name in names])[y]
         if numbers.min() >= 0 and numbers.max() < len(trained):
             return numbers
 
+    # Or the model knows only indices, and the table names as many classes.
     if has_index_names(trained) and not has_integer_names(names) and len(names) == len(trained):
         return y
 

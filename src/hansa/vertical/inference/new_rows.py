@@ -59,14 +59,16 @@ class NewRows:
         self._me = me
         self._trained_on = trained_on
         self._accepts_nan = accepts_nan or trained_on.weighted is not None
+
+        # Start with the rows that loading kept. If the table is parsed again, only the model's columns can drop a row.
         dataset = me.data.dataset
         self.ids = me.data.train.ids
         source = get_source(dataset)
         all_ids = self.ids if source is None or source.ids is None else source.ids
         self.total = len(all_ids)
         self.positions: Array = np.arange(self.total) if all_ids is self.ids else dataset.raw.kept
-        self._parsed = _parse(dataset, trained_on)
 
+        self._parsed = _parse(dataset, trained_on)
         if self._parsed is None:
             if dataset is not None and dataset.raw.error:
                 raise DataError(dataset.raw.error)
@@ -92,20 +94,13 @@ class NewRows:
             DataError: one of them has an unseen category, or a missing value that the model cannot handle.
         """
         trained_on = self._trained_on
-        fitted = self._trained_on.preprocessor
+        fitted = trained_on.preprocessor
         if self._parsed is None or fitted is None:
             x = trained_on.chosen(self._me, self._me.data.train.x[rows])
         else:
-            distinct, inverse = np.unique(self.positions[rows], return_inverse=True)
-            encoded = self._parsed.encode(distinct, standardized=fitted.moments is not None)
-            if get_source(self._me.data.dataset) is not None:  # a matrix has had its own scale= applied
-                encoded /= json.loads(fitted.recipe).get("scale", 1.0)
-
-            indices = _find_features(fitted, trained_on)
-            columns = {column.name for column in self._parsed.columns}
-            parsed = [index for index, column in enumerate(fitted.columns) if column in columns]
-            x = fitted.finish(encoded[np.ix_(inverse, np.searchsorted(parsed, indices))], indices)
-            x = x if trained_on.weighted is None else trained_on.weighted.read(x)
+            x = self._preprocess(self._parsed, fitted, rows)
+            if trained_on.weighted is not None:
+                x = trained_on.weighted.read(x)
 
         if not self._accepts_nan and x.dtype.kind == "f" and np.isnan(x).any():
             raise DataError(
@@ -114,6 +109,21 @@ class NewRows:
             )
 
         return x
+
+    def _preprocess(self, parsed: ParsedRows, fitted: PartyPreprocessor, rows: Array) -> Array:
+        """Encode and standardize rows of the parsed table as in training, and return the features that the model reads."""
+        # The encoder takes sorted rows; ``row_order`` restores the requested order.
+        sorted_positions, row_order = np.unique(self.positions[rows], return_inverse=True)
+        encoded = parsed.encode(sorted_positions, standardized=fitted.moments is not None)
+        if get_source(self._me.data.dataset) is not None:  # a matrix has had its own scale= applied
+            encoded /= json.loads(fitted.recipe).get("scale", 1.0)
+
+        # ``encoded`` has all features of the parsed columns, of which a feature selection may have kept only some.
+        parsed_columns = {column.name for column in parsed.columns}
+        encoded_features = [index for index, column in enumerate(fitted.columns) if column in parsed_columns]
+        model_features = _find_features(fitted, self._trained_on)
+        feature_order = np.searchsorted(encoded_features, model_features)
+        return fitted.finish(encoded[np.ix_(row_order, feature_order)], model_features)
 
 
 def get_source(dataset: Dataset | None) -> SourceTable | None:
@@ -145,19 +155,24 @@ def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
         return None
 
     recipe = json.loads(fitted.recipe)
-    columns = list(dict.fromkeys(fitted.columns[index] for index in sorted(_find_features(fitted, trained_on))))
     options = parse_options(recipe)
+    features = sorted(_find_features(fitted, trained_on))
+    columns = list(dict.fromkeys(fitted.columns[index] for index in features))
 
     # A matrix may hold encoded features, such as "city=oslo", and a model of a matrix may name them.
-    is_encoded = set(trained_on.names) <= set(dataset.features)
     if source is None:
-        is_plain = fitted.from_arrays and fitted.moments is None and dataset.standardize == "none"
+        needs_no_preprocessing = fitted.from_arrays and fitted.moments is None and dataset.standardize == "none"
+        has_columns = set(columns) <= set(dataset.features)
         has_codes = any(code.categories or code.mean or code.std != 1 for code in options.codebook.values())
-        if is_plain or not set(columns) <= set(dataset.features) or (has_codes and _has_same_codes(dataset, options)):
+        is_encoded = has_codes and _has_same_codes(dataset, options)
+        if needs_no_preprocessing or not has_columns or is_encoded:
             return None
         source = _to_table(dataset)
-    elif is_encoded and fitted.from_arrays and not set(columns) <= set(source.table.columns):
-        return None
+    elif fitted.from_arrays:
+        has_columns = set(columns) <= set(source.table.columns)
+        has_encoded_features = set(trained_on.names) <= set(dataset.features)
+        if has_encoded_features and not has_columns:
+            return None
 
     options = recall_formats(_merge_options(options, source), recipe)
     return parse_new_rows(source.table, options, columns, dataset.name)
@@ -170,34 +185,45 @@ def _has_same_codes(dataset: Dataset, options: TableOptions) -> bool:
 
 def _to_table(dataset: Dataset) -> SourceTable:
     """Return a matrix as a table, before standardization."""
-    is_current = dataset.raw.float64 is not None and dataset.has_table
-    x = dataset.raw.float64()[0] if dataset.raw.float64 and is_current else dataset.x
+    x = dataset.x
+    if dataset.raw.float64 is not None and dataset.has_table:
+        x = dataset.raw.float64()[0]
+
     columns = {name: NumberCells(x[:, index].astype(np.float64)) for index, name in enumerate(dataset.features)}
     table = RawTable(columns, RowOrigins.of("row", range(len(x))), [dataset.name])
-    return SourceTable(table, TableOptions("", missing="keep" if np.isnan(x).any() else "error"))
+    missing = "keep" if np.isnan(x).any() else "error"
+    return SourceTable(table, TableOptions("", missing=missing))
 
 
 def _merge_options(trained: TableOptions, source: SourceTable) -> TableOptions:
     """Return the training's options, with those that describe how the new table is spelled or which rows it omits."""
-    new = source.options
-    default = ValueFormat()
     spelling = trained.spelling
     if not any(layout.delimiter for layout in source.table.layouts):  # typed columns have no number format
         spelling = replace(spelling, decimal=".", thousands="")
+    spelling = replace(spelling, **_list_explicit_settings(source.options.spelling))
 
-    given = {
-        field.name: getattr(new.spelling, field.name)
-        for field in fields(default)
-        if field.compare and field.name != "parse_dates"
-        if getattr(new.spelling, field.name) != getattr(default, field.name)
-    }
-    if given.keys() & {"decimal", "thousands"}:
-        given |= {"decimal": new.spelling.decimal, "thousands": new.spelling.thousands}
+    # A new table may drop its incomplete rows, but cannot change how a model that accepts them treats them.
+    missing = source.options.missing
+    if missing == "error" or (trained.missing in ("mean", "keep") and missing != "drop"):
+        missing = trained.missing
 
-    follows_training = new.missing == "error" or (trained.missing in ("mean", "keep") and new.missing != "drop")
-    return replace(
-        trained, missing=trained.missing if follows_training else new.missing, spelling=replace(spelling, **given)
-    )
+    return replace(trained, missing=missing, spelling=spelling)
+
+
+def _list_explicit_settings(spelling: ValueFormat) -> dict[str, Any]:
+    """Return the settings that differ from their defaults, except ``parse_dates``. The two separators go together."""
+    default = ValueFormat()
+    settings = {}
+    for field in fields(default):
+        if field.compare and field.name != "parse_dates":
+            value = getattr(spelling, field.name)
+            if value != getattr(default, field.name):
+                settings[field.name] = value
+
+    if "decimal" in settings or "thousands" in settings:
+        settings["decimal"] = spelling.decimal
+        settings["thousands"] = spelling.thousands
+    return settings
 
 
 @final

@@ -33,17 +33,17 @@ from hansa.core.protocol import (
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import UNCOUNTED, Terms
 from hansa.errors import ConfigError, DataError, MessageError
-from hansa.vertical.engine import masked_scores as joint
+from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.receive import expect, expect_from_each, needed
 from hansa.vertical.inference.batch import (
     BATCH,
     Predictions,
     collect_predictions,
     missing_model_error,
+    predict_from_score,
     unpack_directions,
 )
 from hansa.vertical.inference.new_rows import NewRows
-from hansa.vertical.linear.glm import inverse_link
 from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.psi.ids import RULES, hash_ids
 from hansa.vertical.secureboost.model import GuestTrees, OwnSplits
@@ -55,6 +55,7 @@ THREAT_MODEL: Final = ThreatModel(
     " can recover the other queried ids by a dictionary attack on their digests. It sees no prediction. Every node can"
     " fetch the number of rows predicted, so a query for one id tells a host that has it whether all other hosts do."
 )
+_DIGEST_BYTES: Final = 16
 
 
 class Question(Message, frozen=True):
@@ -144,7 +145,7 @@ class OnlinePrediction(Protocol):
         async def host(me: Party) -> None:
             await _run_host(self, me)
 
-        to_host = sent_by("guest", kinds=(Question,)) | sent_by("host", kinds=(joint.MaskKey,))
+        to_host = sent_by("guest", kinds=(Question,)) | sent_by("host", kinds=(masked_scores.MaskKey,))
         return {
             "guest": Role(
                 guest, sent_by("host", kinds=(RowAnswers, Withdraw)), starts=True, owns_data=True, result=Predictions
@@ -162,17 +163,21 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
     table = NewRows(me, part.trained_on, accepts_nan=True)
 
     # Agree on masks while the query is in flight.
-    keys = await joint.agree_on_mask_keys(me, 1, protocol.deadline) if isinstance(part, RegressionPart) else ()
+    keys: Sequence[tuple[bytes, bool]] = ()
+    if isinstance(part, RegressionPart):
+        keys = await masked_scores.agree_on_mask_keys(me, 1, protocol.deadline)
+
     _, query = await expect(me, Question, me.roster["guest"], protocol.deadline)
     if query.model != part.whole:
         raise DataError(f"model mismatch between the guest and '{me.name}'; use the same run for all parties")
 
     queried = query.ids.array
-    if queried.dtype != np.uint8 or queried.ndim != 2 or queried.shape[1] != 16 or len(queried) > BATCH:
+    if queried.dtype != np.uint8 or queried.ndim != 2 or queried.shape[1] != _DIGEST_BYTES or len(queried) > BATCH:
         raise MessageError(
             f"malformed query: expected up to {BATCH} 16-byte id digests, got {queried.dtype} of shape {queried.shape}"
         )
 
+    # The answer has an entry for every queried row. Those that this host lacks get features of 0.
     rows = look_up_rows(queried, hash_ids(table.ids, protocol.key))
     present = rows >= 0
     features = table.encode(rows[present])
@@ -182,19 +187,25 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
     if isinstance(part, RegressionPart):
         scores = part.scores(x)
         present &= np.isfinite(scores.reshape(len(x), -1)).all(axis=1)  # a row with missing values has no score
-        scores[~present] = 0.0
-
-        values = joint.mask_scores(scores, keys)
-        if keys:
-            from hansa.crypto import keystream
-
-            # Randomize the rows that this host lacks; otherwise the sum would reveal another host's score.
-            noise = np.frombuffer(keystream(me.secret("unknown"), values.nbytes), np.uint64)
-            values[~present] = noise.reshape(values.shape)[~present]
+        values = _mask_present_scores(me, scores, present, keys)
     else:
         values = np.packbits(part.sides(x) & present)
 
-    await me.send(me.roster["guest"][0], RowAnswers(1, Tensor(present), Tensor(values)))
+    await me.send(me.roster["guest"][0], RowAnswers(1, known=Tensor(present), values=Tensor(values)))
+
+
+def _mask_present_scores(me: Party, scores: Array, present: Array, keys: Sequence[tuple[bytes, bool]]) -> Array:
+    """Return a host's masked scores of the ``present`` rows. The scores of the others are overwritten."""
+    scores[~present] = 0.0
+    values = masked_scores.mask_scores(scores, keys)
+    if keys:
+        from hansa.crypto import keystream
+
+        # Randomize the rows that this host lacks; otherwise the sum would reveal another host's score.
+        noise = np.frombuffer(keystream(me.secret("unknown"), values.nbytes), np.uint64)
+        values[~present] = noise.reshape(values.shape)[~present]
+
+    return values
 
 
 async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
@@ -204,7 +215,7 @@ async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
     if not isinstance(part, GuestTrees | RegressionPart) or not part.whole:
         raise missing_model_error(me)
 
-    trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
+    trained_on = part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
     table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees))
     if len(table.ids) > BATCH:
         raise DataError(f"{len(table.ids)} rows are too many for online_prediction; use joint_prediction above {BATCH}")
@@ -229,7 +240,7 @@ async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
 def predict_partial(part: OwnSplits | RegressionPart, x: Array, keys: Sequence[tuple[bytes, bool]]) -> Array:
     """Return a host's partial result for its rows ``x``: scores masked with ``keys``, or packed split directions."""
     if isinstance(part, RegressionPart):
-        return joint.mask_scores(part.scores(x), keys)
+        return masked_scores.mask_scores(part.scores(x), keys)
     return np.packbits(part.sides(x))
 
 
@@ -240,15 +251,14 @@ def combine_partials(part: GuestTrees | RegressionPart, x: Array, partials: Mapp
         MessageError: a partial result has the wrong dtype or shape.
     """
     if isinstance(part, RegressionPart):
-        guest_scores = joint.mask_scores(part.scores(x), ())
-        score = joint.unmask_sum(
-            [guest_scores, *(_validate_scores(values, guest_scores, host) for host, values in partials.items())]
-        )
-        return inverse_link(part.family, score * part.target[1] + part.target[0])
+        guest_scores = masked_scores.mask_scores(part.scores(x), keys=())
+        host_scores = [_validate_scores(values, guest_scores, host) for host, values in partials.items()]
+        return predict_from_score(part, masked_scores.unmask_sum([guest_scores, *host_scores]))
 
     directions = [part.own.sides(x)]
     for owner, host in enumerate(part.own.trained_on.hosts, 1):
-        directions.append(unpack_directions(partials[host], int((part.owners.array == owner).sum()), len(x), host))
+        n_splits = int((part.owners.array == owner).sum())
+        directions.append(unpack_directions(partials[host], n_splits, len(x), host))
 
     return part.predict(directions)
 
@@ -272,7 +282,8 @@ def look_up_rows(queried: Array, local_digests: Array) -> Array:
     rows = np.full(len(queried), -1)
     raw = local_digests.tobytes()
     for row in range(len(local_digests)):
-        position = positions.get(raw[16 * row : 16 * row + 16])
+        start = _DIGEST_BYTES * row
+        position = positions.get(raw[start : start + _DIGEST_BYTES])
         if position is not None:
             if rows[position] >= 0:
                 raise DataError(f"duplicate id in rows {rows[position]} and {row}; remove one of them")
