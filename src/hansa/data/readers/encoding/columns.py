@@ -68,37 +68,38 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
     Raises:
         DataError: the column looks like an id, has too many categories, or has one that the codebook lacks.
     """
-    agreed_code = options.codebook.get(column.name)
-    name = column.name
     if column.numbers is None:
         return _encode_categories(column, provenance.origins, options)
 
-    code = agreed_code or CodebookEntry()
-    fills = None
+    agreed_code = options.codebook.get(column.name)
     if agreed_code is None:
         _reject_id_column(column.name, column.numbers, provenance)
+    code = agreed_code or CodebookEntry()
 
+    fills = None
     if options.missing != "keep" and column.absent.any():
         rows = np.flatnonzero(column.absent)
         if code.fill is None:
-            fills = rows, compute_fills(column, column.numbers, provenance)
+            fills = (rows, compute_fills(column, column.numbers, provenance))
         else:
-            fills = rows, np.full(len(rows), code.fill, np.float64)
+            fills = (rows, np.full(len(rows), code.fill, np.float64))
 
-    encoding = identify_encoding(agreed_code, (), options)
     return EncodedColumn(
-        column=name,
+        column=column.name,
         values=column.numbers,
-        features=[name],
-        categories=(),
-        code=encoding,
+        features=[column.name],
+        code=identify_encoding(agreed_code, (), options),
         scale=(code.mean, code.std),
         fills=fills,
     )
 
 
 def identify_encoding(agreed_code: CodebookEntry | None, categories: Sequence[str], options: TableOptions) -> str:
-    """Return the string by which parties compare a column's encoding; empty for numbers without a codebook entry."""
+    """Return the string by which parties compare a column's encoding; empty for numbers without a codebook entry.
+
+    >>> identify_encoding(CodebookEntry(fill=1.5), (), TableOptions(""))
+    'Code(categories=(), fill=1.5, mean=0.0, deviation=1.0)'
+    """
     if categories:
         return json.dumps([options.categories, options.drop_first, categories])
     if agreed_code is None:
@@ -106,12 +107,13 @@ def identify_encoding(agreed_code: CodebookEntry | None, categories: Sequence[st
 
     # Parties of different releases compare this text, so it does not follow the class's name or ``repr``.
     return (
-        f"CodebookEntry(categories={agreed_code.categories!r}, fill={agreed_code.fill!r}, mean={agreed_code.mean!r},"
+        f"Code(categories={agreed_code.categories!r}, fill={agreed_code.fill!r}, mean={agreed_code.mean!r},"
         f" deviation={agreed_code.std!r})"
     )
 
 
 def _encode_categories(column: Column, origins: RowOrigins, options: TableOptions) -> EncodedColumn:
+    """Encode a categorical column, in which an empty cell is the category :data:`MISSING_CATEGORY`."""
     name = column.name
     cells = DictionaryCells.encode(column.strings)
     if column.absent.any():
@@ -141,7 +143,8 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
             f"exclude it with drop={name}, or use categories=ordinal"
         )
 
-    features = [f"{name}={text}" for text in categories[options.drop_first :]]
+    indicated = categories[1:] if options.drop_first else categories
+    features = [f"{name}={text}" for text in indicated]
     return EncodedColumn(
         column=name, values=codes, features=features, categories=categories, code=encoding, one_hot=True
     )
@@ -150,8 +153,9 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
 def index_categories(strings: Sequence[str], categories: Sequence[str]) -> Array:
     """Return each string's index in ``categories``, in the narrowest unsigned type."""
     cells = DictionaryCells.encode(strings)
-    order = {text: number for number, text in enumerate(categories)}
-    return np.array([order[text] for text in cells.distinct], np.min_scalar_type(len(categories)))[cells.codes]
+    indices = {text: index for index, text in enumerate(categories)}
+    index_by_code = np.array([indices[text] for text in cells.distinct], np.min_scalar_type(len(categories)))
+    return index_by_code[cells.codes]
 
 
 def check_categories(
@@ -161,12 +165,12 @@ def check_categories(
     normalized = column_types.label_declared(categories, value_format)
     cells = DictionaryCells.encode(strings)
     known = set(normalized)
-    bad_row = next((row for row, text in zip(cells.first_rows, cells.distinct, strict=True) if text not in known), None)
-    if bad_row is not None:
-        raise DataError(
-            f"column '{name}' holds '{strings[bad_row][:60]}' ({origins[bad_row]}), "
-            "which is not among the codebook's categories; correct the cell or the codebook"
-        )
+    for row, text in zip(cells.first_rows, cells.distinct, strict=True):
+        if text not in known:
+            raise DataError(
+                f"column '{name}' holds '{strings[row][:60]}' ({origins[row]}), "
+                "which is not among the codebook's categories; correct the cell or the codebook"
+            )
 
     return normalized
 

@@ -30,10 +30,7 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
     for column, block in zip(parsed, blocks, strict=True):
         code = options.codebook.get(column.name) or CodebookEntry(block.categories)
         if column.numbers is not None and imputes_mean(column, options):
-            # Reuse the imputed value to the last bit if there is only one, since a tree may split at it.
-            is_shared = block.fills is not None and not np.ptp(block.fills[1])
-            fill = block.fills[1][0] if block.fills and is_shared else column.numbers[~column.absent].mean()
-            code = replace(code, fill=float(fill))
+            code = replace(code, fill=_choose_fill(column.numbers, column.absent, block))
         codes[column.name] = replace(code, categories=block.categories)
 
     inference_options = TableOptions(
@@ -46,8 +43,22 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
         codebook=codes,
     )
     recipe = {"columns": [column.name for column in parsed], "reading": schema.write(inference_options)}
+
     declared = [name for name in codes if options.codebook.get(name, CodebookEntry()).fill is not None]
-    return recipe | ({"declared_fills": declared} if declared else {})
+    if declared:
+        recipe["declared_fills"] = declared
+    return recipe
+
+
+def _choose_fill(numbers: Array, absent: Array, block: EncodedColumn) -> float:
+    """Return the value to impute in new rows: the mean of the column's values."""
+    # Reuse the imputed value to the last bit if there is only one, since a tree may split at it.
+    if block.fills is not None:
+        _, imputed = block.fills
+        if np.ptp(imputed) == 0:
+            return float(imputed[0])
+
+    return float(numbers[~absent].mean())
 
 
 def encode_new_rows(
@@ -151,9 +162,8 @@ def _require_numbers(columns: Sequence[Column], provenance: Provenance, options:
     """Reject strings in a column that was numeric in the training data."""
     for column in columns:
         if column.numbers is None and len(column.absent) and not options.codebook[column.name].categories:
-            bad_row = next(
-                (row for row, text in enumerate(column.strings) if not column_types.are_numbers([text], frozenset())), 0
-            )
+            are_numbers = (column_types.are_numbers([text], frozenset()) for text in column.strings)
+            bad_row = next((row for row, is_number in enumerate(are_numbers) if not is_number), 0)
             raise DataError(
                 f"column '{column.name}' holds '{column.strings[bad_row][:60]}' ({provenance.origins[bad_row]}), but was numeric "
                 "in the training data; correct the cell"
