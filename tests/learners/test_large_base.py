@@ -127,11 +127,11 @@ def test_server_with_only_the_config_warns_unless_the_plan_pins_the_digest(base,
     party = LoRA(base=f"hf:{base}", fixed_a=True)
     server = Torch(model=replace(party, base=f"hf:{tmp_path / 'config'}"))
     params = server.init(KEY, NEXT)
-    assert "LoRA.digest" in server.remark(params, NEXT)
+    assert "LoRA.digest" in server.describe_warnings(params, NEXT)
     assert Torch(model=party).fit(params, NEXT, LocalWork(), KEY).delta.array.any()
     pinned = replace(server, model=replace(server.model, digest=party.compute_digest()))
     assert pinned.init(KEY, NEXT).layout == Torch(model=party).init(KEY, NEXT).layout
-    assert not pinned.remark(pinned.init(KEY, NEXT), NEXT)
+    assert not pinned.describe_warnings(pinned.init(KEY, NEXT), NEXT)
     with pytest.raises(ConfigError, match=r"plan's LoRA\.digest"):
         Torch(model=replace(party, digest="ab" * 32)).evaluate(params, NEXT)
 

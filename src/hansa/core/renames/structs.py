@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec import NODEFAULT, UNSET, StructMeta
@@ -19,6 +19,16 @@ from msgspec.structs import force_setattr
 from hansa.core.renames.classes import add_other_names
 from hansa.core.renames.signatures import with_former_names
 from hansa.core.renames.table import FormerNames
+
+_MOVE_KEYWORD: Final = """
+    if self._keyword_{standard} is not UNSET:
+        force_setattr(self, "{former}", self._keyword_{standard})
+        force_setattr(self, "_keyword_{standard}", UNSET)
+"""
+_REQUIRE_FIELD: Final = """
+    if self.{former} is UNSET:
+        raise TypeError("Missing required argument '{standard}'")
+"""
 
 
 class RenamedStruct(StructMeta):
@@ -57,7 +67,6 @@ class RenamedStruct(StructMeta):
         keywords = msgspec.defstruct(
             f"_{name}Keywords", keyword_fields, bases=bases, module=namespace["__module__"], kw_only=True, **options
         )
-        keyword_slots = {former: vars(keywords)[standard] for standard, former in renamed.items()}
 
         # A required field gets a default too, because its value may arrive under the other name.
         required = frozenset(former for standard, former in renamed.items() if standard not in namespace)
@@ -65,12 +74,13 @@ class RenamedStruct(StructMeta):
             namespace[former] = namespace.pop(standard, UNSET)
         namespace["__annotations__"] = {renamed.get(field, field): hint for field, hint in annotations.items()}
 
-        move_keywords = _make_keyword_mover(keyword_slots, required, renamed)
+        move_keywords = _compile_keyword_mover(renamed, required)
         namespace.update(__post_init__=move_keywords, _move_keywords=move_keywords, __repr__=_repr)
         namespace.update(__former_names__=former_names, _required=required)
 
         struct = super().__new__(mcs, name, (keywords,), namespace, **options)
         for standard, former in renamed.items():
+            setattr(struct, f"_keyword_{standard}", vars(keywords)[standard])
             setattr(struct, standard, vars(struct)[former])
         add_other_names(struct, FormerNames(members=former_names.members))
         return struct
@@ -108,24 +118,20 @@ class RenamedStruct(StructMeta):
         return [name for name in super().__dir__() if name not in former]
 
 
-def _make_keyword_mover(
-    keyword_slots: Mapping[str, Any], required: frozenset[str], renamed: Mapping[str, str]
-) -> Callable[[Any], None]:
-    """Return the ``__post_init__`` that moves each standard keyword's value to the field with the former name."""
-    moves = [(former, slot.__get__, slot.__set__) for former, slot in keyword_slots.items()]
-    checks = [(standard, former) for standard, former in renamed.items() if former in required]
+def _compile_keyword_mover(renamed: Mapping[str, str], required: frozenset[str]) -> Callable[[Any], None]:
+    """Return the ``__post_init__`` that moves each standard keyword's value to the field with the former name.
 
-    def move_keywords(self: Any) -> None:
-        for former, get_keyword, set_keyword in moves:
-            value = get_keyword(self)
-            if value is not UNSET:
-                force_setattr(self, former, value)
-                set_keyword(self, UNSET)
+    It runs several times per client and round. It is compiled without a loop, because a loop would allocate an iterator each time.
+    """
+    source = "def move_keywords(self):"
+    for standard, former in renamed.items():
+        source += _MOVE_KEYWORD.format(standard=standard, former=former)
+        if former in required:
+            source += _REQUIRE_FIELD.format(standard=standard, former=former)
 
-        for standard, former in checks:
-            if getattr(self, former) is UNSET:
-                raise TypeError(f"Missing required argument {standard!r}")
-
+    namespace: dict[str, Any] = {"UNSET": UNSET, "force_setattr": force_setattr}
+    exec(source, namespace)  # noqa: S102 - the source holds only names from hansa.core.renames.table
+    move_keywords: Callable[[Any], None] = namespace["move_keywords"]
     return move_keywords
 
 
