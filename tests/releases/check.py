@@ -47,13 +47,16 @@ def read_accepted(file: Path, part: str) -> dict[str, str]:
 
 def compare(found: Sequence[str], accepted: Mapping[str, str]) -> list[str]:
     """Return the breaks that are not accepted, and the accepted ones that no longer occur."""
+    new = [line for line in found if line not in accepted]
     stale = [f"accepted, but no longer occurs: {line}" for line in accepted if line not in found]
-    return [*(line for line in found if line not in accepted), *stale]
+    return new + stale
 
 
 def check(commit: str, part: str) -> list[str]:
     """Return the unexpected results of one part of a recorded release."""
-    return compare(find_breaks(HERE / commit, part), read_accepted(HERE / "accepted" / f"{commit}.toml", part))
+    breaks = find_breaks(HERE / commit, part)
+    accepted = read_accepted(HERE / "accepted" / f"{commit}.toml", part)
+    return compare(breaks, accepted)
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -63,13 +66,15 @@ def main(arguments: Sequence[str]) -> int:
     if any(commit not in RELEASES for commit in commits):
         print(f"usage: python -m tests.releases.check [{'|'.join(RELEASES)}] [{'|'.join(PARTS)}]", file=sys.stderr)
         return 2
+
     count = 0
     for commit in commits or RELEASES:
         for part in parts or PARTS:
             for line in check(commit, part):
                 print(f"{commit} {part}: {line}", flush=True)
                 count += 1
-    print(f"{count} unexpected result{'s' * (count != 1)}")
+
+    print(f"unexpected results: {count}")
     return 1 if count else 0
 
 

@@ -11,34 +11,48 @@ import signal
 import sys
 from pathlib import Path
 
-import hansa._compat.home.database  # noqa: F401 - imported once, not in each child
 from hansa.deployment.machine.upgrade import upgrade_home
 
-EVENTS = {"os.rename", "os.remove", "os.rmdir", "os.mkdir", "os.link", "shutil.copyfile", "sqlite3.connect", "fsync"}
+STEPS = {"os.rename", "os.remove", "os.rmdir", "os.mkdir", "os.link", "shutil.copyfile", "sqlite3.connect", "fsync"}
+"""The audit events that count as steps."""
 
 
-def upgrade_until(step, home, now):
-    steps, fsync = itertools.count(), os.fsync
+def upgrade_until(fatal_step, home, now):
+    """Upgrade a home, and kill this process before a step."""
+    steps = itertools.count()
+    real_fsync = os.fsync
+
+    def audited_fsync(descriptor):
+        sys.audit("fsync")  # Python has no audit event for it
+        real_fsync(descriptor)
 
     def kill_at_step(event, _):
-        if event in EVENTS and next(steps) == step:
+        if event in STEPS and next(steps) == fatal_step:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    os.fsync = lambda descriptor: (sys.audit("fsync"), fsync(descriptor))[1]
+    os.fsync = audited_fsync
     sys.addaudithook(kill_at_step)
     upgrade_home(home, now)
 
 
 def main(home, folder, now):
-    upgrade_home(Path(shutil.copytree(home, folder.with_name("warm-up"))), now)  # loads the lazy imports
-    for step in itertools.count():
-        copy = Path(shutil.copytree(home, folder / f"{step:03}"))
-        if (child := os.fork()) == 0:
-            upgrade_until(step, copy, now)
+    """Return the exit code of the first upgrade that ends before its fatal step."""
+    # One whole upgrade loads the lazy imports, so that the children need not.
+    upgrade_home(Path(shutil.copytree(home, folder.with_name("warm-up"))), now)
+
+    fatal_step = 0
+    while True:
+        copy = Path(shutil.copytree(home, folder / f"{fatal_step:03}"))
+        child = os.fork()
+        if child == 0:
+            upgrade_until(fatal_step, copy, now)
             os._exit(0)
-        if (code := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])) != -signal.SIGKILL:
-            return code
-    raise AssertionError
+
+        _, status = os.waitpid(child, 0)
+        exit_code = os.waitstatus_to_exitcode(status)
+        if exit_code != -signal.SIGKILL:
+            return exit_code
+        fatal_step += 1
 
 
 if __name__ == "__main__":

@@ -19,27 +19,37 @@ from tests.releases.harness import HERE
 
 def write_surface(file: Path) -> None:
     """Write the description of every public interface."""
-    sections = (python_api.names, snapshot.commands, snapshot.parts, snapshot.files, snapshot.words, snapshot.messages)
-    file.write_text(_format({section.__name__: section() for section in sections}) + "\n", encoding="utf-8")
+    surface = {
+        "names": python_api.describe_names(),
+        "commands": snapshot.describe_commands(),
+        "parts": snapshot.describe_parts(),
+        "files": snapshot.describe_files(),
+        "words": snapshot.describe_words(),
+        "messages": snapshot.describe_messages(),
+    }
+    file.write_text(_format_json(surface) + "\n", encoding="utf-8")
 
 
-def _format(value: Any, depth: int = 3, indent: str = "") -> str:
+def _format_json(value: Any, depth: int = 3, indent: str = "") -> str:
     """Return JSON with one line per entry of the first ``depth`` levels, so that grep finds a name with its signature."""
     if not isinstance(value, dict) or not value or not depth:
         return json.dumps(value)
-    lines = [f"{indent} {json.dumps(key)}: {_format(item, depth - 1, f'{indent} ')}" for key, item in value.items()]
+
+    inner = indent + " "
+    lines = [f"{inner}{json.dumps(key)}: {_format_json(item, depth - 1, inner)}" for key, item in value.items()]
     return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
 
 
 def hash_folder(folder: Path) -> str:
     """Return a SHA-256 over the paths and contents of a release's files, except its ``corrected.txt``."""
-    files = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
-    listing = "".join(
-        f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {name}\n"
-        for name, path in sorted(files.items())
-        if name != "corrected.txt" and "__pycache__" not in name
-    )
-    return hashlib.sha256(listing.encode()).hexdigest()
+    names = sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+
+    hasher = hashlib.sha256()
+    for name in names:
+        if name != "corrected.txt" and "__pycache__" not in name:
+            file_hash = hashlib.sha256((folder / name).read_bytes()).hexdigest()
+            hasher.update(f"{file_hash}  {name}\n".encode())
+    return hasher.hexdigest()
 
 
 def main(arguments: list[str]) -> int:
@@ -47,6 +57,7 @@ def main(arguments: list[str]) -> int:
     if len(arguments) != 1:
         print("usage: python -m tests.releases.record COMMIT", file=sys.stderr)
         return 2
+
     folder = HERE / arguments[0]
     folder.mkdir(exist_ok=True)
     (HERE / "accepted" / f"{folder.name}.toml").touch()
@@ -57,6 +68,7 @@ def main(arguments: list[str]) -> int:
         if not file.exists():
             write(file)
             print(f"wrote {file}")
+
     print(f"hash for test_releases.py: {hash_folder(folder)}")
     return 0
 

@@ -31,42 +31,45 @@ SCALARS = {
 
 def find_classes():
     """Return the message classes by tag."""
-    package, classes = Path(hansa.__file__).parent, {}
-    for path in sorted(package.rglob("*.py")):
-        if re.search(r'^    tag = "', path.read_text(encoding="utf-8"), re.MULTILINE):
-            module = import_module(".".join(path.relative_to(package.parent).with_suffix("").parts))
-            for kind in vars(module).values():
-                if (
-                    isinstance(kind, type)
-                    and issubclass(kind, msgspec.Struct)
-                    and isinstance(vars(kind).get("tag"), str)
-                ):
-                    classes[kind.tag] = kind
-    return {tag: kind for tag, kind in sorted(classes.items()) if tag and not tag.startswith(SINGLE_PROGRAM)}
+    package = Path(hansa.__file__).parent
+    classes = {}
+    for file in sorted(package.rglob("*.py")):
+        if not re.search(r'^    tag = "', file.read_text(encoding="utf-8"), re.MULTILINE):
+            continue
+
+        module = import_module(".".join(file.relative_to(package.parent).with_suffix("").parts))
+        for value in vars(module).values():
+            is_struct = isinstance(value, type) and issubclass(value, msgspec.Struct)
+            tag = vars(value).get("tag") if is_struct else None
+            if isinstance(tag, str) and tag and not tag.startswith(SINGLE_PROGRAM):
+                classes[tag] = value
+    return dict(sorted(classes.items()))
 
 
 def make_sample(info, full, depth=0):
     """Return a value of a type; with ``full``, one that uses no default and no None."""
     match info:
         case types.StructType() | types.DataclassType():
-            fields = [one for one in info.fields if one.required or (full and depth < MAX_DEPTH)]
-            return info.cls(**{one.name: make_sample(one.type, full, depth + 1) for one in fields})
+            sets_all = full and depth < MAX_DEPTH
+            fields = [field for field in info.fields if field.required or sets_all]
+            return info.cls(**{field.name: make_sample(field.type, full, depth + 1) for field in fields})
+        case types.UnionType() if info.includes_none and not full:
+            return None
         case types.UnionType():
-            nullable = info.includes_none and not full
-            return (
-                None
-                if nullable
-                else make_sample(next(one for one in info.types if one != types.NoneType()), full, depth)
-            )
+            first_type = next(member for member in info.types if member != types.NoneType())
+            return make_sample(first_type, full, depth)
         case types.ListType() | types.VarTupleType() | types.FrozenSetType():
             items = [make_sample(info.item_type, full, depth)] * (info.min_length or 1)
             return frozenset(items) if isinstance(info, types.FrozenSetType) else tuple(items)
         case types.TupleType():
-            return tuple(make_sample(one, full, depth) for one in info.item_types)
+            return tuple(make_sample(item_type, full, depth) for item_type in info.item_types)
         case types.DictType():
             return {make_sample(info.key_type, full): make_sample(info.value_type, full, depth)}
+        case types.StrType() if info.pattern:
+            length = int(re.search(r"\{(\d+)\}", info.pattern)[1])  # the patterns are of hex digits
+            return "a" * length
         case types.StrType():
-            return "a" * int(re.search(r"\{(\d+)\}", info.pattern)[1]) if info.pattern else "text"
+            return "text"
         case types.BytesType():
             return b"b" * (info.min_length or 1)
         case types.IntType():
@@ -82,11 +85,12 @@ def make_sample(info, full, depth=0):
 
 def main():
     encode = import_module("hansa.message").encode  # the path that every release has
-    frames = {
-        tag: sorted({encode(make_sample(types.type_info(kind), full)).hex() for full in (False, True)})
-        for tag, kind in find_classes().items()
-    }
-    lines = (f"{json.dumps(tag)}: {json.dumps(samples)}" for tag, samples in frames.items())
+
+    lines = []
+    for tag, cls in find_classes().items():
+        info = types.type_info(cls)
+        frames = {encode(make_sample(info, full)).hex() for full in (False, True)}
+        lines.append(f"{json.dumps(tag)}: {json.dumps(sorted(frames))}")
     sys.stdout.write("{\n" + ",\n".join(lines) + "\n}\n")
 
 

@@ -11,207 +11,283 @@ import types
 import typing
 from collections.abc import Iterator, Mapping
 from importlib import import_module
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin
 
 import msgspec
 from typer.main import get_command
 
 from hansa.config import registry, schema
-from tests.releases.harness import (
-    ROOT,
-    SOURCE,
-    Table,
-)
-from tests.releases.python_api import UNTOLD, is_plain, module_name_of, parameters, read_documents, read_text, resolve
+from tests.releases.harness import ROOT, SOURCE, Table
+from tests.releases.python_api import list_parameters, resolve
+from tests.releases.record_frames import find_classes
+from tests.releases.signatures import OPAQUE_DEFAULT, is_plain
+from tests.releases.source_files import import_modules_matching, read_documents, read_text
 
-ONE_PROGRAM: Final = ("hansa.pool.", "hansa.worker.")
-"""Tags of messages between a process and its own workers, which always have one version."""
+SETTINGS_CLASSES: Final = {
+    "hub.toml": ("hansa.deployment", "HubSettings"),
+    "node.toml": ("hansa.deployment", "NodeSettings"),
+    "plan [data]": ("hansa.plan", "DataSpec"),
+    "plan [simulation]": ("hansa.simulation", "Simulation"),
+    "plan [search]": ("hansa.search", "Search"),
+}
+"""The public class behind each file, and behind each table of a plan that names no registered part."""
 
 
 # Commands
 
 
-def commands() -> Table:
-    """Describe each command and subcommand: its arguments in order, its flags, and the actions that it takes."""
-    return dict(_walk("hansa", get_command(import_module("hansa.cli.app").application())))
+def describe_commands() -> Table:
+    """Describe each command and subcommand: its arguments in order, its flags, and the words that may follow it."""
+    application = import_module("hansa.cli.app").application()
+    return dict(_walk_commands("hansa", get_command(application)))
 
 
-def _walk(path: str, command: Any) -> Iterator[tuple[str, Table]]:
-    entry, context = _command(command), command.context_class(command)
-    subcommands = sorted(command.list_commands(context)) if hasattr(command, "list_commands") else []
-    if words := sorted({*subcommands, *_actions(path, command)}):
+def _walk_commands(path: str, command: Any) -> Iterator[tuple[str, Table]]:
+    context = command.context_class(command)
+    is_group = hasattr(command, "list_commands")
+    subcommands = sorted(command.list_commands(context)) if is_group else []
+
+    entry = _describe_parameters(command)
+    words = sorted({*subcommands, *_find_actions(path, command)})
+    if words:
         entry["words"] = words
     yield path, entry
+
     for name in subcommands:
-        yield from _walk(f"{path} {name}", command.get_command(context, name))
+        yield from _walk_commands(f"{path} {name}", command.get_command(context, name))
 
 
-def _actions(path: str, command: Any) -> set[str]:
-    """Return the actions of a command that selects one by its first argument, ``what``, and not by a subcommand."""
-    first = next((one for one in command.params if one.param_type_name == "argument"), None)
-    if first is None or first.name != "what":
+def _find_actions(path: str, command: Any) -> set[str]:
+    """Return the actions of a command that selects one by its first argument, ``what``, and not by a subcommand.
+
+    They are known only from that argument's help: it lists them as "NAME: ...", or has a word that the manual uses so.
+    """
+    arguments = [parameter for parameter in command.params if parameter.param_type_name == "argument"]
+    if not arguments or arguments[0].name != "what":
         return set()
-    known = set(re.findall(r"[a-z]+", first.help or ""))
-    used = {word for text in read_documents() for word in re.findall(rf"{path} ([a-z]+)\b", text)}
-    return known & used | set(re.findall(r"(?:^|[;.:] )([a-z]+)(?: [A-Z]+)?[:;]", first.help or ""))
+
+    help_text = arguments[0].help or ""
+    listed = set(re.findall(r"(?:^|[;.:] )([a-z]+)(?: [A-Z]+)?[:;]", help_text))
+    mentioned = set(re.findall(r"[a-z]+", help_text))
+    documented = {word for text in read_documents() for word in re.findall(rf"{path} ([a-z]+)\b", text)}
+    return listed | (mentioned & documented)
 
 
-def _command(command: Any) -> Table:
-    arguments, flags = [], dict[str, Table]()
+def _describe_parameters(command: Any) -> Table:
     hints = typing.get_type_hints(inspect.unwrap(command.callback)) if command.callback else {}
-    for one in command.params:
-        kinds = [word.removeprefix("list of ") for word, _ in _choices(hints[one.name])]
-        entry: Table = {"takes": "nothing" if getattr(one, "is_flag", False) else kinds[0].replace("any", "str")}
-        entry |= {"required": True} if one.required else {"default": one.default if is_plain(one.default) else UNTOLD}
-        entry |= {"several": True} if one.multiple or one.nargs != 1 else {}
-        if one.param_type_name == "argument":
+    arguments = []
+    flags = {}
+    for parameter in command.params:
+        entry = _describe_parameter(parameter, hints[parameter.name])
+        if parameter.param_type_name == "argument":
             arguments.append(entry)
         else:
-            flags |= dict.fromkeys([*one.opts, *one.secondary_opts], entry)
+            flags |= dict.fromkeys([*parameter.opts, *parameter.secondary_opts], entry)
     return {"arguments": arguments, "flags": flags}
+
+
+def _describe_parameter(parameter: Any, hint: Any) -> Table:
+    entry: Table = {}
+    if getattr(parameter, "is_flag", False):
+        entry["takes"] = "nothing"
+    else:
+        label = next(_list_alternatives(hint)).label
+        entry["takes"] = label.removeprefix("list of ").replace("any", "str")
+
+    if parameter.required:
+        entry["required"] = True
+    else:
+        entry["default"] = parameter.default if is_plain(parameter.default) else OPAQUE_DEFAULT
+
+    if parameter.multiple or parameter.nargs != 1:
+        entry["several"] = True
+    return entry
 
 
 # Settings
 
 
-def parts() -> Table:
+def describe_parts() -> Table:
     """Describe the settings of each part that a plan can name, by group and name."""
-    found: Table = {}
-    for group, known in registry.BUILT_IN.items():
-        for name in sorted(known):
+    parts: Table = {}
+    for group, names in registry.BUILT_IN.items():
+        parts[group] = {}
+        for name in sorted(names):
             part = registry.find(group, name)
-            if isinstance(part, type) and dataclasses.is_dataclass(part):
-                settings = dict(_settings(part))
+            if _is_dataclass(part):
+                parts[group][name] = dict(_walk_settings(part))
+            elif group == "sources":
+                parts[group][name] = _describe_source_options(part)
             else:
-                listed = (parameters(part) or []) if group == "sources" else []
-                settings = {text.partition("=")[0]: _option(text) for text in listed[1:] if text not in "*/"}
-            found.setdefault(group, {})[name] = settings
-    return found
+                parts[group][name] = {}
+    return parts
 
 
-def files() -> Table:
+def describe_files() -> Table:
     """Describe the settings of a hub's and a node's file, and of the tables of a plan that name no part."""
-    places = {
-        "hub.toml": "hansa.deployment:HubSettings",
-        "node.toml": "hansa.deployment:NodeSettings",
-        "plan [data]": "hansa.plan:DataSpec",
-        "plan [simulation]": "hansa.simulation:Simulation",
-        "plan [deployment]": f"{next(_modules_with('^class Deployment:')).__name__}:Deployment",
-        "plan [search]": "hansa.search:Search",
-    }
-    return {title: dict(_settings(resolve(*place.split(":")))) for title, place in places.items()}
+    classes = {title: resolve(module, name) for title, (module, name) in SETTINGS_CLASSES.items()}
+    # This class is not public, so it may move.
+    classes["plan [deployment]"] = next(import_modules_matching(r"^class Deployment\b")).Deployment
+    return {title: dict(_walk_settings(cls)) for title, cls in classes.items()}
 
 
-def _option(text: str) -> Table:
-    _, has_default, default = text.partition("=")
-    return {"takes": ["any"], "default": default} if has_default or "*" in text else {"takes": ["any"]}
-
-
-def _settings(kind: Any, prefix: str = "", above: tuple[type, ...] = ()) -> Iterator[tuple[str, Table]]:
-    """Yield the dotted path of each setting with the values that it takes; one without a default must be given."""
-    hints = typing.get_type_hints(kind, include_extras=True)
-    for field in dataclasses.fields(kind):
-        if not field.init or field.metadata.get("aside"):
+def _describe_source_options(source: Any) -> Table:
+    """Describe the options of a data source: the parameters of its function after the location."""
+    options = {}
+    for text in (list_parameters(source) or [])[1:]:
+        if text in ("*", "/"):
             continue
-        path, choices = f"{prefix}{field.name}", list(_choices(hints[field.name]))
-        entry: Table = {"takes": sorted({word for word, _ in choices})}
+        name, equals, default = text.partition("=")
+        options[name] = {"takes": ["any"]}
+        if equals or name.startswith("*"):
+            options[name]["default"] = default
+    return options
+
+
+def _walk_settings(cls: Any, prefix: str = "", enclosing: tuple[type, ...] = ()) -> Iterator[tuple[str, Table]]:
+    """Yield the dotted path of each setting with the values that it takes; one without a default must be given."""
+    hints = typing.get_type_hints(cls, include_extras=True)
+    for field in dataclasses.fields(cls):
+        if not field.init or field.metadata.get(schema.ASIDE):
+            continue
+
+        path = f"{prefix}{field.name}"
+        alternatives = list(_list_alternatives(hints[field.name]))
+        entry: Table = {"takes": sorted({alternative.label for alternative in alternatives})}
         if field.default is not dataclasses.MISSING:
-            entry["default"] = _written(field.default)
+            entry["default"] = _format_default(field.default)
         elif field.default_factory is not dataclasses.MISSING:
-            entry["default"] = _written(field.default_factory())
+            entry["default"] = _format_default(field.default_factory())
         yield path, entry
-        for word, table in choices:
-            if table is not None and table not in above:
-                named = schema.type_name(table) if word.endswith("table") else None
-                yield from _settings(table, f"{path}({named})." if named else f"{path}.", (*above, kind))
+
+        for _, table in alternatives:
+            if table is None or table in enclosing:  # the second ends recursive types
+                continue
+            table_name = schema.type_name(table)
+            table_prefix = f"{path}({table_name})." if table_name else f"{path}."
+            yield from _walk_settings(table, table_prefix, (*enclosing, cls))
 
 
-def _choices(hint: Any) -> Iterator[tuple[str, type | None]]:
-    """Yield a label for each alternative of a type hint, with its dataclass if it is a table."""
-    origin, arguments = get_origin(hint), get_args(hint)
-    group = registry.ABSTRACT.get(f"{getattr(hint, '__module__', '')}:{getattr(hint, '__qualname__', '')}")
+class _Alternative(NamedTuple):
+    """One kind of value that a setting takes: its label, such as "list of int", and its dataclass if it is a table."""
+
+    label: str
+    table: type | None = None
+
+
+def _list_alternatives(hint: Any) -> Iterator[_Alternative]:
+    origin = get_origin(hint)
+    arguments = get_args(hint)
+    import_path = f"{getattr(hint, '__module__', '')}:{getattr(hint, '__qualname__', '')}"
+
     if origin is Annotated:
-        texts = [extra for extra in arguments[1:] if hasattr(extra, "convert")]
-        yield from [("str", None)] * bool(texts)
-        if not any(text.example for text in texts):
-            yield from _choices(arguments[0])
+        # A converter reads the value from a text, such as "8GB". One with an example accepts nothing else.
+        converters = [extra for extra in arguments[1:] if hasattr(extra, "convert")]
+        if converters:
+            yield _Alternative("str")
+        if not any(converter.example for converter in converters):
+            yield from _list_alternatives(arguments[0])
     elif origin in (Union, types.UnionType):
-        yield from (choice for one in arguments if one is not type(None) for choice in _choices(one))
+        for argument in arguments:
+            if argument is not type(None):
+                yield from _list_alternatives(argument)
     elif origin is Literal:
-        yield from ((repr(one), None) for one in arguments)
-    elif group is not None:
-        yield f"one of the {group}", None
-    elif isinstance(hint, type) and dataclasses.is_dataclass(hint):
-        yield ("str", None) if hint.__name__ == "Address" else ("table", hint)
-    elif isinstance(origin, type) and arguments and issubclass(origin, tuple | list | Mapping):
-        holder, items = ("names with", arguments[1:]) if issubclass(origin, Mapping) else ("list of", arguments)
-        for item in items:
-            yield from ((f"{holder} {word}", table) for word, table in _choices(item) if item is not Ellipsis)
+        for value in arguments:
+            yield _Alternative(repr(value))
+    elif import_path in registry.ABSTRACT:
+        yield _Alternative(f"one of the {registry.ABSTRACT[import_path]}")
+    elif _is_dataclass(hint):
+        yield _Alternative("str") if hint.__name__ == "Address" else _Alternative("table", hint)
+    elif isinstance(origin, type) and arguments and issubclass(origin, Mapping):
+        yield from _list_item_alternatives("names with", arguments[1:])
+    elif isinstance(origin, type) and arguments and issubclass(origin, tuple | list):
+        yield from _list_item_alternatives("list of", arguments)
+    elif hint in (bool, int, float, str):
+        yield _Alternative(hint.__name__)
     else:
-        yield hint.__name__ if hint in (bool, int, float, str) else "any", None
+        yield _Alternative("any")
 
 
-def _written(value: Any) -> str:
-    """Return a default as a plan would have it, without the places of classes and functions, which may move."""
+def _list_item_alternatives(container: str, item_hints: tuple[Any, ...]) -> Iterator[_Alternative]:
+    for hint in item_hints:
+        if hint is not Ellipsis:
+            for label, table in _list_alternatives(hint):
+                yield _Alternative(f"{container} {label}", table)
+
+
+def _is_dataclass(value: Any) -> bool:
+    return isinstance(value, type) and dataclasses.is_dataclass(value)
+
+
+def _format_default(value: Any) -> str:
+    """Return a default as a plan would have it, without the modules of classes and functions, which may move."""
     return re.sub(r"hansa[\w.]*:", "", json.dumps(schema.write(value), sort_keys=True))
 
 
 # Routes and messages
 
 
-def words() -> dict[str, list[str]]:
+def describe_words() -> dict[str, list[str]]:
     """Return the routes, Prometheus series, extras and environment variables."""
-    code = "\n".join(read_text(path) for path in sorted(SOURCE.rglob("*.py")))
-    routes = {
-        f"console {method} {path}"
-        for path, methods in re.findall(r'Route\("([^"]+)", [\w.]+(?:, methods=\[(.*?)\])?', code)
-        for method in re.findall(r"\w+", methods) or ["GET"]
-    }
-    for line in re.findall(r"^PATHS\b.*|\bpath (?:==|not in|in) .*", code, re.MULTILINE):
-        routes |= {f"http {path}" for path in re.findall(r'"(/[a-z-]+)"', line) if f"console GET {path}" not in routes}
-    for module in _modules_with(r'^SERVICE\b|"/hansa\.'):
-        texts = [value for value in vars(module).values() if isinstance(value, str)]
-        routes |= {f"grpc {text}" for text in texts if re.fullmatch(r"/hansa\.\w+/\w+", text)}
+    code = "\n".join(read_text(file) for file in sorted(SOURCE.rglob("*.py")))
     project = tomllib.loads(read_text(ROOT / "pyproject.toml"))["project"]
     return {
-        "routes": sorted(routes),
+        "routes": sorted(_find_routes(code)),
         "series": sorted(set(re.findall(r'"(hansa_[a-z_]+)"', code))),
         "extras": sorted(project["optional-dependencies"]),
         "variables": sorted(set(re.findall(r'"(HANSA_[A-Z_]+)"', code))),
     }
 
 
-def messages() -> Table:
+def _find_routes(code: str) -> set[str]:
+    routes = set()
+    for path, methods in re.findall(r'Route\("([^"]+)", [\w.]+(?:, methods=\[(.*?)\])?', code):
+        for method in re.findall(r"\w+", methods) or ["GET"]:
+            routes.add(f"console {method} {path}")
+
+    # The health server and the witness have no router, and compare the request's path themselves.
+    for line in re.findall(r"^PATHS\b.*|\bpath (?:==|not in|in) .*", code, re.MULTILINE):
+        for path in re.findall(r'"(/[a-z-]+)"', line):
+            if f"console GET {path}" not in routes:
+                routes.add(f"http {path}")
+
+    for module in import_modules_matching(r'^SERVICE\b|"/hansa\.'):
+        for value in vars(module).values():
+            if isinstance(value, str) and re.fullmatch(r"/hansa\.\w+/\w+", value):
+                routes.add(f"grpc {value}")
+    return routes
+
+
+def describe_messages() -> Table:
     """Describe the fields of each message that is sent or stored, by its tag."""
-    found: Table = {}
-    for module in _modules_with(r'^    tag = "'):
-        for kind in vars(module).values():
-            tag = vars(kind).get("tag") if inspect.isclass(kind) and issubclass(kind, msgspec.Struct) else None
-            if isinstance(tag, str) and tag and not tag.startswith(ONE_PROGRAM):
-                found[tag] = dict(_fields(kind))
-    return dict(sorted(found.items()))
+    return {tag: describe_fields(cls) for tag, cls in find_classes().items()}
 
 
-def _fields(kind: type[msgspec.Struct], prefix: str = "", above: tuple[type, ...] = ()) -> Iterator[tuple[str, str]]:
-    """Yield each field as "required", as "default", or as "omitted" if its default is not encoded."""
-    for field in msgspec.structs.fields(kind):
-        is_recognized = field.default_factory in (msgspec.NODEFAULT, list, dict, set)  # msgspec encodes any other
-        omitted = (kind.__struct_config__.omit_defaults and is_recognized) or field.default is msgspec.UNSET
-        optional = "omitted" if omitted else "default"
-        yield f"{prefix}{field.encode_name}", "required" if field.required else optional
-        for inner in _structs(field.type):
-            if inner not in above:
-                yield from _fields(inner, f"{prefix}{field.encode_name}.", (*above, kind))
+def describe_fields(cls: type[msgspec.Struct], prefix: str = "", enclosing: tuple[type, ...] = ()) -> dict[str, str]:
+    """Describe each field, nested ones too, as "required", as "default", or as "omitted" if its default is not encoded."""
+    fields = {}
+    for field in msgspec.structs.fields(cls):
+        path = f"{prefix}{field.encode_name}"
+        fields[path] = _describe_presence(cls, field)
+        for inner in _find_structs(field.type):
+            if inner not in enclosing:
+                fields |= describe_fields(inner, f"{path}.", (*enclosing, cls))
+    return fields
 
 
-def _structs(hint: Any) -> Iterator[type[msgspec.Struct]]:
+def _describe_presence(cls: type[msgspec.Struct], field: msgspec.structs.FieldInfo) -> str:
+    if field.required:
+        return "required"
+    if field.default is msgspec.UNSET:
+        return "omitted"
+
+    # msgspec cannot recognize the default that any other factory makes, and so encodes it.
+    is_recognized = field.default_factory in (msgspec.NODEFAULT, list, dict, set)
+    return "omitted" if cls.__struct_config__.omit_defaults and is_recognized else "default"
+
+
+def _find_structs(hint: Any) -> Iterator[type[msgspec.Struct]]:
     if get_origin(hint) is None and inspect.isclass(hint) and issubclass(hint, msgspec.Struct):
         yield hint
     for argument in get_args(hint):
-        yield from _structs(argument)
-
-
-def _modules_with(pattern: str) -> Iterator[types.ModuleType]:
-    for path in sorted(SOURCE.rglob("*.py")):
-        if re.search(pattern, read_text(path), re.MULTILINE):
-            yield import_module(module_name_of(path))
+        yield from _find_structs(argument)

@@ -1,239 +1,288 @@
-"""Compares the current API, CLI, settings, routes and messages with the ``surface.json`` of a release."""
+"""Compares the current API, CLI, settings, routes and messages with the ``surface.json`` of a release.
+
+Each comparison takes its section of that file as ``old``, and yields one line per break. What was added is no break.
+"""
 
 from __future__ import annotations
 
 import inspect
-import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from tests.releases import python_api, snapshot
-from tests.releases.harness import (
-    Breaks,
-    Table,
-)
+from tests.releases.harness import Breaks, Table, read_json
+from tests.releases.signatures import compare_calls
 
 WIDER: Final = {"int": "float"}
 """Types that may replace another without a break."""
 
 
 def check_surface(release: Path, breaks: Breaks) -> None:
-    """Compare names, commands, settings, routes and messages with those of a release. What was added is no break."""
-    old = json.loads((release / "surface.json").read_text(encoding="utf-8"))
-    comparisons: dict[str, Callable[[Any], Iterable[str]]] = {
-        "names": _names,
-        "commands": _commands,
-        "parts": _parts,
-        "files": _files,
-        "words": _words,
-        "messages": _messages,
+    """Compare names, commands, settings, routes and messages with those of a release."""
+    surface = read_json(release / "surface.json")
+    comparisons: dict[str, Callable[[Table], Iterable[str]]] = {
+        "names": compare_names,
+        "commands": compare_commands,
+        "parts": compare_parts,
+        "files": compare_files,
+        "words": compare_words,
+        "messages": compare_messages,
     }
     for section, compare in comparisons.items():
         with breaks.step(f"the {section} cannot be compared"):
-            for line in compare(old[section]):
+            for line in compare(surface[section]):
                 breaks.add(line)
 
 
-def _names(old: Table) -> Iterator[str]:
-    for module, names in old.items():
-        for name, entry in names.items():
+# The Python API
+
+
+def compare_names(old: Table) -> Iterator[str]:
+    """Compare the public names of each module."""
+    for module, entries in old.items():
+        for name, entry in entries.items():
             try:
                 value = python_api.resolve(module, name)
             except ImportError:
                 yield f"{module}.{name}: gone"
                 continue
-            if "is" not in entry:
-                yield from (f"{module}.{name}{line}" for line in _changes(entry, value))
-            elif value is not _found(entry["is"]):
-                home, _, first = entry["is"].rpartition(".")
-                yield from (f"{module}.{name}{line}" for line in _changes(old[home][first], value))
+
+            description = entry
+            if "is" in entry:
+                # A second name of a value is compared only if the two names have since come apart.
+                if value is _resolve_or_none(entry["is"]):
+                    continue
+                first_module, _, first_name = entry["is"].rpartition(".")
+                description = old[first_module][first_name]
+
+            for line in _compare_value(description, value):
+                yield f"{module}.{name}{line}"
 
 
-def _found(name: str) -> Any:
-    module, _, attribute = name.rpartition(".")
+def _resolve_or_none(qualified_name: str) -> Any:
+    module, _, name = qualified_name.rpartition(".")
     try:
-        return python_api.resolve(module, attribute)
+        return python_api.resolve(module, name)
     except ImportError:
         return None
 
 
-def _changes(old: Table, value: Any) -> Iterator[str]:
+def _compare_value(old: Table, value: Any) -> Iterator[str]:
+    """Yield the breaks of a function or class, each as the text that follows its name."""
     if old["kind"] not in ("class", "function"):
         return
-    if not callable(value) or (old["kind"] == "class" and not isinstance(value, type)):
+    is_class = isinstance(value, type)
+    if not callable(value) or (old["kind"] == "class" and not is_class):
         yield f": no {old['kind']} any more"
         return
-    function = value.__init__ if isinstance(value, type) else value if inspect.isfunction(value) else value.__call__
-    is_bound = not inspect.isfunction(value)
-    yield from _call(old.get("parameters"), python_api.parameters(value), function, is_bound)
-    if not isinstance(value, type):
-        return
-    for base in old.get("bases", ()):
-        if isinstance(kind := _found(base), type) and kind not in value.__mro__:
-            yield f": no subclass of {base} any more"
-    members = python_api.members(value)
-    for name, parameters in old.get("members", {}).items():
-        if name not in members and not hasattr(value, name):
-            yield f".{name}: gone"
-        elif (parameters is None) != (members.get(name, parameters) is None):
-            yield f".{name}: {'an attribute became a method' if parameters is None else 'a method became an attribute'}"
+
+    if is_class:
+        function = value.__init__
+    elif inspect.isfunction(value):
+        function = value
+    else:
+        function = value.__call__
+    parameters = python_api.list_parameters(value)
+    yield from compare_calls(old.get("parameters"), parameters, function, is_bound=function is not value)
+
+    if is_class:
+        yield from _compare_class(old, value)
+
+
+def _compare_class(old: Table, cls: type) -> Iterator[str]:
+    for base_name in old.get("bases", ()):
+        base = _resolve_or_none(base_name)
+        if isinstance(base, type) and base not in cls.__mro__:
+            yield f": no subclass of {base_name} any more"
+
+    members = python_api.list_members(cls)
+    for name, old_parameters in old.get("members", {}).items():
+        if name not in members:
+            if not hasattr(cls, name):
+                yield f".{name}: gone"
+        elif old_parameters is None and members[name] is not None:
+            yield f".{name}: an attribute became a method"
+        elif old_parameters is not None and members[name] is None:
+            yield f".{name}: a method became an attribute"
         else:
-            yield from (
-                f".{name}{line}"
-                for line in _call(parameters, members.get(name), inspect.getattr_static(value, name, None), True)
-            )
-    for name in sorted({*python_api.required(value)} - {*old.get("required", ())}):
-        yield f": a user's own class must now have {name}"
+            method = inspect.getattr_static(cls, name, None)
+            for line in compare_calls(old_parameters, members[name], method, is_bound=True):
+                yield f".{name}{line}"
+
+    for name in python_api.list_required_members(cls):
+        if name not in old.get("required", ()):
+            yield f": a user's own class must now have {name}"
 
 
-def _call(old: Sequence[str] | None, new: Sequence[str] | None, function: Any, is_bound: bool) -> list[str]:
-    """Return the breaks of a signature; none if an adapter in ``hansa._compat`` accepts the old call beside the current one.
-
-    One ``inspect.Signature`` cannot give a position two names, so adapters declare the others. tests/compat calls them.
-    """
-    for former in getattr(function, "former_signatures", ()):
-        if not list(_signature(old, python_api.describe(former, is_bound))):
-            return []
-    return list(_signature(old, new))
+# Commands
 
 
-def _signature(old: Sequence[str] | None, new: Sequence[str] | None) -> Iterator[str]:
-    """Yield why a call that fitted ``old`` does not fit ``new``, or means something else there."""
-    if old is None or new is None:
-        return
-    (was_order, was), (order, now) = _parsed(old), _parsed(new)
-    unnamed = was_order[: old.index("/")] if "/" in old else []
-    for name, default in was.items():
-        place = was_order.index(name) if name in was_order else None
-        here = order[place] if name in unnamed and place is not None and place < len(order) else name
-        if name.startswith("*"):
-            if not any(one.count("*") == name.count("*") for one in now):
-                yield f"({name}): gone"
-        elif here not in now:
-            if place is not None or not any(one.startswith("**") for one in now):
-                heir = order[place] if place is not None and place < len(order) and order[place] not in was else ""
-                yield f"({name}): gone{f'; {heir} has its place' if heir else ''}"
-        elif place is not None and here not in order:
-            yield f"({name}): must now be given by name"
-        elif place is not None and order.index(here) != place:
-            yield f"({name}): moved from place {place + 1} to {order.index(here) + 1}"
-        elif default is not None and now[here] is None:
-            yield f"({name}): lost its default"
-        elif default not in (None, python_api.UNTOLD, now[here]):
-            yield f"({name}): the default was {default} and is {now[here]}"
-    for name, default in now.items():
-        heir_of_one = name in order[: len(was_order)] and was_order[order.index(name)] not in now
-        if name not in was and default is None and not name.startswith("*") and not heir_of_one:
-            yield f"({name}): new, and must be given"
-
-
-def _parsed(signature: Sequence[str]) -> tuple[list[str], dict[str, str | None]]:
-    """Return the positional parameters in order, and the default of every parameter."""
-    order, defaults, by_place = [], dict[str, str | None](), True
-    for text in signature:
-        name, has_default, default = text.partition("=")
-        by_place = by_place and not name.startswith("*")
-        if name not in ("*", "/"):
-            defaults[name] = default if has_default else None
-            order += [name] * by_place
-    return order, defaults
-
-
-def _commands(old: Table) -> Iterator[str]:
-    new = snapshot.commands()
-    for name, was in old.items():
-        if name not in new:
-            yield f"{name}: gone"
+def compare_commands(old: Table) -> Iterator[str]:
+    """Compare each command's arguments, flags and subcommands."""
+    new = snapshot.describe_commands()
+    for command, old_entry in old.items():
+        if command not in new:
+            yield f"{command}: gone"
             continue
-        before, now = (
-            {**{f"argument {n}": one for n, one in enumerate(command["arguments"], 1)}, **command["flags"]}
-            for command in (was, new[name])
-        )
-        for key, one in before.items():
-            if key not in now:
-                yield f"{name} {key}: gone"
-            elif now[key]["takes"] not in (one["takes"], WIDER.get(one["takes"])):
-                yield f"{name} {key}: took {one['takes']} and takes {now[key]['takes']}"
-            elif one.get("several") and not now[key].get("several"):
-                yield f"{name} {key}: can be given once only"
-            elif "default" in one and one["default"] != now[key].get("default", "none"):
-                yield f"{name} {key}: the default was {one['default']!r} and is {now[key].get('default', 'none')!r}"
-        yield from (
-            f"{name} {key}: new, and must be given" for key in now if key not in before and "required" in now[key]
-        )
-        yield from (f"{name} {word}: gone" for word in was.get("words", ()) if word not in new[name].get("words", ()))
+
+        old_parameters = _label_parameters(old_entry)
+        new_parameters = _label_parameters(new[command])
+        for label, parameter in old_parameters.items():
+            change = _describe_parameter_change(parameter, new_parameters.get(label))
+            if change:
+                yield f"{command} {label}: {change}"
+
+        for label, parameter in new_parameters.items():
+            if label not in old_parameters and "required" in parameter:
+                yield f"{command} {label}: new, and must be given"
+
+        for word in old_entry.get("words", ()):
+            if word not in new[command].get("words", ()):
+                yield f"{command} {word}: gone"
 
 
-def _parts(old: Table) -> Iterator[str]:
-    new = snapshot.parts()
-    for group, known in old.items():
-        alike = defaultdict[str, list[str]](list)
-        for name, settings in known.items():
-            for line in _settings(settings, new[group][name]) if name in new.get(group, {}) else ["itself: gone"]:
-                alike[line].append(name)
-        yield from (f"plan, {group}: {line} (of {', '.join(names)})" for line, names in alike.items())
+def _label_parameters(command: Table) -> Table:
+    arguments = {f"argument {position}": argument for position, argument in enumerate(command["arguments"], 1)}
+    return arguments | command["flags"]
 
 
-def _files(old: Table) -> Iterator[str]:
-    new = snapshot.files()
+def _describe_parameter_change(old: Table, new: Table | None) -> str:
+    """Return how a command's argument or flag breaks its former use; empty if it does not."""
+    if new is None:
+        return "gone"
+    if new["takes"] not in (old["takes"], WIDER.get(old["takes"])):
+        return f"took {old['takes']} and takes {new['takes']}"
+    if old.get("several") and not new.get("several"):
+        return "can be given once only"
+
+    default = new.get("default", "none")
+    if "default" in old and old["default"] != default:
+        return f"the default was {old['default']!r} and is {default!r}"
+    return ""
+
+
+# Settings
+
+
+def compare_parts(old: Table) -> Iterator[str]:
+    """Compare the settings of the parts that plans name. A break that several parts share is reported once."""
+    new = snapshot.describe_parts()
+    for group, parts in old.items():
+        parts_by_break = defaultdict[str, list[str]](list)
+        for name, settings in parts.items():
+            if name not in new.get(group, {}):
+                parts_by_break["itself: gone"].append(name)
+                continue
+            for line in _compare_settings(settings, new[group][name]):
+                parts_by_break[line].append(name)
+
+        for line, names in parts_by_break.items():
+            yield f"plan, {group}: {line} (of {', '.join(names)})"
+
+
+def compare_files(old: Table) -> Iterator[str]:
+    """Compare the settings of ``hub.toml``, ``node.toml`` and a plan's other tables."""
+    new = snapshot.describe_files()
     for title, settings in old.items():
-        yield from (f"{title} {line}" for line in _settings(settings, new.get(title, {})))
+        for line in _compare_settings(settings, new.get(title, {})):
+            yield f"{title} {line}"
 
 
-def _settings(old: Table, new: Table) -> Iterator[str]:
-    def told_above(path: str, here: Table, there: Table) -> bool:
-        """Return whether a setting's whole table is missing from ``there``; that is reported once."""
-        table = path.rpartition(".")[0]
-        return bool(table) and table not in there and not any(one.startswith(f"{table}.") for one in there)
-
-    for path, was in old.items():
+def _compare_settings(old: Table, new: Table) -> Iterator[str]:
+    for path, old_setting in old.items():
         if path not in new:
-            if not told_above(path, old, new) or path.rpartition(".")[0].endswith(")"):
+            # A lost table is reported once, not with each of its settings. One that a name selects, such as
+            # "optimizer(sgd)", has no entry of its own to be reported by.
+            is_in_named_table = path.rpartition(".")[0].endswith(")")
+            if is_in_named_table or not _lacks_table_of(path, new):
                 yield f"{path}: gone"
             continue
-        now = new[path]
-        if lost := [word for word in was["takes"] if not _takes(now["takes"], word)]:
+
+        setting = new[path]
+        lost = [label for label in old_setting["takes"] if not _accepts(setting["takes"], label)]
+        if lost:
             yield f"{path}: takes no {', '.join(lost)} any more"
-        elif "default" in was and was["default"] != now.get("default"):
-            yield f"{path}: the default was {was['default']} and is {now.get('default', 'none')}"
-    for path, now in new.items():
-        if path not in old and "default" not in now and not told_above(path, new, old):
+        elif "default" in old_setting and old_setting["default"] != setting.get("default"):
+            yield f"{path}: the default was {old_setting['default']} and is {setting.get('default', 'none')}"
+
+    for path, setting in new.items():
+        # A required setting of a new table breaks no plan, since none has that table.
+        if path not in old and "default" not in setting and not _lacks_table_of(path, old):
             yield f"{path}: new, and must be given"
 
 
-def _takes(now: Sequence[str], word: str) -> bool:
-    holder, _, value = word.rpartition(" ")
-    wider = "str" if value.startswith("'") else WIDER.get(value, value)
-    return any(f"{holder} {one}".strip() in now for one in (value, wider, "any")) or "any" in now or word == "any"
+def _lacks_table_of(path: str, settings: Table) -> bool:
+    """Return whether the whole table that holds the setting ``path`` is missing from ``settings``."""
+    table = path.rpartition(".")[0]
+    if not table or table in settings:
+        return False
+    return not any(other.startswith(f"{table}.") for other in settings)
 
 
-def _words(old: Table) -> Iterator[str]:
-    new = snapshot.words()
+def _accepts(labels: Sequence[str], old_label: str) -> bool:
+    """Return whether a setting that takes ``labels`` accepts values such as "int", "'ring'" or "list of str"."""
+    if old_label == "any" or "any" in labels:
+        return True
+
+    container, _, value = old_label.rpartition(" ")
+    is_literal_text = value.startswith("'")
+    wider = "str" if is_literal_text else WIDER.get(value, value)
+    return any(f"{container} {candidate}".strip() in labels for candidate in (value, wider, "any"))
+
+
+# Routes and messages
+
+
+def compare_words(old: Table) -> Iterator[str]:
+    """Compare the routes, Prometheus series, extras and environment variables."""
+    new = snapshot.describe_words()
     for kind, words in old.items():
-        yield from (f"{kind}: {word}: gone" for word in words if word not in new[kind])
+        for word in words:
+            if word not in new[kind]:
+                yield f"{kind}: {word}: gone"
 
 
-def _messages(old: Table) -> Iterator[str]:
-    """Compare fields. A reader refuses unknown ones, so a tag may only gain a field whose default is omitted from the encoding."""
-    new = snapshot.messages()
-    for tag, was in old.items():
-        if tag not in new:
-            heirs = [one for one in new if one.partition("/")[0] == tag.partition("/")[0]]
-            yield f"message {tag}: gone{f'; there is {heirs[0]}' if heirs else ''}"
+def compare_messages(old: Table) -> Iterator[str]:
+    """Compare the fields of each message."""
+    new = snapshot.describe_messages()
+    for tag, old_fields in old.items():
+        if tag in new:
+            changes = _list_field_changes(old_fields, new[tag])
+            if changes:
+                yield f"message {tag}: {'; '.join(changes)}"
             continue
-        now = new[tag]
-        changes = {
-            "lost": [field for field in was if field not in now and field.rpartition(".")[0] in ("", *now)],
-            "now requires": [field for field in now if now[field] == "required" != was.get(field)],
-            "now sends": [field for field in now if now[field] == "default" and was.get(field, "omitted") == "omitted"],
-            # An older reader re-encodes a frame and compares, so it also refuses one that lacks a field.
-            "now omits": [field for field in now if now[field] == "omitted" != was.get(field, "omitted")],
-        }
-        changes |= {
-            key: [field for field in changes[key] if field.rpartition(".")[0] in ("", *was)]
-            for key in ("now requires", "now sends")
-        }
-        if told := [f"{key} {', '.join(fields)}" for key, fields in changes.items() if fields]:
-            yield f"message {tag}: {'; '.join(told)}"
+
+        other_versions = [other for other in new if other.partition("/")[0] == tag.partition("/")[0]]
+        if other_versions:
+            yield f"message {tag}: gone; there is {other_versions[0]}"
+        else:
+            yield f"message {tag}: gone"
+
+
+def _list_field_changes(old: Table, new: Table) -> list[str]:
+    """Return the changes of a message that an older reader would refuse.
+
+    A reader refuses unknown fields. It also re-encodes a frame and compares, so it refuses one that lacks a field too.
+    A tag may therefore only gain a field whose default is omitted from the encoding.
+    """
+
+    def has_parent_in(field: str, fields: Table) -> bool:
+        # The fields within a lost or new struct are not reported besides the struct itself.
+        parent = field.rpartition(".")[0]
+        return not parent or parent in fields
+
+    changes: dict[str, list[str]] = {"lost": [], "now requires": [], "now sends": [], "now omits": []}
+    changes["lost"] = [field for field in old if field not in new and has_parent_in(field, new)]
+
+    for field, presence in new.items():
+        old_presence = old.get(field, "omitted")
+        if presence == "required" and old_presence != "required" and has_parent_in(field, old):
+            changes["now requires"].append(field)
+        elif presence == "default" and old_presence == "omitted" and has_parent_in(field, old):
+            changes["now sends"].append(field)
+        elif presence == "omitted" and old_presence != "omitted":
+            changes["now omits"].append(field)
+
+    return [f"{change} {', '.join(fields)}" for change, fields in changes.items() if fields]

@@ -17,7 +17,7 @@ from tests.releases.record import write_surface
 def surface(tmp_path_factory):
     file = tmp_path_factory.mktemp("release") / "surface.json"
     write_surface(file)
-    return json.loads(file.read_text(encoding="utf-8"))
+    return read_json(file)
 
 
 def surface_breaks(surface, folder):
@@ -58,6 +58,7 @@ def test_planted_surface_breaks_are_found(surface, tmp_path):
     names["View"]["parameters"] = ["messages", "party=''", "colour=None"]
     names["View"]["members"] |= {"of": ["sort"], "size": None}
     names["Aggregation"]["required"].remove("collect")
+
     old["commands"]["hansa simulate"]["flags"]["--fast"] = {"takes": "nothing", "default": False}
     old["commands"]["hansa audit"]["words"].append("erase")
     old["parts"]["protocols"]["fedavg"]["speed"] = {"takes": ["int"]}
@@ -65,6 +66,7 @@ def test_planted_surface_breaks_are_found(surface, tmp_path):
     old["words"]["routes"].append("console GET /removed")
     old["words"]["series"].append("hansa_removed_total")
     del old["messages"]["hansa.withdraw/1"]["reason"]
+
     expected = [
         "View(messages): moved from place 1 to 2",
         "View(party): moved from place 2 to 1",
@@ -115,14 +117,17 @@ def test_planted_stored_breaks_are_found(tmp_path, monkeypatch):
     sample = tmp_path / "sample"
     with tarfile.open(HERE / "386ca667" / "stored.tar.xz") as archive:
         archive.extractall(sample, filter="tar")
-    expected = json.loads((sample / "expected.json").read_text(encoding="utf-8"))
+
+    expected = read_json(sample / "expected.json")
     run = expected["runs"]["fedavg"]
-    run["digest"], run["model"][0] = "0" * 64, run["model"][0] + 1
-    (sample / "expected.json").write_text(json.dumps({**expected, "runs": {"fedavg": run}, "commands": []}), "utf-8")
+    run["digest"] = "0" * 64
+    run["model"][0] += 1
+    write_text(sample / "expected.json", json.dumps({**expected, "runs": {"fedavg": run}, "commands": []}))
     for file in (sample / "runs" / "fedavg-interrupted").glob("checkpoint*"):
         file.write_bytes(b"corrupt")
     with tarfile.open(tmp_path / "stored.tar.xz", "w:xz", preset=0) as archive:
         archive.add(sample, ".")
+
     monkeypatch.setattr(stored, "check_homes", lambda *_: None)  # starting hubs and nodes takes most of a minute
     found = [line.split(": ")[1] for line in find_breaks(tmp_path, "stored")]
     assert found == ["the same plan", "its model", "resume"]

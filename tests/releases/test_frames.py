@@ -86,6 +86,6 @@ def test_unset_field_is_omitted_while_older_defaults_travel():
     ("kind", "expected"), [(Extended, []), (SendsDefault, ["now sends since"]), (OmitsAllDefaults, ["now omits model"])]
 )
 def test_surface_check_judges_a_new_field(kind, expected, monkeypatch):
-    monkeypatch.setattr(snapshot, "messages", lambda: {Fetch.tag: dict(snapshot._fields(kind))})
-    breaks = surface._messages({Fetch.tag: dict(snapshot._fields(Fetch))})
+    monkeypatch.setattr(snapshot, "describe_messages", lambda: {Fetch.tag: snapshot.describe_fields(kind)})
+    breaks = surface.compare_messages({Fetch.tag: snapshot.describe_fields(Fetch)})
     assert list(breaks) == [f"message {Fetch.tag}: {text}" for text in expected]

@@ -57,7 +57,7 @@ def home(request):
     return request.getfixturevalue(request.param)
 
 
-def files(home):
+def read_files(home):
     return {str(path.relative_to(home)): path.read_bytes() for path in home.rglob("*") if path.is_file()}
 
 
@@ -70,15 +70,15 @@ def execute(home, script):
         connection.executescript(script)
 
 
-def rows(home):
+def read_rows(home):
     """The rows of all tables, with the content of spooled frames in place of their random names."""
     blobs = {path.name: path.read_bytes() for path in (home / "spool").iterdir()}
     with contextlib.closing(sqlite3.connect(database_of(home))) as connection:
         tables = [name for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
-        found = {
-            table: [[blobs.get(cell, cell) for cell in row] for row in connection.execute(f"SELECT * FROM {table}")]
-            for table in tables
-        }
+        found = {}
+        for table in tables:
+            stored_rows = connection.execute(f"SELECT * FROM {table}")
+            found[table] = [[blobs.get(cell, cell) for cell in row] for row in stored_rows]
     found["blobs"].sort(key=repr)
     return found
 
@@ -99,23 +99,23 @@ def flip_byte(file, position):
 def test_rows_without_frames_are_unchanged(home):
     execute(home, "INSERT INTO lapsed VALUES ('a'); INSERT INTO forgotten VALUES ('b', '{}')")
     execute(home, "INSERT INTO copies VALUES (1, 2); INSERT INTO recalls VALUES ('c', 'south')")
-    before = rows(home)
+    before = read_rows(home)
     assert upgrade_home(home, NOW)
-    after = rows(home)
+    after = read_rows(home)
     for table in ("members", "invitations", "certificates", "founders", "epochs", "restorations", "recalls"):
         assert after[table] == before[RENAMED_TABLES.get(table, table)]
     assert (after["forgotten"], after["removals"]) == ([["a"]], [["b", "{}"]])
     for table in ("runs", "node_runs", "results", "states"):
         assert [row[0] for row in after[table]] == [row[0] for row in before[RENAMED_TABLES.get(table, table)]]
-    upgraded = files(home)
+    upgraded = read_files(home)
     assert not upgrade_home(home, NOW)
-    assert files(home) == upgraded
+    assert read_files(home) == upgraded
 
 
 def test_changes_in_the_write_ahead_log_are_kept(hub):
     leave_in_wal(hub, "UPDATE members SET revoked = 5 WHERE name = 'south'")
     upgrade_home(hub, NOW)
-    assert next(row[-1] for row in rows(hub)["members"] if row[0] == "south") == 5
+    assert next(row[-1] for row in read_rows(hub)["members"] if row[0] == "south") == 5
 
 
 def test_hub_queues_an_active_run_as_a_new_attempt(hub, expected):
@@ -148,14 +148,16 @@ def test_approval_extends_only_to_the_same_offer(node, expected, change, kept):
         table.add(offer, NOW)
         assert table.is_preapproved(offer) == kept
         assert table.approvals(run) == []
-        table.add(later := replace(offer, attempt=offer.attempt + 1), NOW)
+
+        later = replace(offer, attempt=offer.attempt + 1)
+        table.add(later, NOW)
         assert not table.is_preapproved(later)
 
 
 def test_pending_offer_is_not_approved_by_the_upgrade(node, expected):
     execute(node, "UPDATE works SET state = 'pending' WHERE state = 'started'")
     upgrade_home(node, NOW)
-    assert rows(node)["approvals"] == []
+    assert read_rows(node)["approvals"] == []
 
 
 @pytest.mark.parametrize(("version", "log"), [(4, "kept"), (8, "kept"), (8, "moved"), (8, "replaced"), (8, "put back")])
@@ -171,7 +173,7 @@ def test_home_that_0_2_0_damaged_is_repaired(hub, tmp_path, version, log):
     if log == "put back":
         (tmp_path / "audit.log").replace(hub / "audit.log")
     assert upgrade_home(hub, NOW)
-    assert rows(hub) == rows(sound)
+    assert read_rows(hub) == read_rows(sound)
     run_command("revoke", "south", "--home", hub)
     assert (ask_json("audit", "verify", "--home", hub)["records"] > 2) == (log in ("kept", "put back"))
 
@@ -205,19 +207,19 @@ def test_failed_validation_changes_nothing(hub, name):
     damage(hub)
     if name != "page":
         leave_in_wal(hub, "UPDATE members SET seen = 1")
-    before = files(hub)
+    before = read_files(hub)
     with pytest.raises(HansaError, match=f"(?s)failed and changed nothing.*{message}"):
         upgrade_home(hub, NOW)
-    assert files(hub) == before
+    assert read_files(hub) == before
 
 
 def test_opening_old_files_directly_changes_nothing(hub):
-    before = files(hub)
+    before = read_files(hub)
     with pytest.raises(StoreError, match=r"written by Hansa 0\.1\.0"):
         Database(hub / "hub.db")
     with pytest.raises(AuditError, match=r"log of Hansa 0\.1\.0"):
         AuditLog(hub / "audit.log", lambda: NOW, key=Credentials.load(hub, NOW).sealing.sign)
-    assert files(hub) == before
+    assert read_files(hub) == before
 
 
 @pytest.mark.slow
@@ -228,32 +230,38 @@ def test_upgrade_killed_at_each_step_is_undone_or_completed(home, tmp_path, wal)
         for run, frame in connection.execute("SELECT run, inline FROM states").fetchall():
             (home / "spool" / (run * 2)).write_bytes(frame)
             connection.execute("UPDATE states SET inline = NULL, blob = ? WHERE run = ?", (run * 2, run))
-    old_rows = rows(home)
+    old_rows = read_rows(home)
     if wal:
         leave_in_wal(home, "INSERT INTO lapsed VALUES ('in the log')")
         old_rows["lapsed"].append(["in the log"])
-    before, old_head = files(home), reader.read_head(home / "audit.log")
+    before = read_files(home)
+    old_head = reader.read_head(home / "audit.log")
+
     killed = tmp_path / "killed"
     command = [sys.executable, "-m", "tests.releases.kill_upgrade", home, killed, str(NOW)]
     subprocess.run(command, cwd=ROOT, check=True, timeout=600)
     upgrade_home(home, NOW)
-    upgraded, signer = rows(home), Credentials.load(home, NOW).sealing.sign.public_key()
+    upgraded = read_rows(home)
+    signer = Credentials.load(home, NOW).sealing.sign.public_key()
+
     outcomes = []
     for copy in sorted(killed.iterdir()):
-        found = {name: data for name, data in files(copy).items() if not name.startswith(".upgrade")}
+        found = {name: data for name, data in read_files(copy).items() if not name.startswith(".upgrade")}
         if found == before:
             outcomes.append("unchanged")
-        elif "power" in (found_rows := rows(copy)):  # SQLite has merged the write-ahead log
-            assert wal and found_rows == old_rows
+        elif "power" in read_rows(copy):  # still a table of 0.1.0, so SQLite has only merged the write-ahead log
+            assert wal and read_rows(copy) == old_rows
             assert all(found[name] == data for name, data in before.items() if ".db" not in name)
             outcomes.append("unchanged")
         else:
             outcomes.append("committed")
+
         assert reader.verify(copy / "audit.log", old_head, signer=signer) >= old_head.n
         upgrade_home(copy, NOW)
-        assert rows(copy) == upgraded
+        assert read_rows(copy) == upgraded
         assert reader.verify(copy / "audit.log", old_head, signer=signer) == old_head.n + 1
         assert not list(copy.glob(".upgrade*"))
+
     assert outcomes == sorted(outcomes, reverse=True), "there is one commit point"
     assert min(outcomes.count("unchanged"), outcomes.count("committed")) >= 10
 
@@ -268,7 +276,7 @@ def test_uncommitted_upgrade_does_not_overwrite_later_work_of_0_1_0(hub):
     assert (hub / ".upgrade" / "hub.db").exists()
     execute(hub, "UPDATE members SET revoked = 5 WHERE name = 'south'")
     upgrade_home(hub, NOW)
-    assert next(row[-1] for row in rows(hub)["members"] if row[0] == "south") == 5
+    assert next(row[-1] for row in read_rows(hub)["members"] if row[0] == "south") == 5
 
 
 def read_summary(home):
@@ -278,7 +286,8 @@ def read_summary(home):
 
 
 def test_audit_commands_answer_the_same_before_and_after(node, expected):
-    log, old = expected["logs"]["north"], (node / "audit.log").read_bytes()
+    log = expected["logs"]["north"]
+    old = (node / "audit.log").read_bytes()
     earlier = f"2:{reader.line_hash(old.splitlines()[1])}"
     assert ask_json("audit", "head", "--home", node)["head"] == log["head"]
     for _ in ("before", "after"):
@@ -320,22 +329,22 @@ def test_backup_restores_and_does_not_upgrade(home, tmp_path, upgraded):
     head = ask_json("audit", "head", "--home", home)["head"]
     if upgraded:
         upgrade_home(home, NOW)
-    before = files(home)
+    before = read_files(home)
     run_command("backup", tmp_path / "backup.tar", "--home", home)
-    assert upgraded or files(home) == before
+    assert upgraded or read_files(home) == before
     restored = ask_json("restore", tmp_path / "backup.tar", "--home", tmp_path / "restored")
     assert len(restored["failed"] + restored["lost"]) == (0 if upgraded and home.name == "north" else 1)
     run_command("audit", "verify", "--head", head, "--home", tmp_path / "restored")
     upgrade_home(home, NOW)
     for table in ("members", "results"):
-        assert rows(tmp_path / "restored")[table] == rows(home)[table]
+        assert read_rows(tmp_path / "restored")[table] == read_rows(home)[table]
 
 
 def test_doctor_announces_the_upgrade(hub):
     from hansa.deployment.doctor import diagnose
 
-    before = files(hub)
+    before = read_files(hub)
     findings = diagnose(hub)
     # Stops at this finding: later ones dial the recorded address of the hub.
     assert next(one for one in findings if "0.1.0;" in one.text).verdict == "warning"
-    assert files(hub) == before
+    assert read_files(hub) == before

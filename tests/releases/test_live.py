@@ -40,7 +40,8 @@ def check_runs_and_commands(federation, commands, nodes):
 
     # 0.2.0 does not know the standard spelling, so today's command must translate it.
     plan = DPSGD.replace("dpsgd", "d_psgd") if commands == CURRENT else DPSGD
-    run, simulated = federation.submit(commands, plan), federation.simulate(plan)
+    run = federation.submit(commands, plan)
+    simulated = federation.simulate(plan)
     for name in ("north", "west"):
         federation.assert_fetched_model(nodes[name], name, run, simulated.results[name])
     assert "connected directly" in federation.read_log("north")

@@ -23,7 +23,9 @@ import psycopg
 from hansa.deployment.store.backends import migrations
 from tests.deployment.postgresql import open_database
 
-url, version, statements_left = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+url = sys.argv[1]
+version = int(sys.argv[2])
+statements_left = int(sys.argv[3])
 migrations.MIGRATIONS = migrations.MIGRATIONS[:version]
 execute = psycopg.Connection.execute
 
@@ -76,10 +78,13 @@ def test_migration_killed_after_any_statement_changes_nothing(postgresql):  # no
             return connection.execute("SELECT version FROM hub").fetchone()[0], set(connection.execute(query))
 
     assert migrate(1, 0) == 0
-    before, kills = schema(), 0
+    before = schema()
+
+    kills = 0
     while (code := migrate(len(MIGRATIONS), kills + 1)) == -signal.SIGKILL:
         kills += 1
         assert schema() == before
+
     assert code == 0
     assert kills >= len(MIGRATIONS)  # each missing step, and the update of the version
     assert (before[0], schema()[0]) == (1, len(MIGRATIONS))
