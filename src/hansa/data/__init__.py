@@ -10,6 +10,7 @@ from hansa.data.dataset import Dataset as Dataset
 from hansa.data.dataset import Partitioner as Partitioner
 from hansa.data.dataset import arrays as arrays
 from hansa.data.federated import FederatedData as FederatedData
+from hansa.data.generated import from_function as from_function
 from hansa.data.local_data import local as local
 from hansa.data.memory_mapped import Stored as Stored
 from hansa.data.memory_mapped import write as write
@@ -22,7 +23,6 @@ from hansa.data.partitioners import FeatureSkew as FeatureSkew
 from hansa.data.partitioners import LabelLimited as LabelLimited
 from hansa.data.partitioners import QuantitySkew as QuantitySkew
 from hansa.data.partitioners import Shards as Shards
-from hansa.data.population import from_function as from_function
 from hansa.data.population import from_parties as from_parties
 from hansa.data.preprocessor import Preprocessor as Preprocessor
 from hansa.data.skew import SkewReport as SkewReport

@@ -117,8 +117,8 @@ def codebook_of(dataset: Dataset) -> dict[str, dict[str, Any]]:
         )
 
     codebook: dict[str, dict[str, Any]] = {}
-    x = dataset.raw.restore_offsets(dataset.x)[0]
-    positions = {name: at for at, name in enumerate(dataset.features)}
+    x, _ = dataset.raw.restore_offsets(dataset.x)
+    positions = {name: index for index, name in enumerate(dataset.features)}
     for column in dataset.codes:
         if column in dataset.mappings:
             codebook[column] = {"categories": list(dataset.mappings[column])}
@@ -136,13 +136,8 @@ def add_plan_codebook(source: str, options: Mapping[str, Any], codebook: Mapping
     ({'codebook': {'dose': {'mean': 2.0}}}, {})
     """
     scheme, _, query = split_source(source)
+    reads_codebook = scheme in (*TABLE_SCHEMES, "folder", "text")
     has_codebook = "codebook" in options or "codebook" in dict(parse_qsl(query))
-
-    return {
-        **options,
-        **(
-            {"codebook": codebook}
-            if codebook and scheme in (*TABLE_SCHEMES, "folder", "text") and not has_codebook
-            else {}
-        ),
-    }
+    if codebook and reads_codebook and not has_codebook:
+        return {**options, "codebook": codebook}
+    return dict(options)

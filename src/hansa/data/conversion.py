@@ -43,15 +43,12 @@ def find_case_collision(strings: Iterable[str]) -> tuple[str, str] | None:
     >>> find_case_collision(["no", "yes", "No"])
     ('no', 'No')
     """
-    by_casefold: dict[str, str] = {}
-    return next(
-        (
-            (by_casefold[text.casefold()], text)
-            for text in strings
-            if by_casefold.setdefault(text.casefold(), text) != text
-        ),
-        None,
-    )
+    first_by_casefold: dict[str, str] = {}
+    for text in strings:
+        first = first_by_casefold.setdefault(text.casefold(), text)
+        if first != text:
+            return first, text
+    return None
 
 
 def case_collision_error(pair: tuple[str, str], name: str) -> DataError:
@@ -120,18 +117,22 @@ def convert_features(
     if array.dtype.kind in "iu" and scale is None:
         return np.ascontiguousarray(array)
 
-    with np.errstate(over="ignore"):
+    with np.errstate(over="ignore"):  # an overflow gives inf, which is handled below
         converted = np.ascontiguousarray(array, dtype=np.float32)
 
     if saturate and np.isinf(converted).any() and np.isfinite(array).all():
         converted = np.nan_to_num(converted)
 
-    if np.isinf(converted).any() if missing else not np.isfinite(converted).all():
-        index = np.argwhere(np.isinf(converted) if missing else ~np.isfinite(converted))[0].tolist()
-        where = _describe_cell(index, names)
-        raise DataError(f"{name}: {where} is {converted[tuple(index)]}; remove or impute it before loading")
-
+    _require_finite(converted, names, name, allow_nan=missing)
     return converted if scale is None else converted / np.float32(scale)
+
+
+def _require_finite(x: Array, names: Sequence[str], name: str, allow_nan: bool) -> None:
+    is_valid = ~np.isinf(x) if allow_nan else np.isfinite(x)
+    if not is_valid.all():
+        index = np.argwhere(~is_valid)[0].tolist()
+        where = _describe_cell(index, names)
+        raise DataError(f"{name}: {where} is {x[tuple(index)]}; remove or impute it before loading")
 
 
 def convert_targets(y: npt.ArrayLike, name: str) -> Array:
@@ -187,14 +188,7 @@ def encode_labels(y: Array, classes: tuple[str, ...], name: str) -> tuple[Array,
         DataError: a target is not in ``classes``, or two inferred classes differ only in case.
     """
     if y.dtype.kind == "U":
-        labels = classes or tuple(np.unique(y).tolist())
-        if not classes and (pair := find_case_collision(labels)):
-            raise case_collision_error(pair, name)
-        class_index = {label: i for i, label in enumerate(labels)}
-        unknown = next((label for label in y.tolist() if label not in class_index), None)
-        if unknown is not None:
-            raise DataError(f"{name}: target '{unknown}' is not among the classes {', '.join(labels)}")
-        return np.array([class_index[label] for label in y.tolist()], dtype=np.int64), labels
+        return _encode_strings(y, classes, name)
 
     if y.dtype.kind == "f":
         if classes:
@@ -203,37 +197,60 @@ def encode_labels(y: Array, classes: tuple[str, ...], name: str) -> tuple[Array,
 
     if y.ndim != 1 or not len(y):
         return y, ()
+    return y, _name_integer_classes(y, classes, name)
 
+
+def _encode_strings(y: Array, classes: tuple[str, ...], name: str) -> tuple[Array, tuple[str, ...]]:
+    if not classes:
+        classes = tuple(np.unique(y).tolist())
+        collision = find_case_collision(classes)
+        if collision:
+            raise case_collision_error(collision, name)
+
+    class_index = {label: index for index, label in enumerate(classes)}
+    labels = y.tolist()
+    unknown = next((label for label in labels if label not in class_index), None)
+    if unknown is not None:
+        raise DataError(f"{name}: target '{unknown}' is not among the classes {', '.join(classes)}")
+    return np.array([class_index[label] for label in labels], dtype=np.int64), classes
+
+
+def _name_integer_classes(y: Array, classes: tuple[str, ...], name: str) -> tuple[str, ...]:
+    """Check that integer labels are class indices, and return the classes: the declared ones, or else numbers."""
     low = int(y.min())
     high = int(y.max())
-    if low < 0 or (classes and high >= len(classes)):
-        invalid_label = low if low < 0 else high
-        row = int(np.flatnonzero(y == invalid_label)[0])
-        if not classes:
-            raise DataError(
-                f"{name}: negative class index {invalid_label} in row {row}; number the classes from 0, or use y.astype(float) "
-                "for regression"
-            )
-        raise DataError(f"{name}: label {invalid_label} in row {row} is out of range; expected 0 to {len(classes) - 1}")
+    if classes:
+        if low < 0 or high >= len(classes):
+            label = low if low < 0 else high
+            row = int(np.flatnonzero(y == label)[0])
+            raise DataError(f"{name}: label {label} in row {row} is out of range; expected 0 to {len(classes) - 1}")
+        return classes
 
-    if not classes and high >= MAX_CLASSES:
+    if low < 0:
+        row = int(np.flatnonzero(y == low)[0])
+        raise DataError(
+            f"{name}: negative class index {low} in row {row}; number the classes from 0, or use y.astype(float) "
+            "for regression"
+        )
+    if high >= MAX_CLASSES:
         raise DataError(
             f"{name}: label {high} implies {high + 1} classes; number the classes from 0, or use float targets"
         )
-
-    return y, classes or tuple(str(i) for i in range(high + 1))
+    return tuple(str(index) for index in range(high + 1))
 
 
 def _to_numpy(value: Any, name: str, argument: str) -> Array:
     """Convert any library's array to NumPy, without silently turning missing values into numbers."""
-    if "sparse" in type(value).__module__ and callable(dense := getattr(value, "toarray", None)):
+    is_sparse = "sparse" in type(value).__module__ and callable(getattr(value, "toarray", None))
+    if is_sparse:
         cells = int(np.prod(value.shape, dtype=np.float64))
         if cells > MAX_DENSE_CELLS:
+            gibibytes = 4 * cells // 2**30
             raise DataError(
-                f"{name}: {argument} is a sparse matrix of {value.shape[1]} columns, too large to densify ({cells >> 28} GiB); "
+                f"{name}: {argument} is a sparse matrix of {value.shape[1]} columns, too large to densify ({gibibytes} GiB); "
                 "reduce its width, for example with max_features or TruncatedSVD"
             )
-        return np.asarray(dense(), dtype=np.float32)
+        return np.asarray(value.toarray(), dtype=np.float32)
 
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
         row = np.argwhere(np.ma.getmaskarray(value))[0].tolist()[0]
@@ -288,15 +305,15 @@ def _unify_target_type(array: Array, name: str) -> Array:
         row = first_missing * len(array) // len(values)
         raise DataError(f"{name}: row {row} has no label; remove the row, or label it")
 
-    kinds: tuple[tuple[Any, Any], ...] = (
+    dtype_by_types: tuple[tuple[Any, Any], ...] = (
         (str, str),
         (bytes, bytes),
         ((int, np.integer, np.bool_), np.int64),
         ((int, float, np.number, np.bool_), np.float64),
     )
-    for kind, result in kinds:
-        if all(isinstance(value, kind) for value in values):
-            return np.array(values, dtype=result).reshape(array.shape)
+    for types, dtype in dtype_by_types:
+        if all(isinstance(value, types) for value in values):
+            return np.array(values, dtype=dtype).reshape(array.shape)
 
     first = type(values[0])
     mismatch = next((index for index, value in enumerate(values) if type(value) is not first), 0)
@@ -307,5 +324,11 @@ def _unify_target_type(array: Array, name: str) -> Array:
 
 
 def _describe_cell(index: Sequence[int], names: Sequence[str]) -> str:
-    column = names[index[1]] if names and len(index) > 1 else ", ".join(str(i) for i in index[1:]) or "0"
-    return f"row {index[0]} of feature '{column}'"
+    row, *position = index
+    if not position:
+        column = "0"
+    elif names:
+        column = names[position[0]]
+    else:
+        column = ", ".join(map(str, position))
+    return f"row {row} of feature '{column}'"

@@ -169,26 +169,7 @@ class Dataset:
         rng = Key.root(seed).child("partition")
         assignment = how.assign(self, parties, rng)
         sizes = _validate_assignment(assignment, self, parties, how)
-
-        train = sizes - count_test_rows(sizes, test)
-        if self.split_by != "random":
-            if assignment.drawn:
-                raise DataError(
-                    f"split_by={self.split_by} needs disjoint parties, but rows of {self.name} are sampled with replacement"
-                )
-            rows, train = split_party_rows(
-                assignment.rows,
-                assignment.offsets,
-                split=self.split_by,
-                columns=self.columns,
-                test_fraction=test,
-                key=rng.child("groups"),
-            )
-        elif assignment.drawn:
-            rows = _resample_disjoint_splits(assignment, len(self), train, test, rng.child("test"))
-        else:
-            rows = shuffle_within_parties(assignment, rng.child("order"))
-
+        rows, train = self._split_rows(assignment, sizes, test, rng)
         rows = rows.astype(np.int32 if len(self) < 2**31 else np.int64, copy=False)
         x, central_test = standardize_features(self, rows, assignment, train)
 
@@ -210,11 +191,32 @@ class Dataset:
             origin=self._describe_origin(assignment, rows, seed, test),
         )
 
+    def _split_rows(self, assignment: Assignment, sizes: IntArray, test: float, rng: Key) -> tuple[Array, IntArray]:
+        """Return the rows with each party's training rows first, and each party's number of training rows."""
+        if self.split_by == "random":
+            train = sizes - count_test_rows(sizes, test)
+            if assignment.drawn:
+                return _resample_disjoint_splits(assignment, len(self), train, test, rng.child("test")), train
+            return shuffle_within_parties(assignment, rng.child("order")), train
+
+        if assignment.drawn:
+            raise DataError(
+                f"split_by={self.split_by} needs disjoint parties, but rows of {self.name} are sampled with replacement"
+            )
+        return split_party_rows(
+            assignment.rows,
+            assignment.offsets,
+            split=self.split_by,
+            columns=self.columns,
+            test_fraction=test,
+            key=rng.child("groups"),
+        )
+
     def _describe_origin(self, assignment: Assignment, rows: Array, seed: int, test: float) -> Origin:
         kind, _, column = self.split_by.partition(":")
         return Origin(
-            0.0 if kind == "column" else test,
-            seed,
+            test=0.0 if kind == "column" else test,
+            seed=seed,
             groups=self.columns[column] if kind == "group" else None,
             unstable_split=f"split_by={self.split_by}" if kind == "time" else "",
             natural=assignment.names is not None and kind == "random",
@@ -223,7 +225,7 @@ class Dataset:
             inferred_classes=self.inferred_classes,
             unscaled=self if self.standardize == "party" else None,
             raw=self.raw,
-            options=self.options + (() if self.test is None else ("test",)),
+            options=self.options if self.test is None else (*self.options, "test"),
             tables=PartyTables(self.raw, rows, assignment.offsets, assignment.names) if self.has_table else None,
         )
 
@@ -328,8 +330,10 @@ def arrays(
     """
     _check_settings(name, standardize, missing, scale)
     features = features or conversion.get_column_names(x)
-    saturate = standardize != "none" and scale is None and can_keep_float64(x)  # standardization reads those
-    converted = conversion.convert_features(x, features, name, scale, missing == "keep", saturate=saturate)
+
+    # Standardization reads the unrounded features if they are kept, so values beyond float32 need not be rejected.
+    saturate = standardize != "none" and scale is None and can_keep_float64(x)
+    converted = conversion.convert_features(x, features, name, scale, missing=missing == "keep", saturate=saturate)
     inputs = _reshape_examples(converted, shape, name)
     if len(inputs) == 0:
         raise DataError(f"{name} has no rows")
@@ -339,9 +343,9 @@ def arrays(
         if row_ids is None:
             raise DataError(f"{name}: rows without targets need ids= to align them with the label holder's rows")
         target = np.zeros((len(inputs), 0), np.float32)
-        names = tuple(classes)
+        class_names = tuple(classes)
     else:
-        target, names = conversion.encode_labels(conversion.convert_targets(y, name), tuple(classes), name)
+        target, class_names = conversion.encode_labels(conversion.convert_targets(y, name), tuple(classes), name)
 
     if len(inputs) != len(target):
         raise DataError(f"{name}: x has {len(inputs)} rows and y has {len(target)}; they must be equal")
@@ -349,31 +353,33 @@ def arrays(
     extra_columns = _convert_columns(columns or {}, len(inputs), split_by, name)
     test_set = None
     if test is not None:
-        require_same_columns(features, test[0], f"{name} (test)")
-        test_x = _reshape_examples(
-            conversion.convert_features(test[0], features, f"{name} (test)", scale, saturate=saturate), shape, name
-        )
-        test_set, names = _encode_test_set(
-            test_x, test_y=test[1], x=inputs, y=target, classes=names, where=f"{name} (test)"
-        )
+        where = f"{name} (test)"
+        require_same_columns(features, test[0], where)
+        test_x = conversion.convert_features(test[0], features, where, scale, saturate=saturate)
+        test_x = _reshape_examples(test_x, shape, name)
+        test_set, class_names = _encode_test_set(test_x, test[1], x=inputs, y=target, classes=class_names, where=where)
 
-    if len(classes) or not names:
+    if len(classes) or not class_names:
         inferred_classes = ""
-    elif has_index_names(names):
+    elif has_index_names(class_names):
         inferred_classes = "largest"
     else:
         inferred_classes = "distinct"
 
-    feature_names = (tuple(features) or tuple(str(i) for i in range(inputs.shape[1]))) if inputs.ndim == 2 else ()
+    feature_names: tuple[str, ...] = ()
+    if inputs.ndim == 2:
+        feature_names = tuple(features) or tuple(str(i) for i in range(inputs.shape[1]))
+
     divisor = scale or (255.0 if np.asarray(x).dtype == np.uint8 else 1.0)
     sample_weights = None if weights is None else validate_weights(weights, len(inputs), name)
     rows = (x, y, Examples(inputs, target, weights=sample_weights))
+    raw = keep_source(rows, test, test_set, features=feature_names, classes=class_names, scale=scale, divisor=divisor)
 
     return Dataset(
         x=inputs,
         y=target,
         features=feature_names,
-        classes=names,
+        classes=class_names,
         test=test_set,
         columns=extra_columns,
         mappings={},
@@ -384,7 +390,7 @@ def arrays(
         ids=row_ids,
         recipe={"columns": feature_names, "scale": divisor} if feature_names else {},
         inferred_classes=inferred_classes,
-        raw=keep_source(rows, test, test_set, features=feature_names, classes=names, scale=scale, divisor=divisor),
+        raw=raw,
         options=("missing",) if missing == "keep" and np.isnan(inputs).any() else (),
     )
 
@@ -465,19 +471,20 @@ def _encode_test_set(
 ) -> tuple[Examples, tuple[str, ...]]:
     """Encode a predefined test set like the training rows; return it with the classes of both sets."""
     raw = conversion.convert_targets(test_y, where)
-    numbered = classes == tuple(str(i) for i in range(len(classes)))
     is_regression = y.dtype.kind == "f"
     targets = raw.astype(np.float32) if is_regression and raw.dtype.kind in "iu" else raw
     if is_regression != (targets.dtype.kind == "f"):
         raise DataError(f"{where}: test targets are {raw.dtype} but training targets are {y.dtype}")
 
-    encoded, test_classes = conversion.encode_labels(
-        targets, () if numbered and raw.dtype.kind == "i" else classes, where
-    )
+    # If the classes are only numbered, the test set may have a larger label than the training set.
+    are_numbered = classes == tuple(str(i) for i in range(len(classes)))
+    declared_classes = () if are_numbered and raw.dtype.kind == "i" else classes
+    encoded, test_classes = conversion.encode_labels(targets, declared_classes, where)
     if len(test_x) != len(encoded):
         raise DataError(f"{where}: x has {len(test_x)} rows and y has {len(encoded)}; they must be equal")
     if test_x.shape[1:] != x.shape[1:] or encoded.shape[1:] != y.shape[1:]:
         raise DataError(f"{where}: test rows have shape {test_x.shape[1:]} but training rows have {x.shape[1:]}")
+
     return Examples(test_x.astype(x.dtype, copy=False), encoded), max(classes, test_classes, key=len)
 
 
@@ -537,6 +544,7 @@ def shuffle_within_parties(assignment: Assignment, rng: Key) -> npt.NDArray[np.i
     """Shuffle the rows within each party."""
     order = rng.generator().permutation(len(assignment.rows))
     owner = np.repeat(np.arange(len(assignment.offsets) - 1), np.diff(assignment.offsets))
+    # A stable sort by party keeps the random order within each one.
     return assignment.rows[order[np.argsort(owner[order], kind="stable")]]
 
 
@@ -552,17 +560,17 @@ def _resample_disjoint_splits(
         return assignment.rows
 
     generator = rng.generator()
-    permutation = generator.permutation(n)
-    pools = np.split(permutation, [min(max(int(n * test_fraction + 0.5), 1), n - 1)])
+    test_pool_size = min(max(int(n * test_fraction + 0.5), 1), n - 1)  # neither pool is empty
+    test_pool, train_pool = np.split(generator.permutation(n), [test_pool_size])
     in_test_pool = np.zeros(n, bool)
-    in_test_pool[pools[0]] = True
+    in_test_pool[test_pool] = True
 
     rows = assignment.rows.copy()
     for first in range(0, len(train), _PARTIES_PER_BLOCK):
         offsets = assignment.offsets[first : first + _PARTIES_PER_BLOCK + 1]
         needs_test = mask_test_rows(offsets, train[first : first + _PARTIES_PER_BLOCK])
         block = rows[offsets[0] : offsets[-1]]
-        for pool, is_test in zip(pools, (True, False), strict=True):
+        for pool, is_test in ((test_pool, True), (train_pool, False)):
             misplaced = np.flatnonzero((needs_test == is_test) & (in_test_pool[block] != is_test))
             block[misplaced] = pool[generator.integers(0, len(pool), len(misplaced))]
 
@@ -590,10 +598,11 @@ def standardize_features(
             stacklevel=3,
         )
 
-    starts = assignment.offsets[:-1]
+    # The predefined test set belongs to no party, so it gets the pooled moments in either mode.
     test_set = dataset.test
     x, test_x = dataset.raw.restore_offsets(x, None if test_set is None else test_set.x)
-    mean, std = moments(x[rows[~mask_test_rows(assignment.offsets, train)]])
+    training_rows = rows[~mask_test_rows(assignment.offsets, train)]
+    mean, std = moments(x[training_rows])
     if test_set is not None:
         test_set = Examples(((test_x - mean) / std).astype(np.float32), test_set.y, weights=test_set.weights)
 
@@ -601,7 +610,7 @@ def standardize_features(
         return ((x - mean) / std).astype(np.float32), test_set
 
     scaled = dataset.x.astype(np.float32)
-    for start, end, count in zip(starts, assignment.offsets[1:], train, strict=True):
+    for start, end, count in zip(assignment.offsets[:-1], assignment.offsets[1:], train, strict=True):
         party_rows = rows[start:end]
         mean, std = moments(x[party_rows[:count]])
         scaled[party_rows] = (x[party_rows] - mean) / std
@@ -618,21 +627,19 @@ def build_recipe(dataset: Dataset, rows: Array, assignment: Assignment, train: I
         return dataset.recipe
 
     x, _ = dataset.raw.restore_offsets(dataset.x)
-    if dataset.standardize == "party" and len(train) > 1:
-        names = Roster("client", len(train)) if assignment.names is None else assignment.names
-        scales: dict[str, Any] = {}
-        for name, (start, end), count in zip(
-            names[:MAX_RECIPE_PARTIES], pairwise(assignment.offsets), train, strict=False
-        ):
-            party_x = x[rows[start:end]]  # missing values are imputed with the mean over all its rows
-            scales[name] = {
-                **_moments_for_recipe(party_x[:count]),
-                "fill": party_x.mean(axis=0, dtype=np.float64).tolist(),
-            }
+    if dataset.standardize != "party" or len(train) <= 1:
+        training_rows = rows[~mask_test_rows(assignment.offsets, train)]
+        return {**dataset.recipe, **_moments_for_recipe(x[training_rows])}
 
-        return {**dataset.recipe, "features": list(dataset.features), "parties": scales}
+    names = Roster("client", len(train)) if assignment.names is None else assignment.names
+    bounds = pairwise(assignment.offsets)
+    scales: dict[str, Any] = {}
+    for name, (start, end), count in zip(names[:MAX_RECIPE_PARTIES], bounds, train, strict=False):
+        party_x = x[rows[start:end]]
+        fill = party_x.mean(axis=0, dtype=np.float64)  # missing values are imputed with the mean over all its rows
+        scales[name] = {**_moments_for_recipe(party_x[:count]), "fill": fill.tolist()}
 
-    return {**dataset.recipe, **_moments_for_recipe(x[rows[~mask_test_rows(assignment.offsets, train)]])}
+    return {**dataset.recipe, "features": list(dataset.features), "parties": scales}
 
 
 def _moments_for_recipe(x: Array) -> dict[str, list[float]]:
@@ -646,14 +653,22 @@ def moments(x: Array) -> tuple[Array, Array]:
         mean = x.mean(axis=0, dtype=np.float64)
         std = x.std(axis=0, dtype=np.float64)
 
-        # Elsewhere, rounding in the mean may dominate the deviations, or their squares may overflow or underflow.
+        # In the other columns, rounding in the mean may dominate the deviations, or their squares may overflow or
+        # underflow.
         is_reliable = np.isfinite(std) & (std > np.maximum(1e-7 * np.abs(mean), 1e-140))
         if len(x) and not is_reliable.all():
-            columns = x[:, ~is_reliable].astype(np.float64)
-            exponent = np.frexp(np.abs(columns).max(axis=0))[1]
-            scaled = np.ldexp(columns, -exponent)
-            offsets = scaled - scaled[0]
-            mean[~is_reliable] = np.ldexp(scaled[0] + offsets.mean(axis=0), exponent)
-            is_constant = np.ptp(offsets, axis=0) <= _ROUNDING_NOISE
-            std[~is_reliable] = np.where(is_constant, 1.0, np.ldexp(offsets.std(axis=0), exponent))
+            mean[~is_reliable], std[~is_reliable] = _compute_stable_moments(x[:, ~is_reliable].astype(np.float64))
+
+    return mean, std
+
+
+def _compute_stable_moments(columns: Array) -> tuple[Array, Array]:
+    """Compute :func:`moments` after scaling each column by a power of two, which is exact, and subtracting its first value."""
+    _, exponent = np.frexp(np.abs(columns).max(axis=0))
+    scaled = np.ldexp(columns, -exponent)
+    offsets = scaled - scaled[0]
+
+    mean = np.ldexp(scaled[0] + offsets.mean(axis=0), exponent)
+    is_constant = np.ptp(offsets, axis=0) <= _ROUNDING_NOISE
+    std = np.where(is_constant, 1.0, np.ldexp(offsets.std(axis=0), exponent))
     return mean, std

@@ -24,6 +24,7 @@ from hansa.errors import DataError
 Array = npt.NDArray[Any]
 TRAIN = 0
 TEST = 1
+"""The second entry of an example set's ``ref``, after the party's index."""
 
 
 @final
@@ -139,6 +140,7 @@ def mask_test_rows(offsets: npt.NDArray[np.int64], train: npt.NDArray[np.integer
     >>> mask_test_rows(np.array([0, 3, 5]), np.array([2, 2])).tolist()
     [False, False, True, False, False]
     """
+    # The mask is the running sum of +1 where a party's test rows begin, and -1 where they end.
     step = np.zeros(int(offsets[-1] - offsets[0]) + 1, np.int8)
     np.add.at(step, offsets[:-1] - offsets[0] + train, 1)
     np.add.at(step, offsets[1:] - offsets[0], -1)
@@ -210,7 +212,7 @@ class Packed(FederatedData):
             central = Examples(x, y, central.rows, weights=self.weights)
         elif central is not None:
             test_x = central.x if test_x is None else test_x
-            central = Examples(test_x, raw.unround_targets(central.y, 1), weights=central.weights)
+            central = Examples(test_x, raw.unround_targets(central.y, side=TEST), weights=central.weights)
 
         return Packed(
             x,
@@ -236,20 +238,11 @@ class Packed(FederatedData):
 
         start = self.offsets.item(party)
         middle = start + self.train.item(party)
-        x = self.x
-        y = self.y
-        rows = self.rows
-        weights = self.weights
+        end = self.offsets.item(party + 1)
 
-        return Shard(
-            Examples(x=x, y=y, rows=rows[start:middle], ref=(party, TRAIN), ids=None, weights=weights),
-            Examples(
-                x=x, y=y, rows=rows[middle : self.offsets.item(party + 1)], ref=(party, TEST), ids=None, weights=weights
-            ),
-            self.features,
-            classes=self.classes,
-            mixed_by=self.mixed_by,
-        )
+        train = Examples(self.x, self.y, rows=self.rows[start:middle], ref=(party, TRAIN), weights=self.weights)
+        test = Examples(self.x, self.y, rows=self.rows[middle:end], ref=(party, TEST), weights=self.weights)
+        return Shard(train, test, self.features, classes=self.classes, mixed_by=self.mixed_by)
 
     def list_train(self, parties: Sequence[int]) -> list[Examples]:
         if not parties or min(parties) < 0 or max(parties) >= len(self.train):
@@ -257,15 +250,10 @@ class Packed(FederatedData):
 
         indices = np.array(parties)
         starts = self.offsets[indices]
-        x = self.x
-        y = self.y
-        rows = self.rows
-        weights = self.weights
-        bounds = zip(parties, starts.tolist(), (starts + self.train[indices]).tolist(), strict=True)
-
+        ends = starts + self.train[indices]
         return [
-            Examples(x=x, y=y, rows=rows[start:end], ref=(party, TRAIN), ids=None, weights=weights)
-            for party, start, end in bounds
+            Examples(self.x, self.y, rows=self.rows[start:end], ref=(party, TRAIN), weights=self.weights)
+            for party, start, end in zip(parties, starts.tolist(), ends.tolist(), strict=True)
         ]
 
     @cached_property

@@ -61,7 +61,9 @@ def check_support(plan: Plan, data: FederatedData) -> list[str]:
         ConfigError: a component would ignore an option that changes the result.
     """
     learner = plan.learner if "learner" in plan.protocol.uses else None
-    options = _list_options(data) - ({"missing"} if plan.dp_unit else set())  # it would reveal that a row has a gap
+    options = _list_options(data)
+    if plan.dp_unit:
+        options.discard("missing")  # it would reveal that a row has a gap
     warnings = check_input_names(plan.protocol, plan.inputs) + check_options(plan.protocol, learner, options)
     if "missing" in options and learner is not None:
         _check_model_handles_nan(learner, data.example)
@@ -74,9 +76,14 @@ def _check_model_handles_nan(learner: Learner, example: Examples) -> None:
     if not isinstance(learner, SupportsGradients) or not isinstance(learner, SupportsPredict):
         return
 
-    x = example.base[0]
-    row = x[np.isnan(x).reshape(len(x), -1).any(axis=1)][:1]
-    if len(row) and np.isnan(learner.predict(learner.init(Key.root(0), example), row)).any():
+    x, _ = example.base
+    has_gap = np.isnan(x).reshape(len(x), -1).any(axis=1)
+    row = x[has_gap][:1]
+    if not len(row):
+        return
+
+    params = learner.init(Key.root(0), example)
+    if np.isnan(learner.predict(params, row)).any():
         option = OPTIONS["missing"]
         raise ConfigError(
             f"the model of the learner {type(learner).__name__} does not support {option.setting}; {option.remedy}"
@@ -87,12 +94,17 @@ def _list_options(data: FederatedData) -> set[str]:
     if isinstance(data, Columns):
         tables = [data.table(party) for party in range(len(data))]
         options = {option for table in tables for option in table.options}
-        options |= {"split_by" for table in tables if table.split_by != "random"}
-        return options | {"weight" for table in tables if table.weights is not None}
+        if any(table.split_by != "random" for table in tables):
+            options.add("split_by")
+        if any(table.weights is not None for table in tables):
+            options.add("weight")
+        return options
 
     # A query's table has the weights even if there are no examples, and the query checks them.
-    is_weighted = not isinstance(data, Tables) and data.example.weights is not None
-    return {*data.origin.options, *(["weight"] if is_weighted else [])}
+    options = set(data.origin.options)
+    if not isinstance(data, Tables) and data.example.weights is not None:
+        options.add("weight")
+    return options
 
 
 def check_shard(plan: Plan, shard: Shard, declared_only: bool = False) -> Reading:
@@ -130,9 +142,12 @@ def convert_form(data: FederatedData, form: Form) -> FederatedData:
 def require_form(data: FederatedData, form: Form) -> None:
     """Raise the error that was recorded when a table was loaded, if it concerns this form."""
     is_vertical = isinstance(data, Columns)
-    for raw in (
-        [data.table(party).raw for party in range(len(data))] if isinstance(data, Columns) else [data.origin.raw]
-    ):
+    if isinstance(data, Columns):
+        sources = [data.table(party).raw for party in range(len(data))]
+    else:
+        sources = [data.origin.raw]
+
+    for raw in sources:
         if form == "table":
             is_usable = raw.source is None or bool(raw.get_table().names)
         else:
@@ -145,10 +160,11 @@ def _attach_tables(data: FederatedData) -> FederatedData:
     tables = data.origin.tables
     if isinstance(data, Columns) and all(data.table(party).has_table for party in range(len(data))):
         tables = SeparateTables([data.table(party).raw for party in range(len(data))])
+
     if tables is None:
         _require_source_values(data)
-
-    return data if tables is None or isinstance(data, Tables) else Tables(data, tables)
+        return data
+    return data if isinstance(data, Tables) else Tables(data, tables)
 
 
 def detach_tables(data: FederatedData) -> FederatedData:
@@ -173,17 +189,19 @@ def _require_source_values(data: FederatedData) -> None:
     reading = data.recipe.get("reading", {})
     codes = reading.get("codebook", {}).values()
     missing = reading.get("missing")
-    options = {
-        f"standardize={data.standardize}": data.standardize != "none",
-        f"missing={missing}": missing in ("drop", "mean"),
-        "a codebook's mean or deviation": any(code.get("mean", 0) or code.get("deviation", 1) != 1 for code in codes),
-    }
-    option = next(filter(options.get, options), "")
-    if option:
-        raise DataError(
-            f"a query needs the source's own values, but these data keep only the features prepared with {option}; query "
-            "the source itself, or write a stored population again with hansa partition"
-        )
+    if data.standardize != "none":
+        option = f"standardize={data.standardize}"
+    elif missing in ("drop", "mean"):
+        option = f"missing={missing}"
+    elif any(code.get("mean", 0) or code.get("deviation", 1) != 1 for code in codes):
+        option = "a codebook's mean or deviation"
+    else:
+        return
+
+    raise DataError(
+        f"a query needs the source's own values, but these data keep only the features prepared with {option}; query "
+        "the source itself, or write a stored population again with hansa partition"
+    )
 
 
 def read_for_query(
@@ -201,7 +219,9 @@ def read_for_query(
     with skip_features():
         dataset = read()
 
-    return dataset if needs_rows_only or not isinstance(dataset, Dataset) else _add_keys(dataset, partitioner)  # type: ignore[return-value]
+    if needs_rows_only or not isinstance(dataset, Dataset):
+        return dataset
+    return _add_keys(dataset, partitioner)  # type: ignore[return-value]
 
 
 def _add_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
@@ -225,7 +245,8 @@ def _add_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
 def _unround_dataset(dataset: Dataset) -> Dataset:
     raw = dataset.raw
     float64 = raw.float64 if dataset.standardize == "none" else None  # standardization already keeps the digits
-    if (float64 is None and raw.targets is None) or (raw.has_table and not dataset.has_table):
+    is_table_stale = raw.has_table and not dataset.has_table  # a caller has replaced x or y
+    if (float64 is None and raw.targets is None) or is_table_stale:
         return dataset
 
     x = dataset.x if float64 is None else float64()[0]
@@ -275,9 +296,8 @@ class Tables(FederatedData):
             table = table.with_classes(self.classes)
 
         classes = () if self.origin.raw.error else shard.classes  # else they are only a partitioner's keys
-        return structs.replace(
-            shard, table=table, classes=classes, mixed_by=""
-        )  # no preprocessing has touched the table
+        # No preprocessing has touched the table, so no row of it depends on another.
+        return structs.replace(shard, table=table, classes=classes, mixed_by="")
 
     @property
     def sizes(self) -> npt.NDArray[np.int64]:

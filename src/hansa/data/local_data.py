@@ -54,7 +54,9 @@ def read_site(rest: str, **options: Any) -> LocalDataset:
         rest: the option ``path``; may be empty.
         options: the other options.
     """
-    return _make_dataset(None, {**({"path": rest} if rest else {}), **options}, "test")
+    if rest:
+        options = {"path": rest, **options}
+    return _make_dataset(None, options, test_split="test")
 
 
 def _make_dataset(loader: Callable[..., Any] | None, options: Mapping[str, Any], test_split: str) -> LocalDataset:
@@ -63,4 +65,6 @@ def _make_dataset(loader: Callable[..., Any] | None, options: Mapping[str, Any],
 
     name = "the site" if loader is None else f"the loader {getattr(loader, '__name__', type(loader).__name__)}"
     identity = json.dumps([name, options], default=lambda value: getattr(value, "__name__", str(value)), sort_keys=True)
-    return LocalDataset(make("train"), make(test_split) if test_split else LocalData.empty(), name, identity=identity)
+    train = make("train")
+    test = make(test_split) if test_split else LocalData.empty()
+    return LocalDataset(train, test, name, identity=identity)

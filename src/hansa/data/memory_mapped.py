@@ -67,7 +67,8 @@ class Stored(FederatedData):
 
     def __init__(self, folder: str | Path) -> None:
         self.folder = Path(folder).resolve()
-        packed = self._packed = _read(self.folder)
+        packed = _read(self.folder)
+        self._packed = packed
         self.names = packed.names
         self.classes = packed.classes
         self.features = packed.features
@@ -197,7 +198,7 @@ def _write_files(folder: Path, data: Packed) -> None:
         "recipe": dict(data.recipe),
         "origin": {name: getattr(data.origin, name) for name in _ORIGIN_FIELDS},
         **_write_tables(folder, data),
-        "files": _digest_files(folder),
+        "files": _digest_files(folder),  # after all arrays are written
     }
     (folder / _METADATA_FILE).write_text(json.dumps(FORMAT.mark(metadata)), encoding="utf-8")
 
@@ -237,7 +238,10 @@ def _read_tables(folder: Path, entry: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of :class:`Origin` that describe the tables written by :func:`_write_tables`."""
     offsets = _map_array(folder, "table_offsets")
     error = entry.pop("error")
-    columns = {name: partial(_read_column, folder, *column) for name, column in entry.pop("columns").items()}
+    columns = {
+        name: partial(_read_column, folder, index, kind, categories)
+        for name, (index, kind, categories) in entry.pop("columns").items()
+    }
     ordinal = {name: tuple(categories) for name, categories in entry.pop("ordinal").items()}
     raw = RawData(table=Table(columns, int(offsets[-1]), ordinal=ordinal, **entry), error=error)
 
@@ -246,7 +250,7 @@ def _read_tables(folder: Path, entry: dict[str, Any]) -> dict[str, Any]:
 
 def _read_column(folder: Path, index: int, kind: ColumnKind, categories: list[str]) -> Column:
     values = _map_array(folder, f"column_{index}")
-    valid = _map_array(folder, f"column_{index}_valid", True)
+    valid = _map_array(folder, f"column_{index}_valid", optional=True)
     return Column(kind, values, np.ones(len(values), bool) if valid is None else valid, tuple(categories))
 
 
@@ -271,55 +275,74 @@ def _copy(path: Path, source: Array, order: npt.NDArray[np.integer]) -> None:
 
 def _read(folder: Path) -> Packed:
     try:
-        metadata = json.loads((folder / _METADATA_FILE).read_text(encoding="utf-8"))
-        FORMAT.check(dict(metadata).get(KEY), folder / _METADATA_FILE)
-        if metadata["version"] != VERSION:
-            raise DataError(f"{folder} was written by another version of Hansa; write it again with hansa partition")
-
-        changed = sorted({name for name, _ in _digest_files(folder).items() ^ metadata["files"].items()})
-        if changed:
-            raise DataError(
-                f"{folder / changed[0]} does not match its recorded digest; write the population again with hansa partition"
-            )
-
-        x, y, rows, offsets, train = (_map_array(folder, name) for name in ("x", "y", "rows", "offsets", "train"))
-        weights, central, test_x = (_map_array(folder, name, True) for name in ("weights", "central", "test_x"))
-        if test_x is not None:
-            test = Examples(test_x, _map_array(folder, "test_y"), weights=_map_array(folder, "test_weights", True))
-        elif central is not None:
-            test = Examples(x, y, central, weights=weights)
-        else:
-            test = None
-
-        tables = _read_tables(folder, metadata["table"]) if "table" in metadata else {}
-        return Packed(
-            x,
-            y,
-            rows,
-            offsets,
-            train,
-            names=Roster("client", len(train)) if metadata["names"] is None else tuple(metadata["names"]),
-            classes=tuple(metadata["classes"]),
-            features=tuple(metadata["features"]),
-            codes=tuple(metadata["codes"]),
-            standardize=metadata["standardize"],
-            mixed_by=metadata["mixed_by"],
-            central=test,
-            recipe=metadata["recipe"],
-            weights=weights,
-            origin=Origin(**metadata["origin"], groups=_map_array(folder, "groups", True), **tables)
-            if "origin" in metadata
-            else _describe_unknown_origin(offsets, train),
-        )
+        return _map_population(folder, _read_metadata(folder))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(
             f"{folder} is not a complete population folder ({error}); create one with hansa partition"
         ) from None
 
 
+def _read_metadata(folder: Path) -> Any:
+    """Return a folder's metadata, after checking its version and the digests of the arrays."""
+    metadata = json.loads((folder / _METADATA_FILE).read_text(encoding="utf-8"))
+    FORMAT.check(dict(metadata).get(KEY), folder / _METADATA_FILE)
+    if metadata["version"] != VERSION:
+        raise DataError(f"{folder} was written by another version of Hansa; write it again with hansa partition")
+
+    mismatches = _digest_files(folder).items() ^ metadata["files"].items()
+    if mismatches:
+        file = folder / min(name for name, _ in mismatches)
+        raise DataError(f"{file} does not match its recorded digest; write the population again with hansa partition")
+
+    return metadata
+
+
+def _map_population(folder: Path, metadata: dict[str, Any]) -> Packed:
+    x = _map_array(folder, "x")
+    y = _map_array(folder, "y")
+    rows = _map_array(folder, "rows")
+    offsets = _map_array(folder, "offsets")
+    train = _map_array(folder, "train")
+    weights = _map_array(folder, "weights", optional=True)
+
+    central_rows = _map_array(folder, "central", optional=True)
+    test_x = _map_array(folder, "test_x", optional=True)
+    if test_x is not None:
+        test = Examples(test_x, _map_array(folder, "test_y"), weights=_map_array(folder, "test_weights", optional=True))
+    elif central_rows is not None:
+        test = Examples(x, y, central_rows, weights=weights)
+    else:
+        test = None
+
+    tables = _read_tables(folder, metadata["table"]) if "table" in metadata else {}
+    if "origin" in metadata:
+        origin = Origin(**metadata["origin"], groups=_map_array(folder, "groups", optional=True), **tables)
+    else:
+        origin = _describe_unknown_origin(offsets, train)
+
+    return Packed(
+        x,
+        y,
+        rows,
+        offsets,
+        train,
+        names=Roster("client", len(train)) if metadata["names"] is None else tuple(metadata["names"]),
+        classes=tuple(metadata["classes"]),
+        features=tuple(metadata["features"]),
+        codes=tuple(metadata["codes"]),
+        standardize=metadata["standardize"],
+        mixed_by=metadata["mixed_by"],
+        central=test,
+        recipe=metadata["recipe"],
+        weights=weights,
+        origin=origin,
+    )
+
+
 def _describe_unknown_origin(offsets: Array, train: Array) -> Origin:
     """Describe a folder that does not record how its test rows were chosen, so that they cannot be chosen again."""
-    return Origin(1 - int(train.sum()) / int(offsets[-1]), unstable_split="an unrecorded split in a stored population")
+    test_fraction = 1 - int(train.sum()) / int(offsets[-1])
+    return Origin(test=test_fraction, unstable_split="an unrecorded split in a stored population")
 
 
 def _digest_files(folder: Path) -> dict[str, str]:
@@ -328,9 +351,10 @@ def _digest_files(folder: Path) -> dict[str, str]:
     for path in sorted(folder.glob("*.npy")):
         with path.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
-            first = file.read(_DIGEST_EDGE_BYTES)
+            head = file.read(_DIGEST_EDGE_BYTES)
             file.seek(max(0, size - _DIGEST_EDGE_BYTES))
-            digests[path.name] = sha256(b"%d " % size + first + file.read(_DIGEST_EDGE_BYTES)).hexdigest()
+            tail = file.read(_DIGEST_EDGE_BYTES)
+        digests[path.name] = sha256(b"%d " % size + head + tail).hexdigest()
 
     return digests
 

@@ -12,7 +12,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -20,9 +20,9 @@ import numpy.typing as npt
 from hansa.core.examples import Examples, suggest_remedy
 from hansa.data.dataset import Assignment, build_recipe, standardize_features
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
+from hansa.data.generated import LazyFederatedData
 from hansa.data.lazy.parties import LocalParties
 from hansa.data.memory_mapped import Stored
-from hansa.data.population import LazyFederatedData
 from hansa.data.row_hash import derive_key, hash_names, score_groups, score_rows
 from hansa.errors import ConfigError, DataError
 
@@ -84,37 +84,11 @@ def _needs_split(origin: Origin, unit: str) -> bool:
 
 
 def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
+    """Split every party's rows again by their keyed hashes; see :func:`split_for_unit`."""
     origin = data.origin
-    sizes = np.diff(data.offsets)
+    rows, train = _choose_split(data, unit, key)
 
-    owner = np.repeat(np.arange(len(sizes)), sizes)
-    x = data.x if origin.unscaled is None else origin.unscaled.x
-    salts = hash_names(key, data.names)[owner]
-    if origin.groups is None:
-        score = score_rows(key, x, data.y, data.rows, owner, salts)
-        is_test = score < origin.test
-    else:  # duplicates are numbered per side, so that their order in storage does not matter
-        is_test = score_groups(key, origin.groups[data.rows]) < origin.test
-        score = score_rows(key, x, data.y, data.rows, 2 * owner + is_test, salts)
-
-    was_test = mask_test_rows(data.offsets, data.train)
-    fixed = np.isin(owner, origin.fixed)
-    is_test = np.where(fixed, was_test, is_test)
-
-    # Descending scores put the training rows first, in an order that does not depend on the other rows.
-    order = np.lexsort((np.where(fixed, 0.0, -score), is_test, owner))
-    rows = data.rows[order]
-
-    train = data.train.astype(np.int64)
-    if unit == "example":
-        train = np.bincount(owner[~is_test], minlength=len(sizes))
-        if origin.groups is not None and not train.all():
-            raise DataError(
-                f"split_by=group holds out every group of party '{data.names[int(train.argmin())]}'; lower test, "
-                "or use split_by=column:COLUMN"
-            )
-        train = np.maximum(train, 1)
-
+    # Per-party moments come from the training rows, so they change with the split.
     x = data.x
     central = data.predefined_test
     recipe = data.recipe
@@ -125,8 +99,9 @@ def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
 
     if central is None or central.rows is not None:  # pooled from the parties' test rows
         # Party order, unlike row indices, is the same in memory and in a stored population.
-        tests = rows[mask_test_rows(data.offsets, train)]
-        central = Examples(x, data.y, tests[np.sort(np.unique(tests, return_index=True)[1])], weights=data.weights)
+        test_rows = rows[mask_test_rows(data.offsets, train)]
+        _, first_positions = np.unique(test_rows, return_index=True)
+        central = Examples(x, data.y, test_rows[np.sort(first_positions)], weights=data.weights)
 
     return Packed(
         x,
@@ -147,6 +122,42 @@ def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
     )
 
 
+def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
+    """Return the rows with each party's training rows first, and each party's number of training rows."""
+    origin = data.origin
+    sizes = np.diff(data.offsets)
+    owner = np.repeat(np.arange(len(sizes)), sizes)
+
+    # The hash reads the unscaled features, because standardized ones depend on the party's other rows.
+    x = data.x if origin.unscaled is None else origin.unscaled.x
+    salts = hash_names(key, data.names)[owner]
+    if origin.groups is None:
+        score = score_rows(key, x, data.y, data.rows, owner, salts)
+        is_test = score < origin.test
+    else:  # duplicates are numbered per side, so that their order in storage does not matter
+        is_test = score_groups(key, origin.groups[data.rows]) < origin.test
+        party_and_side = 2 * owner + is_test
+        score = score_rows(key, x, data.y, data.rows, party_and_side, salts)
+
+    # A party whose split is not random keeps it.
+    is_fixed = np.isin(owner, origin.fixed)
+    is_test = np.where(is_fixed, mask_test_rows(data.offsets, data.train), is_test)
+
+    # Descending scores put the training rows first, in an order that does not depend on the other rows.
+    order = np.lexsort((np.where(is_fixed, 0.0, -score), is_test, owner))
+    rows = data.rows[order]
+    if unit != "example":
+        return rows, data.train.astype(np.int64)
+
+    train = np.bincount(owner[~is_test], minlength=len(sizes))
+    if origin.groups is not None and not train.all():
+        raise DataError(
+            f"split_by=group holds out every group of party '{data.names[int(train.argmin())]}'; lower test, "
+            "or use split_by=column:COLUMN"
+        )
+    return rows, np.maximum(train, 1)
+
+
 def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, counts_classes: bool = True) -> str:
     """Return the step through which one row or client changes the examples of others, or an empty string.
 
@@ -165,12 +176,18 @@ def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, coun
 
     data = data.as_arrays()
     origin = data.origin
+    uses_split = trains and bool(origin.test)
     if unit == "example":
-        step = data.mixed_by or (origin.unstable_split if trains and origin.test else "")
+        step = data.mixed_by
+        if not step and uses_split:
+            step = origin.unstable_split
     elif unit == "client" and len(data) > 1:
         step = "standardize=global" if data.standardize == "global" else origin.pooled_by
-        if trains and origin.test and origin.natural and data.standardize == "party" and origin.unscaled is None:
-            step = step or "standardize=party in a stored population"
+
+        # Without the unscaled source, the parties' moments cannot be computed again for the new split.
+        has_stale_moments = origin.natural and data.standardize == "party" and origin.unscaled is None
+        if not step and uses_split and has_stale_moments:
+            step = "standardize=party in a stored population"
     else:
         return ""
 
@@ -178,10 +195,12 @@ def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, coun
     if step or not isinstance(packed, Packed):
         return step
 
-    for name, values, only_largest in _list_vocabularies(packed):
-        holder = unit if origin.natural and name != _INFERRED_CLASSES else "example"
-        if (counts_classes or not only_largest) and _has_rare_value(packed, values, holder, only_largest):
-            return name
+    for vocabulary in _list_vocabularies(packed):
+        if vocabulary.only_largest and not counts_classes:
+            continue
+        holder = unit if origin.natural and vocabulary.description != _INFERRED_CLASSES else "example"
+        if _has_rare_value(packed, vocabulary.codes, holder, vocabulary.only_largest):
+            return vocabulary.description
 
     return ""
 
@@ -203,7 +222,7 @@ def format_declarations(data: FederatedData, classes_key: str = "classes") -> st
     lists = {classes_key: data.classes} if data.origin.inferred_classes else {}
     for column, _, _ in data.origin.inferred_categories:
         lists[format_codebook_key(column)] = codebook.get(column, {}).get("categories", ())
-    return "\n".join(f"{key} = {json.dumps([*values], ensure_ascii=False)}" for key, values in lists.items())
+    return "\n".join(f"{key} = {json.dumps(list(values), ensure_ascii=False)}" for key, values in lists.items())
 
 
 def format_codebook_key(column: str) -> str:
@@ -211,40 +230,50 @@ def format_codebook_key(column: str) -> str:
     return f"codebook.{json.dumps(column, ensure_ascii=False)}.categories"
 
 
-def _list_vocabularies(data: Packed) -> Iterator[tuple[str, Array, bool]]:
-    """Yield each inferred list: its description, each row's code, and whether the largest code alone determines it."""
+class _Vocabulary(NamedTuple):
+    """An inferred list of categories or classes, with each row's code, and whether the largest code alone determines it."""
+
+    description: str
+    codes: Array
+    only_largest: bool
+
+
+def _list_vocabularies(data: Packed) -> Iterator[_Vocabulary]:
     origin = data.origin
     x = data.x if origin.unscaled is None else origin.unscaled.x
     for column, start, end in origin.inferred_categories:
-        codes = x[:, start:end] @ np.arange(1, end - start + 1, dtype=np.float32)
-        yield f"categories inferred from column '{column}'", codes, False
+        codes = x[:, start:end] @ np.arange(1, end - start + 1, dtype=np.float32)  # one number per category
+        yield _Vocabulary(f"categories inferred from column '{column}'", codes, only_largest=False)
 
     if origin.inferred_classes:
-        yield _INFERRED_CLASSES, data.y, origin.inferred_classes == "largest"
+        yield _Vocabulary(_INFERRED_CLASSES, data.y, only_largest=origin.inferred_classes == "largest")
 
 
 def _has_rare_value(data: Packed, values: Array, unit: str, only_largest: bool) -> bool:
     """Return whether a single row or client holds all occurrences of some value."""
     distinct = np.unique(values)
     watched = slice(-1, None) if only_largest else slice(None)
-    is_rare = False
     total = len(values) if unit == "example" else len(data.rows)
-    for count in dict.fromkeys((min(_PREFIX_ROWS, total), total)):
+    counts = [_PREFIX_ROWS, total] if total > _PREFIX_ROWS else [total]
+
+    is_rare = False
+    for count in counts:
         rows: Array = np.arange(count)
         holders = rows
         if unit == "client":
             rows = data.rows[:count]
             holders = np.searchsorted(data.offsets, holders, side="right")
 
+        # A value has a single holder if its first and last holder are the same.
         codes = np.searchsorted(distinct, values[rows])
-        first = np.full(len(distinct), np.iinfo(np.int64).max)
-        last = np.full(len(distinct), -1)
-        np.minimum.at(first, codes, holders)
-        np.maximum.at(last, codes, holders)
-        if (first < last)[watched].all():
+        first_holder = np.full(len(distinct), np.iinfo(np.int64).max)
+        last_holder = np.full(len(distinct), -1)
+        np.minimum.at(first_holder, codes, holders)
+        np.maximum.at(last_holder, codes, holders)
+        if (first_holder < last_holder)[watched].all():
             return False
 
-        is_rare = bool((first == last)[watched].any())
+        is_rare = bool((first_holder == last_holder)[watched].any())
 
     return is_rare
 

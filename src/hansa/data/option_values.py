@@ -20,7 +20,9 @@ def parse_list(value: Names) -> tuple[str, ...]:
         parts = [value]
     else:
         parts = value
-    return tuple(text for part in parts if (text := str(part).strip()))
+
+    texts = (str(part).strip() for part in parts)
+    return tuple(text for text in texts if text)
 
 
 def parse_count(option: str, value: str | int) -> int:

@@ -89,9 +89,10 @@ class Dirichlet:
         owner = np.empty(len(labels), np.int64)
         for rows in rows_by_class(labels, len(dataset.classes), generator):
             proportions = generator.dirichlet(np.full(count, self.alpha))
-            if not math.isclose(proportions.sum(), 1.0, rel_tol=1e-6):
+            if not math.isclose(proportions.sum(), 1.0, rel_tol=1e-6):  # a degenerate draw goes to one party
                 proportions = np.zeros(count)
                 proportions[generator.integers(count)] = 1.0
+
             cuts = np.floor(np.cumsum(proportions) * len(rows) + 0.5).astype(np.int64)
             owner[rows] = np.minimum(np.searchsorted(cuts, np.arange(len(rows)), side="right"), count - 1)
 
@@ -170,16 +171,19 @@ class LabelLimited:
             )
 
         _require_enough_rows(dataset, count, 1, "LabelLimited")
+
         if count < n_classes:
             class_order = generator.permutation(n_classes)
             party_classes = class_order[np.arange(count * self.classes).reshape(count, -1) % n_classes]
         else:
+            # Each party takes the classes with its smallest draws, and -1 makes class i mod K one of them.
             draws = generator.random((count, n_classes))
             draws[np.arange(count), np.arange(count) % n_classes] = -1.0
             party_classes = np.argsort(draws, axis=1)[:, : self.classes]
 
         owner = np.empty(len(labels), np.int64)
-        for label, rows in enumerate(rows_by_class(np.searchsorted(present, labels), n_classes, generator)):
+        class_indices = np.searchsorted(present, labels)
+        for label, rows in enumerate(rows_by_class(class_indices, n_classes, generator)):
             holders = generator.permutation(np.flatnonzero((party_classes == label).any(axis=1)))
             owner[rows] = np.repeat(holders, np.diff(split_evenly(len(rows), len(holders))))
 
@@ -225,15 +229,16 @@ class QuantitySkew:
 
         generator = rng.generator()
         if self.distribution == "lognormal":
-            exponents = self.sigma * generator.standard_normal(count)
+            log_weights = self.sigma * generator.standard_normal(count)
         else:
-            exponents = -self.exponent * np.log(generator.permutation(count) + 1.0)
+            log_weights = -self.exponent * np.log(generator.permutation(count) + 1.0)
 
-        weights = np.exp(exponents - exponents.max())
-        spare = len(dataset) - count * self.min_partition_size
-        quotas = weights / weights.sum() * spare
+        weights = np.exp(log_weights - log_weights.max())
+
+        spare_rows = len(dataset) - count * self.min_partition_size
+        quotas = weights / weights.sum() * spare_rows
         sizes = np.floor(quotas).astype(np.int64)
-        remainder = spare - int(sizes.sum())
+        remainder = spare_rows - int(sizes.sum())
         sizes[np.argsort(sizes - quotas, kind="stable")[:remainder]] += 1
         offsets = np.concatenate([[0], np.cumsum(sizes + self.min_partition_size)])
 
@@ -270,6 +275,7 @@ class FeatureSkew:
         generator = rng.generator()
         count = _require_parties(parties, "FeatureSkew")
         _require_enough_rows(dataset, count, 1, "FeatureSkew")
+
         values = self._sort_keys(dataset, generator)
         ranks = np.empty(n)
         ranks[np.argsort(values, kind="stable")] = np.arange(n) / n
@@ -336,9 +342,8 @@ class ByColumn:
             hint = nearest(self.column, [*dataset.columns, *dataset.features])
             raise DataError(f"ByColumn: {dataset.name} has no column '{self.column}'; {hint}")
 
-        values, owner = np.unique(
-            _clean_party_names(column, f"column '{self.column}' of {dataset.name}"), return_inverse=True
-        )
+        party_names = _clean_party_names(column, f"column '{self.column}' of {dataset.name}")
+        values, owner = np.unique(party_names, return_inverse=True)
         if parties is not None and parties != len(values):
             raise DataError(
                 f"column '{self.column}' of {dataset.name} defines {len(values)} parties, not {parties}; omit parties="
@@ -387,19 +392,21 @@ def top_up_parties(owner: IntArray, parties: int, min_rows: int, generator: np.r
     if not deficit:
         return owner
 
-    level = _find_size_cap(sizes, deficit)
-    donated = np.maximum(sizes - level, 0)
-    spare = int(donated.sum()) - deficit
-    donated[np.flatnonzero(donated > 0)[:spare]] -= 1
+    # Cutting all parties to the cap frees a few rows too many, so that many donors keep one.
+    donated = np.maximum(sizes - _find_size_cap(sizes, deficit), 0)
+    surplus = int(donated.sum()) - deficit
+    donated[np.flatnonzero(donated > 0)[:surplus]] -= 1
+
+    # Each donor gives its first rows in a random order.
     order = generator.permutation(len(owner))
     order = order[np.argsort(owner[order], kind="stable")]
     starts = np.concatenate([[0], np.cumsum(sizes)[:-1]])
-    position = np.arange(len(owner)) - np.repeat(starts, sizes)
-    moved = order[position < np.repeat(donated, sizes)]
-    result = owner.copy()
-    result[generator.permutation(moved)] = np.repeat(np.arange(parties), missing)
+    position_in_party = np.arange(len(owner)) - np.repeat(starts, sizes)
+    moved = order[position_in_party < np.repeat(donated, sizes)]
 
-    return result
+    new_owner = owner.copy()
+    new_owner[generator.permutation(moved)] = np.repeat(np.arange(parties), missing)
+    return new_owner
 
 
 def _find_size_cap(sizes: IntArray, deficit: int) -> int:

@@ -1,12 +1,15 @@
-"""Federated data built from explicit per-party datasets, or generated lazily by a function."""
+"""Federated data built from one dataset per party.
+
+Data that a learner can read lazily stays lazy; see :mod:`hansa.data.lazy`. Any other is pooled into shared arrays. In
+this module, a party's *parts* are its examples as [all], or as [train, test] if its split is not random.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from copy import copy
 from dataclasses import replace
-from functools import cached_property, partial
-from typing import Any, final
+from functools import partial
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -14,7 +17,6 @@ import numpy.typing as npt
 from hansa.config.aliases import accepts_spellings_of
 from hansa.config.spellings import TABLE_SOURCE
 from hansa.core.examples import Examples, Shard, weights_of
-from hansa.core.party import Roster
 from hansa.core.rng import Key
 from hansa.data import conversion
 from hansa.data.dataset import (
@@ -26,7 +28,7 @@ from hansa.data.dataset import (
     shuffle_within_parties,
     standardize_features,
 )
-from hansa.data.federated import TEST, TRAIN, FederatedData, Origin, Packed
+from hansa.data.federated import TEST, FederatedData, Origin, Packed
 from hansa.data.lazy.deferred import DeferredDataset, DeferredParties, holds_tensors, is_lazy, open_lazily
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.raw import (
@@ -43,13 +45,11 @@ from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.detection.party_spellings import align_spellings
 from hansa.data.readers.detection.record import merge_recipes
 from hansa.data.readers.torch_and_hf import convert_foreign
-from hansa.data.row_hash import derive_key, hash_names, score_rows
 from hansa.data.signature.pooling import pool_fills
 from hansa.data.train_test_split import count_test_rows, split_party_rows
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]
-MAX_EAGER_PARTIES = 10_000
 
 
 @accepts_spellings_of(TABLE_SOURCE)
@@ -90,15 +90,26 @@ def from_parties(
     if any(isinstance(value, Dataset) and value.raw.error for value in parties.values()):
         return _federate_tables(parties)
 
-    read = partial(_read_parties, dict(parties), seed, test, classes, features, standardize, split_by, missing)
+    read = partial(
+        _read_parties,
+        dict(parties),
+        seed=seed,
+        test=test,
+        classes=classes,
+        features=features,
+        standardize=standardize,
+        split_by=split_by,
+        missing=missing,
+    )
     needs_arrays = bool(features) or (standardize, split_by, missing) != ("none", "random", "error")
     lazy = None if needs_arrays else _open_parties(parties, tuple(classes))
     if lazy is None:
         return read()
-    if any(isinstance(value, LocalDataset) for value in parties.values()):
-        return federate(lazy, seed, test)
 
-    return DeferredParties(read, federate(lazy, seed, test), all(map(_is_array_like, parties.values())))
+    lazy_parties = federate(lazy, seed, test)
+    if any(isinstance(value, LocalDataset) for value in parties.values()):  # such a party has no array form
+        return lazy_parties
+    return DeferredParties(read, lazy_parties, in_memory=all(map(_is_array_like, parties.values())))
 
 
 def _federate_tables(parties: Mapping[str, Any]) -> FederatedData:
@@ -131,21 +142,27 @@ def _list_tables(
     """Return each party's source as a table; None if one has no such form."""
     sources = []
     for name, value in parties.items():
-        if (
-            isinstance(value, Dataset)
-            and value.has_table
-            and (value.raw.arrays is None or value.features == pooled.features)
-        ):
+        if isinstance(value, Dataset):
+            has_pooled_features = value.raw.arrays is None or value.features == pooled.features
+            if not (value.has_table and has_pooled_features):
+                return None
             sources.append(value.raw)
         elif isinstance(value, tuple | list) and pooled.features:
-            converted = [Examples(*part.base) for part in splits[name][: len(value) // 2]]
-            parts = [(value[2 * side], value[2 * side + 1], rows) for side, rows in enumerate(converted)]
-            classes = pooled.classes if converted[0].y.dtype.kind in "iu" else ()
-            sources.append(RawData(arrays=describe_arrays(parts, pooled.features, classes, None)))
+            # A party that was split by time or group has one pair but two parts, which share their arrays.
+            pairs = zip(_list_pairs(value), splits[name], strict=False)
+            parts = [(x, y, Examples(*part.base)) for (x, y), part in pairs]
+            has_integer_labels = splits[name][0].base[1].dtype.kind in "iu"
+            classes = pooled.classes if has_integer_labels else ()
+            sources.append(RawData(arrays=describe_arrays(parts, pooled.features, classes, scale=None)))
         else:
             return None
 
     return SeparateTables(sources)
+
+
+def _list_pairs(value: Sequence[Any]) -> list[tuple[Any, Any]]:
+    """Return the (x, y) pairs in (x, y) or (x, y, x_test, y_test)."""
+    return [(value[i], value[i + 1]) for i in range(0, len(value), 2)]
 
 
 def _is_array_like(value: Any) -> bool:
@@ -170,8 +187,10 @@ def _open_parties(parties: Mapping[str, Any], classes: tuple[str, ...]) -> dict[
 
 
 def _open_party(value: Any, name: str) -> LocalDataset | None:
-    if isinstance(value, LocalDataset | DeferredDataset):
-        return value if isinstance(value, LocalDataset) else value.open()
+    if isinstance(value, LocalDataset):
+        return value
+    if isinstance(value, DeferredDataset):
+        return value.open()
     if is_lazy(value) or holds_tensors(value):
         return open_lazily(value, name)
     if not (isinstance(value, tuple | list) and len(value) in (2, 4)):
@@ -179,7 +198,7 @@ def _open_party(value: Any, name: str) -> LocalDataset | None:
 
     from hansa.data.lazy.samples import to_tensor_dataset
 
-    parts = [to_tensor_dataset(value[i], value[i + 1], name) for i in range(0, len(value), 2)]
+    parts = [to_tensor_dataset(x, y, name) for x, y in _list_pairs(value)]
     if any(part is None for part in parts):
         return None
     return open_lazily(parts if len(parts) == 2 else parts[0], name)
@@ -198,50 +217,26 @@ def _read_parties(
     """Read all parties into shared arrays; the arguments are those of :func:`from_parties`."""
     parties = align_spellings({name: _convert_party(value, f"party '{name}'") for name, value in parties.items()})
     key = Key.root(seed).child("partition")
-    keep = missing == "keep"
-    splits = {
-        name: _split_party(_read_party(name, raw, keep), raw, split_by, test, key) for name, raw in parties.items()
-    }
+
+    splits = {}
+    for name, value in parties.items():
+        parts = _read_party(name, value, missing=missing == "keep")
+        splits[name] = _split_party(parts, value, split_by, test, key)
     _require_compatible(splits)
     _require_same_scale(parties, splits)
+
+    dataset = _pool_parties(
+        parties, splits, classes=classes, features=features, standardize=standardize, missing=missing
+    )
+
+    # A party that already has test rows keeps its order and its split. The others are shuffled and split at random.
     has_test = [len(parts) == 2 for parts in splits.values()]
-    pieces = [part for parts in splits.values() for part in parts]
-    datasets = [raw for raw in parties.values() if isinstance(raw, Dataset)]
-    keep = keep or any(ds.x.dtype.kind == "f" and bool(np.isnan(ds.x).any()) for ds in datasets)
-    frames = {
-        name: conversion.get_column_names(raw[0]) for name, raw in parties.items() if isinstance(raw, tuple | list)
-    }
-    features = tuple(features) or _resolve_features(datasets, {name: cols for name, cols in frames.items() if cols})
-    dataset = arrays(
-        np.concatenate([part.x for part in pieces]),
-        np.concatenate([part.y for part in pieces]),
-        weights=weights_of(pieces),
-        classes=classes or _merge_classes([raw.classes for raw in datasets]),
-        features=features,
-        standardize=_resolve_standardize(datasets, standardize),
-        missing="keep" if keep else missing,
-        name="from_parties",
-    )
-    codes = datasets[0].codes if datasets else {}
-
-    recipe = dataset.recipe
-    if datasets:
-        recipes = pool_fills({name: raw for name, raw in parties.items() if isinstance(raw, Dataset)})
-        recipe = merge_recipes({name: recipes.get(name, {}) for name in parties})
-    elif recipe and all(map(_is_pixels, parties.values())):
-        recipe = {**recipe, "scale": 255.0}
-
-    mixed_by = _find_cross_row_preprocessing(parties.values())
-    raw_data = RawData(
-        _keep_unrounded(parties, splits, dataset.x),
-        targets=_keep_unrounded(parties, splits, dataset.y, targets=True),
-    )
-    dataset = replace(dataset, codes=codes, recipe=recipe, mixed_by=mixed_by, raw=raw_data)
     sizes = np.array([sum(len(part) for part in parts) for parts in splits.values()], dtype=np.int64)
     offsets = np.concatenate([[0], np.cumsum(sizes)])
     assignment = Assignment(np.arange(len(dataset)), offsets, tuple(splits))
     train = np.where(has_test, [len(parts[0]) for parts in splits.values()], sizes - count_test_rows(sizes, test))
     rows = np.where(np.repeat(has_test, sizes), assignment.rows, shuffle_within_parties(assignment, key.child("order")))
+
     x, _ = standardize_features(dataset, rows, assignment, train)
     origin = _describe_origin(
         parties, pooled=dataset, has_test=has_test, split_by=split_by, has_classes=bool(classes), seed=seed, test=test
@@ -265,22 +260,97 @@ def _read_parties(
     )
 
 
+def _pool_parties(
+    parties: Mapping[str, Any],
+    splits: Mapping[str, Sequence[Examples]],
+    *,
+    classes: Sequence[str],
+    features: Sequence[str],
+    standardize: str,
+    missing: str,
+) -> Dataset:
+    """Concatenate all parties' parts into one dataset, with the names and preprocessing that they share."""
+    datasets = [value for value in parties.values() if isinstance(value, Dataset)]
+    if any(dataset.x.dtype.kind == "f" and np.isnan(dataset.x).any() for dataset in datasets):
+        missing = "keep"
+
+    features = tuple(features) or _resolve_features(datasets, _get_frame_columns(parties))
+    pieces = [part for parts in splits.values() for part in parts]
+    pooled = arrays(
+        np.concatenate([part.x for part in pieces]),
+        np.concatenate([part.y for part in pieces]),
+        weights=weights_of(pieces),
+        classes=classes or _merge_classes([dataset.classes for dataset in datasets]),
+        features=features,
+        standardize=_resolve_standardize(datasets, standardize),
+        missing=missing,
+        name="from_parties",
+    )
+
+    recipe = pooled.recipe
+    if datasets:
+        recipes = pool_fills({name: value for name, value in parties.items() if isinstance(value, Dataset)})
+        recipe = merge_recipes({name: recipes.get(name, {}) for name in parties})
+    elif recipe and all(map(_is_pixels, parties.values())):  # they were divided by 255 before they were pooled
+        recipe = {**recipe, "scale": 255.0}
+
+    raw = RawData(
+        float64=_keep_unrounded(parties, splits, pooled.x, _find_float64_features),
+        targets=_keep_unrounded(parties, splits, pooled.y, _find_float64_targets),
+    )
+    return replace(
+        pooled,
+        codes=datasets[0].codes if datasets else {},
+        recipe=recipe,
+        mixed_by=_find_cross_row_preprocessing(parties.values()),
+        raw=raw,
+    )
+
+
+def _get_frame_columns(parties: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+    """Return the column names of the parties whose x is a data frame."""
+    columns = {}
+    for name, value in parties.items():
+        names = conversion.get_column_names(value[0]) if isinstance(value, tuple | list) else ()
+        if names:
+            columns[name] = names
+    return columns
+
+
+def _find_float64_features(value: Any, train: Examples) -> Float64Features | None:
+    if isinstance(value, Dataset):
+        return value.raw.float64
+    if isinstance(value, tuple | list):
+        test_x = value[2] if len(value) == 4 else None
+        return keep_float64(value[0], test_x, train.base[0])
+    return None
+
+
+def _find_float64_targets(value: Any, train: Examples) -> Float64Features | None:
+    if isinstance(value, Dataset):
+        return value.raw.targets
+    if isinstance(value, tuple | list):
+        test_y = value[3] if len(value) == 4 else None
+        return keep_float64_targets(value[1], test_y, train.base[1])
+    return None
+
+
 def _keep_unrounded(
-    parties: Mapping[str, Any], splits: Mapping[str, Sequence[Examples]], pooled: Array, *, targets: bool = False
+    parties: Mapping[str, Any],
+    splits: Mapping[str, Sequence[Examples]],
+    pooled: Array,
+    find_source: Callable[[Any, Examples], Float64Features | None],
 ) -> Float64Features | None:
     """Return the unrounded form of the pooled features or targets; None if no party has one."""
     parts: list[Part] = []
     start = 0
     for name, value in parties.items():
-        source = (value.raw.targets if targets else value.raw.float64) if isinstance(value, Dataset) else None
-        if isinstance(value, tuple | list) and targets:
-            source = keep_float64_targets(value[1], value[3] if len(value) == 4 else None, splits[name][0].base[1])
-        elif isinstance(value, tuple | list):
-            source = keep_float64(value[0], value[2] if len(value) == 4 else None, splits[name][0].base[0])
-
+        source = find_source(value, splits[name][0])
         for side, part in enumerate(splits[name]):
-            if source is not None:  # a temporal or grouped split selects both sides from the training features
-                parts.append(Part(source, part.rows is None and side == 1, part.rows, start))
+            if source is not None:
+                # A temporal or grouped split selects the rows of both sides from the training features.
+                is_predefined_test = side == TEST and part.rows is None
+                parts.append(Part(source, is_predefined_test, part.rows, start))
             start += len(part)
 
     return partial(pool_float64, parts, pooled) if parts else None
@@ -295,20 +365,17 @@ def _describe_origin(
     seed: int,
     test: float,
 ) -> Origin:
-    datasets = [raw for raw in parties.values() if isinstance(raw, Dataset)]
-    splits = [
-        raw.split_by if isinstance(raw, Dataset) and split_by == "random" else split_by
-        for raw in parties.values()
-        if (raw.test is None if isinstance(raw, Dataset) else isinstance(raw, tuple | list) and len(raw) == 2)
-    ]
-    unstable = next((split for split in splits if split.startswith(("time", "group"))), "")
-    inferred = next((ds.inferred_classes for ds in datasets if ds.inferred_classes), pooled.inferred_classes)
+    datasets = [value for value in parties.values() if isinstance(value, Dataset)]
+    inferred = next(
+        (dataset.inferred_classes for dataset in datasets if dataset.inferred_classes), pooled.inferred_classes
+    )
+    unstable = _find_unstable_split(parties.values(), split_by)
 
     return Origin(
-        test if unstable or not all(has_test) else 0.0,
-        seed,
+        test=test if unstable or not all(has_test) else 0.0,
+        seed=seed,
         fixed=np.flatnonzero(has_test).tolist(),
-        unstable_split=unstable and f"split_by={unstable} in from_parties",
+        unstable_split=f"split_by={unstable} in from_parties" if unstable else "",
         natural=not all(has_test),
         inferred_categories=tuple(dict.fromkeys(entry for ds in datasets for entry in ds.inferred_categories)),
         inferred_classes="" if has_classes else inferred,
@@ -316,6 +383,22 @@ def _describe_origin(
         raw=pooled.raw,
         options=tuple(sorted({option for dataset in (pooled, *datasets) for option in dataset.options})),
     )
+
+
+def _find_unstable_split(parties: Iterable[object], split_by: str) -> str:
+    """Return the first temporal or grouped split that applies to a party without a predefined test set."""
+    for value in parties:
+        if isinstance(value, Dataset) and value.test is None:
+            split = value.split_by if split_by == "random" else split_by
+        elif isinstance(value, tuple | list) and len(value) == 2:
+            split = split_by
+        else:
+            continue
+
+        if split.startswith(("time", "group")):
+            return split
+
+    return ""
 
 
 def _require_mapping(parties: object) -> None:
@@ -342,8 +425,10 @@ def _read_party(name: str, value: object, missing: bool) -> list[Examples]:
     """Return a party's examples as [all], or as [train, test] if it has a predefined test set."""
     where = f"party '{name}'"
     if isinstance(value, Dataset):
-        parts = [Examples(value.x, value.y, weights=value.weights)] + ([] if value.test is None else [value.test])
-        if value.classes:
+        parts = [Examples(value.x, value.y, weights=value.weights)]
+        if value.test is not None:
+            parts.append(value.test)
+        if value.classes:  # parties may number their classes differently, so labels are pooled by name
             parts = [Examples(part.x, np.asarray(value.classes)[part.y], weights=part.weights) for part in parts]
     elif isinstance(value, Shard):
         parts = [
@@ -352,11 +437,8 @@ def _read_party(name: str, value: object, missing: bool) -> list[Examples]:
         ]
     elif isinstance(value, tuple | list) and len(value) in (2, 4):
         parts = [
-            Examples(
-                conversion.convert_features(value[i], (), where, None, missing),
-                conversion.convert_targets(value[i + 1], where),
-            )
-            for i in range(0, len(value), 2)
+            Examples(conversion.convert_features(x, (), where, None, missing), conversion.convert_targets(y, where))
+            for x, y in _list_pairs(value)
         ]
     else:
         hint = "; for data frames, use hs.data.load({name: frame}, target=...)" if is_frame(value) else ""
@@ -398,17 +480,17 @@ def _split_party(parts: list[Examples], value: object, split: str, test: float, 
 
 def _require_compatible(party_parts: Mapping[str, list[Examples]]) -> None:
     shape: tuple[int, ...] | None = None
-    origin = ""
+    first_party = ""
     for name, parts in party_parts.items():
         for part in parts:
             if not len(part):
                 continue
             if shape is None:
                 shape = part.x.shape[1:]
-                origin = name
+                first_party = name
             elif part.x.shape[1:] != shape:
                 raise DataError(
-                    f"party '{name}' has rows of shape {part.x.shape[1:]} and party '{origin}' of shape {shape}; "
+                    f"party '{name}' has rows of shape {part.x.shape[1:]} and party '{first_party}' of shape {shape}; "
                     "all must be equal"
                 )
 
@@ -451,14 +533,17 @@ def _resolve_features(datasets: Sequence[Dataset], frames: Mapping[str, tuple[st
 
     Equal widths do not imply equal columns, and equal columns do not imply equal categories.
     """
-    named = [(value.name, value.features) for value in datasets] + [
-        (f"party '{name}'", frame_columns) for name, frame_columns in frames.items()
-    ]
+    named = [(dataset.name, dataset.features) for dataset in datasets]
+    named += [(f"party '{name}'", columns) for name, columns in frames.items()]
+    if not named:
+        return ()
+
+    first_name, first_features = named[0]
     for name, features in named[1:]:
-        if features != named[0][1]:
-            difference = ", ".join(sorted(set(features) ^ set(named[0][1]))[:5]) or "their order"
+        if features != first_features:
+            difference = ", ".join(sorted(set(features) ^ set(first_features))[:5]) or "their order"
             hint = "; use a codebook= that lists all categories" if "=" in difference else ""
-            raise DataError(f"{name} and {named[0][0]} differ in features: {difference}{hint}")
+            raise DataError(f"{name} and {first_name} differ in features: {difference}{hint}")
 
     for value in datasets[1:]:
         columns = [column for column in value.codes if value.codes[column] != datasets[0].codes.get(column, "")]
@@ -468,7 +553,7 @@ def _resolve_features(datasets: Sequence[Dataset], frames: Mapping[str, tuple[st
                 "feature values would have different meanings; load both with the same codebook="
             )
 
-    return named[0][1] if named else ()
+    return first_features
 
 
 def _resolve_standardize(datasets: Sequence[Dataset], requested: str) -> str:
@@ -500,173 +585,3 @@ def _merge_classes(class_lists: list[tuple[str, ...]]) -> tuple[str, ...]:
     if pair and not any(set(pair) <= set(names) for names in class_lists):
         raise conversion.case_collision_error(pair, "from_parties")
     return tuple(merged)
-
-
-def from_function(
-    make: Callable[[int], tuple[npt.ArrayLike, npt.ArrayLike] | Shard],
-    *,
-    parties: int | Sequence[str],
-    sizes: int | Sequence[int] | None = None,
-    central_test: tuple[npt.ArrayLike, npt.ArrayLike] | None = None,
-    classes: Sequence[str] = (),
-    features: Sequence[str] = (),
-    seed: int = 0,
-    test: float = 0.2,
-) -> FederatedData:
-    """Build federated data whose shards are generated on demand and not cached.
-
-    Args:
-        make: a deterministic function from a party's index to its (x, y) or ``Shard``.
-        parties: the number of parties, or their names.
-        sizes: the number of training examples, as one value for all parties or one per party. None counts them on
-            first use by calling ``make`` for every party, which is limited to 10,000 parties.
-        central_test: the central test set; None pools the parties' test sets, which is limited to 10,000 parties.
-        classes, features: class and feature names.
-        seed, test: control the train/test split of an (x, y); a ``Shard`` is used as is.
-
-    Raises:
-        DataError: ``make`` returned invalid data.
-
-    >>> fed = from_function(lambda i: ([[float(i)]] * 4, [0, 1, 0, 1]), parties=1_000_000, sizes=3, test=0.25)
-    >>> fed.shard(999_999).train.x.tolist()
-    [[999999.0], [999999.0], [999999.0]]
-    """
-    check_test_fraction(test)
-    if isinstance(parties, int):
-        if isinstance(parties, bool) or parties < 1:
-            raise DataError(f"parties must be a positive integer, not {parties!r}")
-        names: Sequence[str] = Roster("client", parties)
-    else:
-        names = tuple(parties)
-        if not names or len(set(names)) < len(names):
-            raise DataError("parties must be a non-empty list of unique names")
-
-    train_sizes = None
-    if sizes is not None:
-        train_sizes = np.broadcast_to(np.asarray(sizes, dtype=np.int64), (len(names),)) if np.ndim(sizes) == 0 else None
-        if train_sizes is None:
-            train_sizes = np.array(sizes, dtype=np.int64)
-        if train_sizes.shape != (len(names),) or train_sizes.min() < 1:
-            raise DataError(f"sizes must be a positive integer, or one for each of the {len(names)} parties")
-
-    test_set = None if central_test is None else arrays(*central_test, classes=classes, name="central_test")
-    return LazyFederatedData(
-        make=make,
-        names=names,
-        sizes=train_sizes,
-        central=test_set,
-        classes=tuple(classes),
-        features=tuple(features),
-        seed=seed,
-        test=test,
-    )
-
-
-@final
-class LazyFederatedData(FederatedData):
-    """Federated data generated lazily by a function; see :func:`from_function`."""
-
-    def __init__(
-        self,
-        make: Callable[[int], tuple[npt.ArrayLike, npt.ArrayLike] | Shard],
-        names: Sequence[str],
-        sizes: npt.NDArray[np.int64] | None,
-        central: Dataset | None,
-        classes: tuple[str, ...],
-        features: tuple[str, ...],
-        seed: int,
-        test: float,
-    ) -> None:
-        self.make = make
-        self.names = names
-        self.classes = classes
-        self.features = features
-        self._sizes = sizes
-        self._central = central
-        self._rng = Key.root(seed).child("partition").child("order")
-        self._test = test
-        self._seed = seed
-        self._hash_key: bytes | None = None
-
-    def split_by_hash(self) -> LazyFederatedData:
-        """Return the same population with each (x, y) split by a hash of its rows; declared ``sizes`` still hold."""
-        population = copy(self)
-        population._hash_key = derive_key(self._seed)
-        for cached in ("sizes", "central_test", "example"):
-            vars(population).pop(cached, None)
-        return population
-
-    def shard(self, party: int) -> Shard:
-        if not 0 <= party < len(self.names):
-            raise DataError(f"party index {party} is out of range for {len(self)} parties")
-
-        name = self.names[party]
-        value = convert_foreign(self.make(party), f"party '{name}'")
-        if isinstance(value, Shard):
-            train = value.train
-            test = value.test
-            shard = Shard(
-                train.named((party, TRAIN)),
-                test.named((party, TEST)),
-                value.features,
-                classes=value.classes or self.classes,
-                mixed_by=value.mixed_by,
-            )
-        elif isinstance(value, tuple) and len(value) == 2:
-            data = arrays(*value, classes=self.classes, features=self.features, name=f"party '{name}'")
-            count = len(data) - int(count_test_rows(np.array([len(data)]), self._test)[0])
-            order = self._rng.child("party", party).permutation(len(data))
-            if self._hash_key is not None and self._test:
-                owner = np.zeros(len(data), np.int64)
-                salts = hash_names(self._hash_key, [name])[owner]
-                score = score_rows(
-                    key=self._hash_key, x=data.x, y=data.y, rows=np.arange(len(data)), owner=owner, salts=salts
-                )
-                order = np.argsort(-score, kind="stable")
-                if self._sizes is None:
-                    count = max(1, int((score >= self._test).sum()))
-
-            shard = Shard(
-                Examples(data.x, data.y, order[:count], (party, TRAIN)),
-                Examples(data.x, data.y, order[count:], (party, TEST)),
-                data.features,
-                classes=data.classes,
-            )
-        else:
-            raise DataError(f"party '{name}': the function must return (x, y) or a Shard, not {type(value).__name__}")
-
-        if not len(shard.train):
-            raise DataError(f"party '{name}' has no training rows")
-        if self._sizes is not None and len(shard.train) != self._sizes[party]:
-            raise DataError(
-                f"party '{name}' has {len(shard.train)} training rows but sizes says {self._sizes[party]}; correct sizes"
-            )
-
-        return shard
-
-    @cached_property
-    def sizes(self) -> npt.NDArray[np.int64]:
-        if self._sizes is None:
-            self._require_small_population("counting the training examples", "sizes")
-            return np.array([len(self.shard(i).train) for i in range(len(self))], dtype=np.int64)
-        return self._sizes
-
-    @cached_property
-    def central_test(self) -> Examples:
-        if self._central is not None:
-            return Examples(self._central.x, self._central.y)
-
-        self._require_small_population("pooling a central test set", "central_test")
-        tests = [self.shard(i).test for i in range(len(self))]
-        x = np.concatenate([part.x for part in tests])
-        y = np.concatenate([part.y for part in tests])
-
-        return Examples(x, y, weights=weights_of(tests))
-
-    @cached_property
-    def example(self) -> Examples:
-        return self.shard(0).train
-
-    def _require_small_population(self, operation: str, option: str) -> None:
-        if len(self) > MAX_EAGER_PARTIES:
-            raise DataError(f"{operation} would generate all {len(self)} parties; pass {option}= to from_function")

@@ -57,10 +57,12 @@ class Preprocessor:
         if isinstance(data, Dataset) and data.standardize != "none":
             raise DataError(f"{data.name} is standardized when it is partitioned; pass the result of partition()")
 
-        recipe = data.recipe or (
-            data.read_table().recipe if isinstance(data, FederatedData) and data.read_table else {}
-        )
-        return Preprocessor(inference_rows.get_party_recipe(recipe, party) if party else recipe)
+        recipe = data.recipe
+        if not recipe and isinstance(data, FederatedData) and data.read_table:
+            recipe = data.read_table().recipe
+        if party:
+            recipe = inference_rows.get_party_recipe(recipe, party)
+        return Preprocessor(recipe)
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -91,4 +93,5 @@ class Preprocessor:
             recipe = {**recipe, "reading": {**recipe["reading"], "missing": "refuse"}}
 
         with report_memory_error("the table"):
-            return inference_rows.read(source, recipe, float64=float64)[1]
+            _, x, _ = inference_rows.read(source, recipe, float64=float64)
+        return x

@@ -91,20 +91,19 @@ class RawData:
         if self.float64 is None or x.ndim != 2:
             return x, test_x
 
-        large = np.abs(x.mean(axis=0, dtype=np.float64)) > MAX_OFFSET * x.std(axis=0, dtype=np.float64)
+        needs_float64 = np.abs(x.mean(axis=0, dtype=np.float64)) > MAX_OFFSET * x.std(axis=0, dtype=np.float64)
         magnitude = np.maximum(x.max(axis=0), -x.min(axis=0))
-        large |= (magnitude < 1e-30) | (magnitude > 1e38)  # float32 has underflowed or saturated
+        needs_float64 |= (magnitude < 1e-30) | (magnitude > 1e38)  # float32 has underflowed or saturated
         if test_x is not None:
-            large |= (np.abs(test_x) > 1e38).any(axis=0)
+            needs_float64 |= (np.abs(test_x) > 1e38).any(axis=0)
 
-        if not large.any():
+        if not needs_float64.any():
             return x, test_x
 
         exact, exact_test = self.float64()
         if test_x is not None and exact_test is not None:
-            test_x = np.where(large, exact_test, test_x)
-
-        return np.where(large, exact, x), test_x
+            test_x = np.where(needs_float64, exact_test, test_x)
+        return np.where(needs_float64, exact, x), test_x
 
 
 @final
@@ -131,11 +130,14 @@ class PartyTables:
         if kept is None:
             return table.take(rows)
 
+        # A partitioner has assigned only complete rows. A dropped row goes to the party that the source names for it,
+        # and the others are dealt out in turn.
         dropped = np.delete(np.arange(len(table)), kept)
-        holders = np.arange(len(dropped)) % (len(self.offsets) - 1)  # a partitioner has assigned only complete rows
-        is_own = holders == party
+        num_parties = len(self.offsets) - 1
+        is_own = np.arange(len(dropped)) % num_parties == party
         if owners is not None and self.names is not None:
-            is_own = np.where(np.isin(owners[dropped], self.names), owners[dropped] == self.names[party], is_own)
+            names_a_party = np.isin(owners[dropped], self.names)
+            is_own = np.where(names_a_party, owners[dropped] == self.names[party], is_own)
 
         return table.take(np.concatenate([kept[rows], dropped[is_own]]))
 
@@ -182,12 +184,14 @@ class SourceArrays:
         }
         sizes = [len(x) for x, _, _ in self.parts]
         _, y, weights = self.parts[0]
-        target = TARGET if TARGET not in columns and y is not None and np.size(y) == sizes[0] else ""
+
+        has_scalar_target = y is not None and np.size(y) == sizes[0]
+        target = TARGET if has_scalar_target and TARGET not in columns else ""
         if target:
             columns[target] = self._read_target
 
         if weights is not None:
-            padded = [np.ones(len(x)) if part is None else part for x, _, part in self.parts]
+            padded = [np.ones(len(x)) if part_weights is None else part_weights for x, _, part_weights in self.parts]
             columns[_WEIGHT] = Column.from_numbers(np.concatenate(padded))
 
         table = Table(columns, sum(sizes), target=target, weight="" if weights is None else _WEIGHT)
@@ -195,7 +199,9 @@ class SourceArrays:
 
     def _read_feature(self, index: int) -> Column:
         parts = [_select_column(x, index) for x, _, _ in self.parts]
-        return Column.concatenate([_to_column(part if self.scale == 1 else part / self.scale) for part in parts])
+        if self.scale != 1:
+            parts = [part / self.scale for part in parts]
+        return Column.concatenate([_to_column(part) for part in parts])
 
     def _read_target(self) -> Column:
         y = np.concatenate([np.asarray(y).ravel() for _, y, _ in self.parts])
@@ -241,7 +247,7 @@ def keep_source(
     parts = [rows] if test_set is None else [rows, (test_x, test_y, test_set)]
 
     return RawData(
-        keep_float64(x, test_x, converted.x) if divisor == 1 else None,
+        float64=keep_float64(x, test_x, converted.x) if divisor == 1 else None,
         arrays=describe_arrays(parts, features, classes, scale),
         targets=keep_float64_targets(y, test_y, converted.y),
     )
@@ -260,14 +266,19 @@ def describe_arrays(
     if not features:
         return None
 
-    is_exact = all(
-        (hasattr(x, "columns") or isinstance(x, np.ndarray | list)) and np.shape(x) in (rows.x.shape, rows.x.shape[:1])
-        for x, _, rows in parts
+    # The user's own features are kept if they are a plain matrix that was not reshaped, and else the converted ones.
+    keeps_originals = all(
+        can_keep_float64(x) and np.shape(x) in (converted.x.shape, converted.x.shape[:1]) for x, _, converted in parts
     )
-    sources = [
-        (x if is_exact else rows.x, y if not classes and _is_plain(y) else rows.y, rows.weights) for x, y, rows in parts
-    ]
-    return SourceArrays(sources, features, classes, scale if scale and is_exact else 1.0)
+
+    sources = []
+    for x, y, converted in parts:
+        source_x = x if keeps_originals else converted.x
+        source_y = y if not classes and _is_plain(y) else converted.y
+        sources.append((source_x, source_y, converted.weights))
+
+    divisor = scale if scale and keeps_originals else 1.0
+    return SourceArrays(sources, features, classes, divisor)
 
 
 def _is_plain(y: Any) -> bool:
@@ -298,7 +309,8 @@ def keep_float64_targets(y: Any, test_y: Any, targets: Array) -> Float64Features
 
 
 def _to_float64_targets(y: Any, test_y: Any) -> tuple[Array, Array | None]:
-    return np.asarray(y, np.float64).ravel(), None if test_y is None else np.asarray(test_y, np.float64).ravel()
+    test_targets = None if test_y is None else np.asarray(test_y, np.float64).ravel()
+    return np.asarray(y, np.float64).ravel(), test_targets
 
 
 def _to_float64(x: Any, test_x: Any, width: int) -> tuple[Array, Array | None]:
@@ -323,9 +335,13 @@ def pool_float64(parts: Sequence[Part], pooled: Array) -> tuple[Array, None]:
     """Return pooled float32 features with the unrounded values of ``parts``."""
     x = pooled.astype(np.float64)
     for part in parts:
-        values = part.source()[part.is_test]
-        if values is not None:
-            values = values if part.rows is None else values[part.rows]
-            x[part.start : part.start + len(values)] = values
+        train_values, test_values = part.source()
+        values = test_values if part.is_test else train_values
+        if values is None:
+            continue
+
+        if part.rows is not None:
+            values = values[part.rows]
+        x[part.start : part.start + len(values)] = values
 
     return x, None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -36,23 +36,44 @@ def score_rows(key: bytes, x: Array, y: Array, rows: Array, owner: Array, salts:
         salts: each entry's salt from :func:`hash_names`, shape (n,). They are ignored if ``rows`` repeats an index.
     """
     distinct, inverse = np.unique(rows, return_inverse=True)
-    step = max(1, _BLOCK_BYTES * len(x) // max(1, x.nbytes))
-    blocks = (distinct[start : start + step] for start in range(0, len(distinct), step))
-    contents = (a.tobytes() + b.tobytes() for block in blocks for a, b in zip(x[block], y[block], strict=True))
-    digests = _hash(key, contents)[inverse]
-    order = np.lexsort((rows, digests, owner))
-    starts_run = np.ones(len(rows), bool)
-    starts_run[1:] = (digests[order][1:] != digests[order][:-1]) | (np.diff(owner[order]) != 0)
-    new_rows = np.cumsum(starts_run | (np.diff(rows[order], prepend=-1) != 0))
-    occurrence = new_rows - np.maximum.accumulate(np.where(starts_run, new_rows, 0))
-    duplicates = order[occurrence > 0]
-    k = occurrence[occurrence > 0]
-    pairs = zip(digests[duplicates].tolist(), k.tolist(), strict=True)
-    digests[duplicates] = _hash(key, (b"%d/%d" % pair for pair in pairs))
+    digests = _hash(key, _iter_contents(x, y, distinct))[inverse]
+
+    duplicates, occurrences = _number_duplicates(digests, rows, owner)
+    numbered = zip(digests[duplicates].tolist(), occurrences.tolist(), strict=True)
+    digests[duplicates] = _hash(key, (b"%d/%d" % pair for pair in numbered))
+
     if len(distinct) == len(rows):
-        digests = _hash(key, (b"%d@%d" % pair for pair in zip(digests.tolist(), salts.tolist(), strict=True)))
+        salted = zip(digests.tolist(), salts.tolist(), strict=True)
+        digests = _hash(key, (b"%d@%d" % pair for pair in salted))
 
     return _to_unit_interval(digests)
+
+
+def _iter_contents(x: Array, y: Array, rows: Array) -> Iterator[bytes]:
+    """Yield the bytes of each row's features and target. They are read in blocks, as ``x`` may be memory-mapped."""
+    rows_per_block = max(1, _BLOCK_BYTES * len(x) // max(1, x.nbytes))
+    for start in range(0, len(rows), rows_per_block):
+        block = rows[start : start + rows_per_block]
+        for features, target in zip(x[block], y[block], strict=True):
+            yield features.tobytes() + target.tobytes()
+
+
+def _number_duplicates(digests: Array, rows: Array, owner: Array) -> tuple[Array, Array]:
+    """Return the positions whose content an earlier row of the same party has, and for each the number of such rows."""
+    # In this order, a party's rows of equal content form a run.
+    order = np.lexsort((rows, digests, owner))
+    sorted_digests = digests[order]
+    starts_run = np.ones(len(rows), bool)
+    starts_run[1:] = (sorted_digests[1:] != sorted_digests[:-1]) | (np.diff(owner[order]) != 0)
+
+    # Count the rows from the start of each run. An index that is repeated counts once.
+    starts_row = starts_run | (np.diff(rows[order], prepend=-1) != 0)
+    row_count = np.cumsum(starts_row)
+    count_at_run_start = np.maximum.accumulate(np.where(starts_run, row_count, 0))
+    occurrence = row_count - count_at_run_start
+
+    is_duplicate = occurrence > 0
+    return order[is_duplicate], occurrence[is_duplicate]
 
 
 def hash_names(key: bytes, names: Iterable[str]) -> npt.NDArray[np.uint64]:
@@ -72,4 +93,5 @@ def _hash(key: bytes, contents: Iterable[bytes]) -> npt.NDArray[np.uint64]:
 
 
 def _to_unit_interval(digests: npt.NDArray[np.uint64]) -> Scores:
+    """Map 64-bit digests to [0, 1) by their top 53 bits, which a float64 holds exactly."""
     return (digests >> np.uint64(11)).astype(np.float64) * 2.0**-53

@@ -156,9 +156,16 @@ def _read_targets(examples: Examples) -> npt.NDArray[Any]:
     from hansa.data.lazy import samples, views
 
     source = examples.open()
-    if not views.is_indexed(source) or not len(labels := samples.read_labels(source)):
+    labels = samples.read_labels(source) if views.is_indexed(source) else np.zeros(0)
+    if not len(labels):
         raise DataError("label skew needs one label per example, but this lazy dataset has none")
     return labels
+
+
+def _select_evenly(total: int, limit: int) -> list[int]:
+    """Return at most ``limit`` evenly spaced indices below ``total``."""
+    indices: list[int] = np.unique(np.linspace(0, total - 1, min(total, limit)).astype(np.int64)).tolist()
+    return indices
 
 
 def measure(data: FederatedData) -> SkewReport:
@@ -170,19 +177,19 @@ def measure(data: FederatedData) -> SkewReport:
     ([1.0], [0.0])
     """
     total = len(data)
-    measured = np.unique(np.linspace(0, total - 1, min(total, MAX_MEASURED_PARTIES)).astype(np.int64)).tolist()
+    measured = _select_evenly(total, MAX_MEASURED_PARTIES)
     targets = [_read_targets(data.shard(party).train) for party in measured]
     sizes = np.array([len(y) for y in targets], dtype=np.int64)
+
     counts, labels = _count_labels(targets, data.classes)
     p = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
     q = counts.sum(axis=0) / max(int(counts.sum()), 1)
     entropy = _entropy(p)
     mixture_entropy = _entropy((p + q) / 2)
     divergence = np.clip(mixture_entropy - (entropy + _entropy(q[None])) / 2, 0.0, 1.0)
-    plotted = np.unique(
-        np.linspace(0, len(measured) - 1, min(len(measured), MAX_PLOTTED_PARTIES)).astype(np.int64)
-    ).tolist()
-    drawn = tuple((data.names[measured[i]], tuple(int(n) for n in counts[i])) for i in plotted)
+
+    plotted = _select_evenly(len(measured), MAX_PLOTTED_PARTIES)
+    drawn = tuple((data.names[measured[i]], tuple(counts[i].tolist())) for i in plotted)
 
     return SkewReport(
         parties=total,
@@ -196,7 +203,7 @@ def measure(data: FederatedData) -> SkewReport:
         variation=np.abs(p - q).sum(axis=1) / 2,
         divergence=divergence,
         shift=_measure_feature_shift(data, measured, sizes),
-        drawn=drawn if labels else tuple((name, ()) for name, _ in drawn),
+        drawn=drawn,
     )
 
 
@@ -229,8 +236,10 @@ def _measure_feature_shift(data: FederatedData, measured: list[int], sizes: npt.
     squares = []
     for party in measured:
         train = data.shard(party).train
-        if isinstance(train, LocalData) or (x := train.x).dtype.kind != "f":
+        x = None if isinstance(train, LocalData) else train.x
+        if x is None or x.dtype.kind != "f":
             return np.full(len(measured), np.nan)
+
         flat = x.reshape(len(x), -1)
         means.append(flat.mean(axis=0, dtype=np.float64))
         squares.append(np.einsum("ij,ij->j", flat, flat, dtype=np.float64))
@@ -250,4 +259,4 @@ def _measure_feature_shift(data: FederatedData, measured: list[int], sizes: npt.
 def _colour(label: int) -> str:
     if label < len(_COLOURS):
         return _COLOURS[label]
-    return f"hsl({label * 137 % 360},55%,55%)"
+    return f"hsl({label * 137 % 360},55%,55%)"  # steps of the golden angle keep neighbouring hues apart

@@ -87,6 +87,11 @@ def load(source: object, **options: Any) -> Dataset:
             f"a source must be a string such as 'csv:table.csv', a data frame or a function, not {type(source).__name__};"
             " for arrays, use hs.data.arrays(x, y)"
         )
+    return _load_source_string(source, options)
+
+
+def _load_source_string(source: str, options: Mapping[str, Any]) -> Any:
+    """Call the reader of a source's scheme, with the options of its query string and ``options``."""
     if ":" not in add_scheme(source):
         raise DataError(
             f"'{redact(source)}' is not a data source; use the form scheme:location, such as sklearn:digits or csv:table.csv"
@@ -97,14 +102,10 @@ def load(source: object, **options: Any) -> Dataset:
     if scheme not in schemes:
         raise DataError(f"unknown data source '{scheme}': {nearest(scheme, schemes)}")
 
-    pairs = parse_qsl(query.replace("+", "%2B") if scheme == "sql" else query, keep_blank_values=True)
-    if (
-        scheme == "sql"
-        and "://" in rest
-        and (parameters := [pair for pair in pairs if _LIBPQ_PARAMETER.fullmatch(pair[0])])
-    ):
-        rest = f"{rest}?{urlencode(parameters, quote_via=quote)}"
-        pairs = [pair for pair in pairs if pair not in parameters]
+    if scheme == "sql":
+        rest, pairs = _parse_sql_options(rest, query)
+    else:
+        pairs = parse_qsl(query, keep_blank_values=True)
 
     merged_options: dict[str, object] = {}
     for key, value in [*pairs, *options.items()]:
@@ -116,6 +117,17 @@ def load(source: object, **options: Any) -> Dataset:
     _require_options(f"source '{scheme}'", function, merged_options)
     with report_memory_error(redact(f"{scheme}:{rest}")):
         return function(rest, **merged_options)
+
+
+def _parse_sql_options(location: str, query: str) -> tuple[str, list[tuple[str, str]]]:
+    """Return a database's location with its own URL parameters put back, and the remaining options."""
+    pairs = parse_qsl(query.replace("+", "%2B"), keep_blank_values=True)  # in SQL, a plus sign is not a space
+    parameters = [(key, value) for key, value in pairs if _LIBPQ_PARAMETER.fullmatch(key)]
+    if "://" not in location or not parameters:
+        return location, pairs
+
+    options = [pair for pair in pairs if pair not in parameters]
+    return f"{location}?{urlencode(parameters, quote_via=quote)}", options
 
 
 def _require_options(source_name: str, function: Source, names: Collection[str]) -> None:
@@ -222,10 +234,15 @@ def npz(
             available = list(archive.files)
             key_x = x or ("x_train" if "x_train" in available else "x")
             key_y = y or ("y_train" if "y_train" in available else "y")
-            extra_keys = [key for key in dict.fromkeys((party, get_split_column(split_by))) if key]
-            keys = [key_x, key_y, *extra_keys, *([weight] if weight else [])]
-            tests = [x_test or "x_test", y_test or "y_test"]
-            keys += tests if x_test or y_test or all(key in available for key in tests) else []
+            extra_keys = _list_auxiliary_columns(party, split_by)
+            key_x_test = x_test or "x_test"
+            key_y_test = y_test or "y_test"
+
+            keys = [key_x, key_y, *extra_keys]
+            if weight:
+                keys.append(weight)
+            if x_test or y_test or (key_x_test in available and key_y_test in available):
+                keys += [key_x_test, key_y_test]
 
             for key in keys:
                 if key not in available:
@@ -243,7 +260,7 @@ def npz(
     dataset = arrays(
         rows[key_x],
         rows[key_y],
-        test=(contents[tests[0]], contents[tests[1]]) if tests[0] in contents else None,
+        test=(contents[key_x_test], contents[key_y_test]) if key_x_test in contents else None,
         columns={key: rows[key] for key in extra_keys},
         weights=rows[weight] if weight else None,
         scale=parse_number("scale", scale),
@@ -253,6 +270,11 @@ def npz(
         name=name,
     )
     return replace(dataset, party=party)
+
+
+def _list_auxiliary_columns(party: str, split_by: str) -> list[str]:
+    """Return the distinct columns that the options ``party`` and ``split_by`` name."""
+    return [key for key in dict.fromkeys((party, get_split_column(split_by))) if key]
 
 
 def hf(
@@ -280,7 +302,7 @@ def hf(
         party: the column that names each row's party; a plan without a partitioner uses it.
         scale, shape, standardize, split_by: as in :func:`arrays`.
     """
-    extra_columns = [key for key in dict.fromkeys((party, get_split_column(split_by))) if key]
+    extra_columns = _list_auxiliary_columns(party, split_by)
     dataset = from_splits(
         _load_splits(rest, config, split),
         f"hf:{rest}",
@@ -306,7 +328,7 @@ def _load_splits(rest: str, config: str, split: str) -> dict[str, Any]:
         raise MissingExtra(f"source {name}", "hf") from error
 
     try:
-        is_saved = any(Path(rest, name).is_file() for name in ("state.json", "dataset_dict.json"))  # by save_to_disk
+        is_saved = any(Path(rest, file).is_file() for file in ("state.json", "dataset_dict.json"))  # by save_to_disk
         dataset = datasets.load_from_disk(rest) if is_saved else datasets.load_dataset(rest, config or None)
     except (OSError, ValueError, datasets.exceptions.DatasetsError) as error:
         raise DataError(f"{name} cannot be loaded: {str(error).splitlines()[0]}") from error
@@ -355,7 +377,8 @@ def _read_dataset(value: Any, name: str) -> Dataset:
     if isinstance(value, Dataset | LocalDataset):
         return value  # type: ignore[return-value]
     if isinstance(value, tuple) and len(value) in (2, 4):
-        return arrays(value[0], value[1], test=(value[2], value[3]) if len(value) == 4 else None, name=name)
+        test = (value[2], value[3]) if len(value) == 4 else None
+        return arrays(value[0], value[1], test=test, name=name)
     raise DataError(f"{name} must return (x, y), (x, y, x_test, y_test) or a Dataset, not {type(value).__name__}")
 
 

@@ -22,8 +22,8 @@ from hansa.errors import DataError, nearest
 Array = npt.NDArray[Any]
 IntArray = npt.NDArray[np.int64]
 KINDS: Final = ("random", "time", "group", "column")
-_TEST: Final = {"test": True, "testing": True, "1": True, "true": True, "yes": True}
-_TRAIN: Final = {"train": False, "training": False, "0": False, "false": False, "no": False}
+_TEST_FLAGS: Final = ("test", "testing", "1", "true", "yes")
+_TRAIN_FLAGS: Final = ("train", "training", "0", "false", "no")
 
 
 def count_test_rows(sizes: IntArray, fraction: float) -> IntArray:
@@ -48,7 +48,10 @@ def get_split_column(split: str) -> str:
     kind, _, column = split.partition(":")
     if kind not in KINDS:
         raise DataError(f"invalid split_by={split!r}; {nearest(kind, KINDS)}")
-    if bool(column) != (kind in ("group", "column")) and kind != "time":
+
+    lacks_column = kind in ("group", "column") and not column
+    has_stray_column = kind == "random" and bool(column)
+    if lacks_column or has_stray_column:
         raise DataError(f"split_by={split} must be random, time, time:COLUMN, group:COLUMN or column:COLUMN")
     return column
 
@@ -80,6 +83,7 @@ def split_party_rows(
     if column and column not in columns:
         raise DataError(f"split_by={split}: the data have no column '{column}'; {nearest(column, columns)}")
 
+    # Each kind of split gives every row a sort key, and the rows with the largest keys are held out.
     values = columns[column] if column else np.arange(int(rows.max(initial=0)) + 1)
     if kind == "time":
         values = _parse_times(values, column)
@@ -113,8 +117,12 @@ def _find_cut(values: Array, target: int) -> int:
     """Return the cut index nearest to ``target`` that keeps equal values together and leaves a row before it."""
     if target >= len(values) or values[target - 1] != values[target]:
         return target
-    first, last = (int(np.searchsorted(values, values[target], side)) for side in ("left", "right"))
-    return first if first and target - first <= last - target else last
+
+    before_ties = int(np.searchsorted(values, values[target], "left"))
+    after_ties = int(np.searchsorted(values, values[target], "right"))
+    if before_ties > 0 and target - before_ties <= after_ties - target:
+        return before_ties
+    return after_ties
 
 
 def _parse_times(values: Array, column: str) -> Array:
@@ -127,7 +135,8 @@ def _parse_times(values: Array, column: str) -> Array:
 
     try:
         timestamps = [datetime.fromisoformat(value) if isinstance(value, str) else value for value in values.tolist()]
-        return np.unique(np.array(timestamps, dtype=object), return_inverse=True)[1].reshape(-1)
+        _, ranks = np.unique(np.array(timestamps, dtype=object), return_inverse=True)
+        return ranks.reshape(-1)
     except (TypeError, ValueError) as error:
         raise DataError(
             f"split_by=time:{column}: its values are neither numbers nor dates as YYYY-MM-DD: {error}"
@@ -136,7 +145,7 @@ def _parse_times(values: Array, column: str) -> Array:
 
 def _parse_test_flags(values: Array, column: str) -> npt.NDArray[np.int64]:
     """Parse a train/test column into 1 for test rows and 0 for training rows."""
-    spellings = {**_TEST, **_TRAIN}
+    spellings = dict.fromkeys(_TEST_FLAGS, 1) | dict.fromkeys(_TRAIN_FLAGS, 0)
     flags = [str(value).strip().lower().removesuffix(".0") for value in values.tolist()]
     invalid = next((row for row, flag in enumerate(flags) if flag not in spellings), None)
     if invalid is not None:
@@ -152,13 +161,16 @@ def _rank_groups(values: Array, column: str, key: Key) -> IntArray:
     if first_missing is not None:
         raise DataError(f"split_by=group:{column}: row {first_missing} has no group; fill it in or drop the row")
 
-    ranks = {name: rank for rank, name in enumerate(sorted(set(names), key=lambda name: key.child(name).digest))}
+    shuffled = sorted(set(names), key=lambda name: key.child(name).digest)
+    ranks = {name: rank for rank, name in enumerate(shuffled)}
     return np.array([ranks[name] for name in names], dtype=np.int64)
 
 
 def _require_no_group_leakage(rows: Array, offsets: IntArray, train: IntArray, groups: Array, column: str) -> None:
     """Reject a group that has training rows at one party and test rows at another."""
-    is_test = np.arange(len(rows)) - np.repeat(offsets[:-1], np.diff(offsets)) >= np.repeat(train, np.diff(offsets))
+    sizes = np.diff(offsets)
+    position_in_party = np.arange(len(rows)) - np.repeat(offsets[:-1], sizes)
+    is_test = position_in_party >= np.repeat(train, sizes)
     if len(np.intersect1d(groups[rows[is_test]], groups[rows[~is_test]])):
         raise DataError(
             f"split_by=group:{column}: a group has training rows at one party and test rows at another; "

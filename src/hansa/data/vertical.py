@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.examples import Examples, Shard
+from hansa.core.tensor import Array
 from hansa.data.dataset import Assignment, Dataset, build_recipe, moments, standardize_features
 from hansa.data.federated import FederatedData
 from hansa.errors import DataError
@@ -76,10 +77,8 @@ class Columns(FederatedData):
         # A one-hot feature needs no code, because its name includes the category.
         codes = [table.codes.get(name, "") for name in table.features]
         if table.standardize != "none":  # the moments are table-specific, so they are part of the encoding
-            codes = [
-                f"{code} {mean} {scale}"
-                for code, mean, scale in zip(codes, *moments(table.raw.restore_offsets(table.x)[0]), strict=True)
-            ]
+            means, stds = _compute_moments(table)
+            codes = [f"{code} {mean} {std}" for code, mean, std in zip(codes, means, stds, strict=True)]
 
         return Shard(
             train=rows,
@@ -109,18 +108,23 @@ class Columns(FederatedData):
     @cached_property
     def _arrays(self) -> list[tuple[npt.NDArray[np.generic], npt.NDArray[np.generic] | None]]:
         """Each party's features, standardized if its table requests it, and its targets."""
-        return [
-            (
-                standardize_features(table, *self._as_single_party(table))[0],
-                None if table.y.shape[1:] == (0,) else table.y,
-            )
-            for table in self._tables
-        ]
+        arrays: list[tuple[npt.NDArray[np.generic], npt.NDArray[np.generic] | None]] = []
+        for table in self._tables:
+            x, _ = standardize_features(table, *self._as_single_party(table))
+            has_targets = table.y.shape[1:] != (0,)
+            arrays.append((x, table.y if has_targets else None))
+        return arrays
 
     @staticmethod
     def _as_single_party(table: Dataset) -> tuple[npt.NDArray[np.int64], Assignment, npt.NDArray[np.int64]]:
+        """Return the rows, assignment and training count of one party that trains on the whole table."""
         rows = np.arange(len(table))
         return rows, Assignment(rows, np.array([0, len(table)])), np.array([len(table)])
+
+
+def _compute_moments(table: Dataset) -> tuple[Array, Array]:
+    x, _ = table.raw.restore_offsets(table.x)
+    return moments(x)
 
 
 def _find_scaling(table: Dataset) -> tuple[tuple[float, float], ...]:
@@ -130,7 +134,7 @@ def _find_scaling(table: Dataset) -> tuple[tuple[float, float], ...]:
     center = np.array([code.get("mean", 0.0) for code in codes])
     scale = np.array([code.get("deviation", 1.0) for code in codes]) * table.recipe.get("scale", 1.0)
     if table.standardize != "none" and codes:
-        mean, std = moments(table.raw.restore_offsets(table.x)[0])
+        mean, std = _compute_moments(table)
         center = center + mean * scale
         scale = std * scale
 

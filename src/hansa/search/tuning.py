@@ -18,7 +18,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -105,20 +104,42 @@ def tune(
         raise ConfigError(f"{file} has no [search] table; add one with the search space")
 
     search = _apply_overrides(tables["search"], change or {})
-    get_trial_budget(plan, search)
+    get_trial_budget(plan, search)  # rejects an unaccounted privacy loss before anything is written
     data = {name: table for name, table in tables_of(read_toml_text(file)).items() if name != "search"}
-    folder.mkdir(parents=True, exist_ok=True)
-    space = schema.write(search.space)
-    key = [plans.plain(plan), data.get("simulation"), space, search.metric, search.seed]
-    trials = _load_trials(folder, dumps([*key, search.parallel] if search.parallel > 1 else key))
     runner = TrialRunner(search, data, file, folder)
+
+    folder.mkdir(parents=True, exist_ok=True)
+    trials = _load_trials(folder, _build_key(plan, data, search))
     if hasattr(plan.protocol, "label_epsilon"):
         trials = [_charge_labels(trial, runner) for trial in trials]
 
-    sampler = Sampler(search, folder, trials)
+    _run_trials(trials, runner, watch)
+    (folder / PLOT).write_text(plot_search(trials, search.metric, read(search.space)), encoding="utf-8")
+
+    best = _select_best(trials, search.metric)
+    best_plan = ""
+    if best is not None:
+        best_plan = plans.to_toml(to_standard(with_settings(data, best.settings)))
+        (folder / BEST).write_text(best_plan, encoding="utf-8")
+
+    return SearchResult(trials, best, best_plan, privacy=_describe_spend(trials, runner))
+
+
+def _build_key(plan: plans.Plan, data: Mapping[str, Any], search: Search) -> str:
+    """Return, as JSON, the settings that must be equal for a search to be resumed."""
+    key = [plans.plain(plan), data.get("simulation"), schema.write(search.space), search.metric, search.seed]
+    if search.parallel > 1:
+        key.append(search.parallel)
+    return dumps(key)
+
+
+def _run_trials(trials: list[Trial], runner: TrialRunner, watch: Callable[[Trial], None] | None) -> None:
+    """Run the remaining trials in batches, appending each to ``trials`` and saving them after every batch."""
+    folder = runner.folder
+    sampler = Sampler(runner.search, folder, trials)
     with ExitStack() as stack:
-        stack.callback(_link_trials, folder, trials)
-        parallel_map = stack.enter_context(process_pool_map(search.parallel))
+        stack.callback(_link_trials, folder, trials)  # also after an interruption
+        parallel_map = stack.enter_context(process_pool_map(runner.search.parallel))
         while batch := _sample_batch(trials, sampler, runner):
             if any(pending.epsilon for pending in batch):  # record the privacy spend first, in case of a crash
                 _save_trials(folder, [*trials, *batch])
@@ -132,14 +153,6 @@ def tune(
 
             _save_trials(folder, trials)
 
-    (folder / PLOT).write_text(plot_search(trials, search.metric, read(search.space)), encoding="utf-8")
-    best = _select_best(trials, search.metric)
-    text = plans.to_toml(to_standard(with_settings(data, best.settings))) if best is not None else ""
-    if text:
-        (folder / BEST).write_text(text, encoding="utf-8")
-
-    return SearchResult(trials, best, text, privacy=_describe_spend(trials, runner))
-
 
 def _charge_labels(trial: Trial, runner: TrialRunner) -> Trial:
     """Charge a stored trial its ``label_epsilon``, which 0.2.0 did not record."""
@@ -152,17 +165,19 @@ def _charge_labels(trial: Trial, runner: TrialRunner) -> Trial:
 
 def _describe_spend(trials: Sequence[Trial], runner: TrialRunner) -> str:
     """Add up the trials under the strongest neighbouring relation that they share; empty without DP."""
-    claims = [
-        msgspec.structs.replace(claim, epsilon=trial.epsilon, releases=None)
-        for trial in trials
-        if trial.epsilon and (claim := runner.find_claim(trial)) is not None
-    ]
-    if claims:
-        for relation in (*RELATIONS, Relation("label", "replace-one")):
-            epsilon, delta, _ = compose_claims(claims, relation)
-            if math.isfinite(epsilon):
-                return format_epsilon(epsilon, delta, *relation)
+    claims = []
+    for trial in trials:
+        claim = runner.find_claim(trial) if trial.epsilon else None
+        if claim is not None:
+            claims.append(msgspec.structs.replace(claim, epsilon=trial.epsilon, releases=None))
 
+    if not claims:
+        return ""
+
+    for relation in (*RELATIONS, Relation("label", "replace-one")):
+        epsilon, delta, _ = compose_claims(claims, relation)
+        if math.isfinite(epsilon):
+            return format_epsilon(epsilon, delta, *relation)
     return ""
 
 
@@ -173,8 +188,8 @@ def _link_trials(folder: Path, trials: Sequence[Trial]) -> None:
 
     ancestors = trace_trials(folder)
     for trial in filter(holds_run, folder.glob("trial-*")):
-        own = trace_run(trial)[-1].key
-        add_ancestors(trial, [ancestor for ancestor in ancestors if ancestor.key != own])
+        own_key = trace_run(trial)[-1].key
+        add_ancestors(trial, [ancestor for ancestor in ancestors if ancestor.key != own_key])
 
 
 def _apply_overrides(search: Search, change: Mapping[str, Any]) -> Search:
@@ -192,10 +207,15 @@ def _sample_batch(trials: Sequence[Trial], sampler: Sampler, runner: TrialRunner
     # Run the first trial alone, so that an invalid search space fails fast.
     count = min(search.parallel if trials else 1, search.trials - len(trials))
     batch = [runner.prepare(number, sampler.next(number)) for number in range(first, first + count)]
-    limit = math.inf if search.epsilon is None else search.epsilon
-    spent = accumulate((trial.epsilon for trial in batch), initial=sum(trial.epsilon for trial in trials))
 
-    return [trial for trial, total in zip(batch, list(spent)[1:], strict=True) if total <= limit]
+    limit = math.inf if search.epsilon is None else search.epsilon
+    spent = sum(trial.epsilon for trial in trials)
+    affordable = []
+    for trial in batch:
+        spent += trial.epsilon
+        if spent <= limit:
+            affordable.append(trial)
+    return affordable
 
 
 def _load_trials(folder: Path, key: str) -> list[Trial]:
@@ -234,9 +254,8 @@ def _read_key(file: Path) -> Any:
 def _save_trials(folder: Path, trials: Sequence[Trial]) -> None:
     """Save the trials atomically."""
     temporary = folder / f"{TRIALS}.new"
-    temporary.write_text(
-        "".join(dumps(FORMAT.mark(msgspec.to_builtins(trial))) + "\n" for trial in trials), encoding="utf-8"
-    )
+    lines = [dumps(FORMAT.mark(msgspec.to_builtins(trial))) + "\n" for trial in trials]
+    temporary.write_text("".join(lines), encoding="utf-8")
     replace_file(temporary, folder / TRIALS)
 
 
