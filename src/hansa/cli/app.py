@@ -92,7 +92,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
             "privacy_audit.command.privacy_audit", "Audit a plan's privacy by attacking it in simulation."
         ),
         "robustness-audit": Entry(
-            "audit.privacy.run_attacks", "Run poisoning and backdoor attacks by Byzantine parties."
+            "local.robustness_audit.audit_robustness", "Run poisoning and backdoor attacks by Byzantine parties."
         ),
         "doctor": Entry("federation.doctor.doctor", "Diagnose a home, a failed run, or a plan's code."),
         "backup": Entry("federation.backup.backup", "Back up a home to a single archive."),

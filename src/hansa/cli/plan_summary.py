@@ -27,7 +27,20 @@ from hansa.simulation.unused_settings import list_size_warnings
 
 @dataclass(frozen=True)
 class Explanation:
-    """The result of :func:`explanation`."""
+    """What ``hansa explain`` reports about a plan.
+
+    Args:
+        name, digest: those of the plan.
+        protocol, settings: the protocol's class name and settings, in the former spelling that the JSON output keeps.
+        waits: sentences about a round's timeout, quorum and traffic.
+        disclosures: what each message type reveals, and to whom.
+        protections: the name and the effect of each aggregation stage.
+        threat_models, guarantee: as in the privacy statement.
+        model_bytes: the size of the exchanged model, if it is known.
+        remark: warnings and notes, one per line.
+        display_protocol, display_settings: ``protocol`` and ``settings`` in the standard spelling.
+        privacy: the whole privacy statement.
+    """
 
     name: str
     digest: str
@@ -66,25 +79,31 @@ class Explanation:
         if self.waits:
             lines += ["", "each round", *(f"  {sentence}" for sentence in self.waits)]
 
-        receivers = dict.fromkeys(d.receiver for d in self.disclosures)
-        for receiver in receivers:
+        for receiver in dict.fromkeys(disclosure.receiver for disclosure in self.disclosures):
             lines += ["", f"{receiver} receives"]
-            for d in (d for d in self.disclosures if d.receiver == receiver):
-                lines.append(f"  {d.message} from {d.senders}{self._size(d)}: {d.discloses}")
+            for disclosure in self.disclosures:
+                if disclosure.receiver == receiver:
+                    size = self._describe_size(disclosure)
+                    lines.append(f"  {disclosure.message} from {disclosure.senders} ({size}): {disclosure.discloses}")
 
         lines += ["", "aggregation stages"]
-        lines += [f"  {registry.standard_name('stages', name)}: {effect}" for name, effect in self.protections] or [
-            "  none: this protocol has no aggregation"
-        ]
-        lines += ["", "threat model"] + [f"  {text}" for text in self.threat_models]
-        return "\n".join(lines + (["", self.remark] if self.remark else []))
+        for name, effect in self.protections:
+            lines.append(f"  {registry.standard_name('stages', name)}: {effect}")
+        if not self.protections:
+            lines.append("  none: this protocol has no aggregation")
 
-    def _size(self, disclosure: Disclosure) -> str:
+        lines += ["", "threat model"]
+        lines += [f"  {text}" for text in self.threat_models]
+        if self.remark:
+            lines += ["", self.remark]
+        return "\n".join(lines)
+
+    def _describe_size(self, disclosure: Disclosure) -> str:
         if not disclosure.models:
-            return " (small)" if disclosure.small else " (size varies)"
+            return "small" if disclosure.small else "size varies"
         if self.model_bytes is None:
-            return f" (at least {disclosure.models} x the model each)"
-        return f" (at least {_format_bytes(disclosure.models * self.model_bytes)} each)"
+            return f"at least {disclosure.models} x the model each"
+        return f"at least {_format_bytes(disclosure.models * self.model_bytes)} each"
 
 
 def explanation(plan: Plan) -> Explanation:
@@ -93,34 +112,35 @@ def explanation(plan: Plan) -> Explanation:
     Raises:
         ConfigError: the plan's data configuration invalidates the guarantee.
     """
-    size = None
-    population = None
-
-    remark = ""
-    sizes = list[int]()
+    # A plan is explained even if its data cannot be loaded here. What was measured before the error is kept.
     data = None
+    population = None
+    party_sizes: list[int] = []
+    model_bytes = None
+    remarks = []
     try:
         if "learner" in plan.protocol.uses:
             data = split_for_plan(plan, select_form(plan, load_data(plan)))
-            population, sizes = len(data), data.sizes.tolist()
+            population = len(data)
+            party_sizes = data.sizes.tolist()
             params = check(plan, data)
-            size = params.flat.nbytes or _measure_model_file(plan)
-            remark = "\n".join([*check_support(plan, data), *list_size_warnings(plan, params.layout.size)])
+            model_bytes = params.flat.nbytes or _measure_model_file(plan)
+            remarks = [*check_support(plan, data), *list_size_warnings(plan, params.layout.size)]
     except ConfigError as error:
-        remark = f"sizes are not known: {error}"
+        remarks = [f"sizes are not known: {error}"]
 
     if data is not None:
         require_stable_preprocessing(plan, data)
 
-    for program in () if plan.code else list_programs(plan.learner):
-        note = (
-            f"each party runs its own program {program!r}: determinism is up to that script, and the guarantees cover"
-            " only what it sends through hansa.client"
-        )
-        remark = "\n".join(filter(None, [remark, note]))
+    if not plan.code:
+        for program in list_programs(plan.learner):
+            remarks.append(
+                f"each party runs its own program {program!r}: determinism is up to that script, and the guarantees"
+                " cover only what it sends through hansa.client"
+            )
 
     fingerprints = fingerprint_data(plan, [] if data is None else [data])
-    privacy = statement(plan, population, sizes).with_lineage(trace_plan(plan, Path("runs")), fingerprints)
+    privacy = statement(plan, population, party_sizes).with_lineage(trace_plan(plan, Path("runs")), fingerprints)
     kind = type(plan.protocol)
     settings = _get_settings(plan.protocol)
 
@@ -129,13 +149,13 @@ def explanation(plan: Plan) -> Explanation:
         digest=str(plan.digest),
         protocol=spellings.get_former_class_name(kind),
         settings=settings,
-        waits=_describe_round(plan, plan.protocol.terms(), population, size),
+        waits=_describe_round(plan, plan.protocol.terms(), population, model_bytes),
         disclosures=list(privacy.disclosures),
         protections=list(privacy.protections),
         threat_models=list(privacy.threats),
         guarantee=privacy.guarantee,
-        model_bytes=size,
-        remark=remark,
+        model_bytes=model_bytes,
+        remark="\n".join(remarks),
         display_protocol=kind.__name__,
         display_settings=to_standard({"protocol": {**settings, "name": schema.type_name(kind)}})["protocol"],
         privacy=privacy,
@@ -150,7 +170,9 @@ def _measure_model_file(plan: Plan) -> int | None:
 
 
 def _format_bytes(size: int) -> str:
-    return f"{size} bytes" if size < 50 else f"{size / 1e3:,.1f} kB"  # which would be 0.0 kB
+    if size < 50:  # This would round to 0.0 kB.
+        return f"{size} bytes"
+    return f"{size / 1e3:,.1f} kB"
 
 
 def _get_settings(protocol: Any) -> dict[str, Any]:
@@ -163,15 +185,20 @@ def _get_settings(protocol: Any) -> dict[str, Any]:
     }
 
 
-def _describe_round(plan: Plan, terms: Terms, population: int | None, size: int | None) -> list[str]:
+def _describe_round(plan: Plan, terms: Terms, population: int | None, model_bytes: int | None) -> list[str]:
     """Describe a round: the protocol's forecast, the timeout, the quorum and the total size of the updates."""
     lines = []
-    if population is not None and (forecast := plan.protocol.forecast(population)):
-        lines.append(forecast)
+    if population is not None:
+        forecast = plan.protocol.forecast(population)
+        if forecast:
+            lines.append(forecast)
     if terms.timeout is not None:
         lines.append(f"timeout: {terms.timeout:g} s")
 
-    cohort_size = population if terms.cohort is None and terms.named is None else terms.cohort or len(terms.named or ())
+    if terms.cohort is None and terms.named is None:
+        cohort_size = population
+    else:
+        cohort_size = terms.cohort or len(terms.named or ())
     if "aggregation" not in plan.protocol.uses or cohort_size is None:
         return lines
 
@@ -185,9 +212,8 @@ def _describe_round(plan: Plan, terms: Terms, population: int | None, size: int 
         )
 
     updates = [kind.__name__ for kind in plan.aggregation.messages if models_in(kind, plan)]
-    if size is not None and updates:
-        lines.append(
-            f"uplink: at least {_format_bytes(cohort_size * size)} of {' and '.join(updates)}; downlink: the model to every sampled party"
-        )
+    if model_bytes is not None and updates:
+        uplink = f"at least {_format_bytes(cohort_size * model_bytes)} of {' and '.join(updates)}"
+        lines.append(f"uplink: {uplink}; downlink: the model to every sampled party")
 
     return lines

@@ -104,7 +104,7 @@ def decrypt(
 
 def _require_extra() -> None:
     try:
-        import hansa.cli.model.signing  # noqa: F401 - imports the other implementations too
+        import hansa.cli.model.signing  # noqa: F401 - it imports the encryption commands too
     except ImportError:
         raise MissingExtra("hansa model", "privacy") from None
 

@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from hansa.cli.audit import privacy, vertical
 from hansa.cli.groups import build_group
+from hansa.cli.privacy_audit import attacks, differential_privacy
 
 privacy_audit = build_group(
     "privacy-audit",
     "Audit a plan's privacy by attacking it in simulation.",
     {
         "Differential privacy": {
-            "mechanism": privacy.audit_dp_mechanism,
-            "canaries": privacy.audit_dp_run,
-            "end-to-end": privacy.audit_neighbours,
+            "mechanism": differential_privacy.audit_dp_mechanism,
+            "canaries": differential_privacy.audit_canaries,
+            "end-to-end": differential_privacy.audit_whole_plan,
         },
         "Reconstruction and inference attacks": {
-            "gradient-inversion": privacy.invert_gradients,
-            "imprint": privacy.imprint,
-            "membership": privacy.infer_membership,
-            "property": privacy.infer_property,
-            "vertical": vertical.attack_vertical,
+            "gradient-inversion": attacks.invert_gradients,
+            "imprint": attacks.imprint,
+            "membership": attacks.infer_membership,
+            "property": attacks.infer_property,
+            "vertical": attacks.attack_vertical,
         },
     },
 )

@@ -43,7 +43,7 @@ def embed(
         raise ConfigError("--shape requires --trigger-set")
 
     _require_extra()
-    from hansa.cli.model.watermark import embed_watermark, train_on_trigger_set
+    from hansa.cli.watermark.implementation import embed_watermark, train_on_trigger_set
 
     if shape is None:
         embed_watermark(model, key, out, json)
@@ -63,7 +63,7 @@ def make_triggers(
     The server trains the global model on it in every round, as in WAFFLE.
     """
     _require_extra()
-    from hansa.cli.model.watermark import generate_trigger_set
+    from hansa.cli.watermark.implementation import generate_trigger_set
 
     generate_trigger_set(key, out, _parse_shape(shape), classes, json)
 
@@ -84,7 +84,7 @@ def export_triggers(
     'hansa watermark detect'.
     """
     _require_extra()
-    from hansa.cli.model.watermark import export_trigger_inputs
+    from hansa.cli.watermark.implementation import export_trigger_inputs
 
     export_trigger_inputs(key, out, json)
 
@@ -101,14 +101,14 @@ def detect(
     Exits with 1 if no watermark is found.
     """
     _require_extra()
-    from hansa.cli.model.watermark import detect_watermark
+    from hansa.cli.watermark.implementation import detect_watermark
 
     detect_watermark(suspect, key, json)
 
 
 def _require_extra() -> None:
     try:
-        import hansa.cli.model.watermark  # noqa: F401
+        import hansa.cli.watermark.implementation  # noqa: F401
     except ImportError:
         raise MissingExtra("hansa watermark", "privacy") from None
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 import os
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from json import dumps, loads
 from pathlib import Path
-from typing import Final, TypeAlias, final
+from typing import Any, Final, TypeAlias, final
 
 import numpy as np
 import typer
@@ -34,13 +34,14 @@ _MAX_PREDICTIONS_BYTES: Final = 1 << 14
 """A model that can carry a watermark is larger than this, which tells the two kinds of file apart."""
 _MAX_LABEL_DIGITS: Final = 9
 _MAX_FEATURES: Final = 1 << 24
+_SECRET_BYTES: Final = 32
 
 
 def embed_watermark(model: Path, key: Path, out: Path, json: bool) -> None:
     """Write a new key, and a copy of a model with that key's watermark in its weights."""
     source = resolve_model_file(model)
     params = model_file.read(source)
-    mark = Watermark.over(params, secrets.token_bytes(32))
+    mark = Watermark.over(params, secrets.token_bytes(_SECRET_BYTES))
     key_text = dumps(_KEY_FORMAT.mark({"secret": mark.secret.hex(), "tensors": mark.tensors}))
     _write_model_and_key(source, out, mark.embed(params), key, key_text, json)
 
@@ -55,7 +56,7 @@ def train_on_trigger_set(run: Path, key: Path, out: Path, shape: Sequence[int], 
     if scores.ndim != 2 or scores.shape[1] < 2:
         raise ConfigError(f"a trigger set needs a classifier, but the model of {run} has no classes")
 
-    triggers = TriggerSet(secrets.token_bytes(32), tuple(shape), scores.shape[1])
+    triggers = TriggerSet(secrets.token_bytes(_SECRET_BYTES), tuple(shape), scores.shape[1])
     params = triggers.taught(saved.learner, saved.params)
     _write_model_and_key(
         source=resolve_model_file(run), out=out, params=params, key=key, key_text=_serialize(triggers), json=json
@@ -81,7 +82,7 @@ def _write_model_and_key(source: Path, out: Path, params: Params, key: Path, key
 
 def generate_trigger_set(key: Path, out: Path, shape: Sequence[int], classes: int, json: bool) -> None:
     """Write a new key, and its labelled trigger set for a server that trains on it in every round."""
-    triggers = TriggerSet(secrets.token_bytes(32), tuple(shape), classes)
+    triggers = TriggerSet(secrets.token_bytes(_SECRET_BYTES), tuple(shape), classes)
     write_secret(key, _serialize(triggers))
 
     try:
@@ -147,13 +148,21 @@ class Detection:
 def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
     """Test a model, or a file of its predictions, against a key or a folder of keys; exit with 1 if none matches."""
     predictions = _read_predictions(suspect)
-    kind, content = (Watermark, "a model") if predictions is None else (TriggerSet, "predictions")
     paths = sorted(path for path in key.iterdir() if path.is_file()) if key.is_dir() else [key]
     keys = {str(path): _read_key(path) for path in paths}
-    results = [_test(suspect, predictions, name, mark) for name, mark in keys.items() if isinstance(mark, kind)]
+
+    results = []
+    for name, mark in keys.items():
+        if predictions is None and isinstance(mark, Watermark):
+            results.append(_test_weights(suspect, name, mark))
+        elif predictions is not None and isinstance(mark, TriggerSet):
+            results.append(_test_predictions(predictions, name, mark))
+
     if not results:
+        content = "a model" if predictions is None else "predictions"
         raise ConfigError(
-            f"{key} has no key for {content}, which {suspect} holds: white-box keys test weights, and trigger-set keys test predictions"
+            f"{key} has no key for {content}, which {suspect} holds: "
+            "white-box keys test weights, and trigger-set keys test predictions"
         )
 
     hits = [result for result in results if result.detected]
@@ -165,7 +174,8 @@ def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
         emit({"found": [hit.key for hit in hits], "checked": checked})
     else:
         verdict = "has the watermark" if hits else "does not have the watermark"
-        for result in hits or [min(results, key=lambda result: result.p_value)]:
+        closest = min(results, key=lambda result: result.p_value)
+        for result in hits or [closest]:
             significance = f"p-value {result.p_value:.1e}"
             show(f"{suspect} {verdict} of {result.key}: {result.matches} of {result.total} match, {significance}")
 
@@ -173,29 +183,18 @@ def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
         raise typer.Exit(1)
 
 
-def _test(suspect: Path, predictions: Array | None, name: str, mark: WatermarkKey) -> Detection:
-    if isinstance(mark, Watermark):
-        matches = mark.matches(model_file.load_tensors(resolve_model_file(suspect)))
-        p_value = watermark.watermark_p_value(matches)
-        return Detection(
-            key=name,
-            matches=matches,
-            total=watermark.BITS,
-            p_value=p_value,
-            detected=p_value <= watermark.P_VALUE_THRESHOLD,
-        )
+def _test_weights(suspect: Path, name: str, mark: Watermark) -> Detection:
+    matches = mark.matches(model_file.load_tensors(resolve_model_file(suspect)))
+    p_value = watermark.watermark_p_value(matches)
+    detected = p_value <= watermark.P_VALUE_THRESHOLD
+    return Detection(key=name, matches=matches, total=watermark.BITS, p_value=p_value, detected=detected)
 
-    assert predictions is not None
-    matches = mark.right(predictions)
-    p_value = trigger_set.unlikely(matches, mark.classes)
 
-    return Detection(
-        key=name,
-        matches=matches,
-        total=trigger_set.QUESTIONS,
-        p_value=p_value,
-        detected=p_value <= trigger_set.P_VALUE_THRESHOLD,
-    )
+def _test_predictions(predictions: Array, name: str, triggers: TriggerSet) -> Detection:
+    matches = triggers.right(predictions)
+    p_value = trigger_set.unlikely(matches, triggers.classes)
+    detected = p_value <= trigger_set.P_VALUE_THRESHOLD
+    return Detection(key=name, matches=matches, total=trigger_set.QUESTIONS, p_value=p_value, detected=detected)
 
 
 def _read_predictions(suspect: Path) -> Array | None:
@@ -209,15 +208,27 @@ def _read_predictions(suspect: Path) -> Array | None:
 
 def _read_key(path: Path) -> WatermarkKey:
     try:
-        match _KEY_FORMAT.unmark(dict(loads(read_text(path))), path):
-            case {"secret": str(secret), "tensors": [_, *_] as names} if len(bytes.fromhex(secret)) == 32:
-                return Watermark(bytes.fromhex(secret), tuple(str(name) for name in names))
-            case {"secret": str(secret), "shape": [_, *_] as shape, "classes": int(classes)} if (
-                len(bytes.fromhex(secret)) == 32
-                and math.prod(map(int, shape)) <= _MAX_FEATURES
-                and classes < 10**_MAX_LABEL_DIGITS
-            ):
-                return TriggerSet(bytes.fromhex(secret), tuple(map(int, shape)), classes)
+        fields = _KEY_FORMAT.unmark(dict(loads(read_text(path))), path)
+        key = _parse_key(fields)
     except (ValueError, TypeError):
-        pass
-    raise ConfigError(f"{path} is not a watermark key; 'hansa watermark embed' and 'make-triggers' write one")
+        key = None
+
+    if key is None:
+        raise ConfigError(f"{path} is not a watermark key; 'hansa watermark embed' and 'make-triggers' write one")
+    return key
+
+
+def _parse_key(fields: Mapping[str, Any]) -> WatermarkKey | None:
+    """Return the key that the fields of a key file describe; None if they describe none."""
+    secret = bytes.fromhex(fields.get("secret", ""))
+    if len(secret) != _SECRET_BYTES:
+        return None
+
+    match fields:
+        case {"tensors": [_, *_] as names}:
+            return Watermark(secret, tuple(str(name) for name in names))
+        case {"shape": [_, *_] as dims, "classes": int(classes)}:
+            shape = tuple(map(int, dims))
+            if math.prod(shape) <= _MAX_FEATURES and classes < 10**_MAX_LABEL_DIGITS:
+                return TriggerSet(secret, shape, classes)
+    return None

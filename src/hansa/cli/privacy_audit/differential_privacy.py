@@ -1,0 +1,116 @@
+"""``hansa privacy-audit`` subcommands that test a plan's DP claim with an empirical lower bound on epsilon."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from hansa.cli.output import Json, emit, show
+from hansa.cli.privacy_audit.common import PlanFile, exit_if_refuted, finding_to_json, load_audited_plan
+from hansa.config.extras import Need
+from hansa.config.source_strings import split_path, split_source
+from hansa.core.learner import uses_dp_sgd
+from hansa.errors import ConfigError
+from hansa.plan import Plan
+
+if TYPE_CHECKING:
+    from hansa.data import FederatedData
+    from hansa.privacy import AuditResult
+
+_DP_AUDIT = Need("privacy", ("cryptography", "scipy"))
+
+
+def audit_dp_mechanism(file: PlanFile, json: Json = False) -> None:
+    """Audit the DP mechanism by a lower bound on epsilon.
+
+    Runs the plan's DP-SGD or aggregation pipeline on neighbouring inputs. Exits with 1 if the bound exceeds the claimed epsilon.
+    """
+    from hansa.privacy import audit_mechanism
+
+    plan = load_audited_plan(file, _DP_AUDIT)
+    if uses_dp_sgd(plan.learner):
+        from hansa.auditing.dp_sgd import audit_examples
+        from hansa.simulation.plan_data import load_data
+
+        with exit_if_refuted():
+            finding = audit_examples(plan.learner, load_data(plan).example)
+            _print_finding("one party's local training", finding, json)
+        return
+
+    draws = 200 if plan.aggregation.is_secure else 1000  # a draw with secure aggregation takes much longer
+    with exit_if_refuted():
+        _print_finding("two rounds of all parties", audit_mechanism(plan.aggregation, draws=draws), json)
+
+
+def audit_canaries(file: PlanFile, json: Json = False) -> None:
+    """Audit a run's client-level DP with canary clients.
+
+    Exits with 1 if the empirical epsilon exceeds the claimed one.
+    """
+    from hansa.auditing.canaries import audit_run
+    from hansa.simulation.plan_data import load_data
+
+    plan = load_audited_plan(file, _DP_AUDIT)
+    with exit_if_refuted():
+        _print_finding("the whole run, with canary clients", audit_run(plan, load_data(plan)), json)
+
+
+def audit_whole_plan(
+    file: PlanFile,
+    neighbour: Annotated[
+        str, typer.Argument(metavar="NEIGHBOUR", help="A file or glob that differs from the plan's data in one row.")
+    ],
+    runs: Annotated[int, typer.Option(metavar="N", min=20, help="The number of runs on each dataset.")] = 200,
+    json: Json = False,
+) -> None:
+    """Audit a whole plan's DP on two neighbouring files.
+
+    Reads NEIGHBOUR with the options of the plan's source, and observes messages, aborts, notes and records. Exits with 1 if they tell the files apart better than the claimed epsilon allows.
+    """
+    from hansa.auditing.end_to_end import audit_end_to_end
+    from hansa.simulation.plan_data import load_data
+
+    plan = load_audited_plan(file, _DP_AUDIT)
+    data = load_data(plan)
+    neighbouring_data = _load_neighbour(plan, data, neighbour)
+    with exit_if_refuted():
+        finding = audit_end_to_end(plan, data, neighbouring_data, runs=runs)
+        if json:
+            emit(asdict(finding))
+        else:
+            show(str(finding))
+
+
+def _load_neighbour(plan: Plan, data: FederatedData, neighbour: str) -> FederatedData:
+    """Load the file ``neighbour`` with the options and the partition of the plan's own ``data``."""
+    from hansa.data import ByColumn
+    from hansa.simulation.plan_data import load_data
+
+    spec = plan.data
+    assert spec is not None
+    scheme, location, query = split_source(spec.source)
+    if split_path(scheme, location)[0]:
+        raise ConfigError(f"[data] source must be a table or npz: file to have a neighbour, not {spec.source}")
+    if len(data) > 1 and not isinstance(spec.partition, ByColumn | None):
+        raise ConfigError(
+            "[data] partition assigns all rows afresh when one changes, so the parties' tables would not be neighbours; "
+            "use a party column, one file per party, or parties = 1"
+        )
+
+    source = f"{scheme}:{Path(neighbour).absolute()}"
+    if query:
+        source += f"?{query}"
+    return load_data(replace(plan, data=replace(spec, source=source)))
+
+
+def _print_finding(scope: str, finding: AuditResult, json: bool) -> None:
+    if json:
+        emit(finding_to_json(finding))
+        return
+
+    show(f"{scope}: {finding}")
+    for caveat in finding.unseen:
+        show(f"not seen: {caveat}")
