@@ -132,7 +132,8 @@ class Algorithm:
             state.
         fit: overrides :meth:`hansa.core.learner.Learner.fit`.
         models_to_score: returns the models, each of shape (size,), whose losses a client computes before it trains.
-        has_single_client_coordinates: whether some coordinates may be updated by a single client, so that secure aggregation would reveal them.
+        has_single_client_coordinates: whether some coordinates may be updated by a single client, so that secure
+            aggregation would reveal them.
         tune: returns the fine-tuning of the personalized model before a client evaluates it. It has no round number,
             because a per-round schedule may have decayed the learning rate to 0 by then.
         groups: the layer groups that the hooks read from the layout, which the learner declares before round 1.
@@ -252,7 +253,10 @@ def finalize_model(params: Params, flat: Array, delta: Array, round: int, server
     """
     trained = params.layout.trained
     if trained < params.size:
-        statistics = params.flat[trained:] + delta[trained - params.size :].astype(params.flat.dtype, copy=False)
+        # The statistics are the last elements of the update, whatever further vectors it has.
+        statistics_count = params.size - trained
+        change = delta[-statistics_count:].astype(params.flat.dtype, copy=False)
+        statistics = params.flat[trained:] + change
         flat = np.concatenate([flat[:trained], statistics])
 
     if not all_finite(flat):

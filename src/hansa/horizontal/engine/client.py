@@ -144,13 +144,11 @@ def make_client_role(
 
     if comparison is not None:
         tunes = "tuned" in comparison.baselines
-        remedy = "remove 'finetuned' and 'local' from its models"
-        epochs = tunes or "local" in comparison.baselines
         require_work(
             learner,
             "PersonalizationBaselines",
-            remedy=remedy,
-            epochs=epochs,
+            remedy="remove 'finetuned' and 'local' from its models",
+            epochs=tunes or "local" in comparison.baselines,
             learning_rate=tunes and comparison.finetune_lr_scale != 1,
         )
 
@@ -159,22 +157,20 @@ def make_client_role(
         invitations += (EvaluateTask,)
 
     def personal(server_state: Any, state: Any) -> Params | None:
+        """Return a client's personalized model from the two saved states; None if it is just the global model."""
         if server_state is None:
             return None
 
-        shared = _to_arrays(
-            {name: server_state.slots[name] for name in algorithm.broadcast_state if name in server_state.slots}
-        )
-        model = assemble_model(
-            algorithm, learner, ClientRound(state.round, server_state.params, shared, _to_arrays(state.slots))
-        )
+        shared = {name: server_state.slots[name] for name in algorithm.broadcast_state if name in server_state.slots}
+        local = ClientRound(state.round, server_state.params, _to_arrays(shared), _to_arrays(state.slots))
+        model = assemble_model(algorithm, learner, local)
         return None if model is server_state.params else model
 
     def fine_tune_global(server_state: Any, examples: Examples, rng: Key) -> Params:
-        return fine_tune(
-            algorithm, learner, ClientRound(server_state.round, server_state.params, {}, {}, data=examples), rng
-        )
+        local = ClientRound(server_state.round, server_state.params, {}, {}, data=examples)
+        return fine_tune(algorithm, learner, local, rng)
 
+    has_personal_model = algorithm.may_personalize or getattr(learner, "keeps_statistics", False)
     return Role(
         _Client(algorithm, learner, aggregation, allowance, broadcast, comparison, origin),
         sent_by("server", kinds=(*invitations, *aggregation.answers)),
@@ -183,7 +179,7 @@ def make_client_role(
         owns_data=True,
         verifies_signatures_of=("client",) if aggregation.signed else (),
         saves=PartyState,
-        personal=personal if algorithm.may_personalize or getattr(learner, "keeps_statistics", False) else None,
+        personal=personal if has_personal_model else None,
         tuned=None if algorithm.tune is None else fine_tune_global,
     )
 
@@ -227,26 +223,32 @@ def make_round_context(
         hints = {**hints, **{f"{_SHARED_PREFIX}{name}": tensor for name, tensor in task.shared.items()}}
 
     scalars = _list_scalars(algorithm, learner)
-    still = _keeps_statistics(algorithm, learner, task.params)
-    layout = task.params.layout
-    if layout.buffers and not still and aggregation is not None and needs_bounded_buffers(aggregation):
-        require_constant_buffers(me, learner, task.params, algorithm.personal_layers(layout))
-        still = True
 
-    context = RoundContext(task.round, me.agreement, task.params, task.seconds, task.quorum, scalars, hints, still)
+    # Statistics are frozen if they stay on the clients. An aggregation that cannot bound them needs them constant.
+    statistics_frozen = _keeps_statistics(algorithm, learner, task.params)
+    layout = task.params.layout
+    if layout.buffers and not statistics_frozen and aggregation is not None and needs_bounded_buffers(aggregation):
+        require_constant_buffers(me, learner, task.params, algorithm.personal_layers(layout))
+        statistics_frozen = True
+
+    context = RoundContext(
+        task.round, me.agreement, task.params, task.seconds, task.quorum, scalars, hints, statistics_frozen
+    )
     return omit_local_tensors(context, learner)
 
 
 def _list_scalars(algorithm: Algorithm, learner: Learner) -> tuple[str, ...]:
-    return (*algorithm.scalars, *(() if uses_dp_sgd(learner) else ("loss",)))
+    if uses_dp_sgd(learner):
+        return (*algorithm.scalars,)
+    return (*algorithm.scalars, "loss")
 
 
 def _keeps_statistics(algorithm: Algorithm, learner: Learner, params: Params) -> bool:
     """Return whether the model has running statistics and all of them stay on the clients."""
     buffers = params.layout.buffers
-    return bool(buffers) and (
-        has_local_statistics(learner, params) or buffers <= algorithm.personal_layers(params.layout)
-    )
+    if not buffers:
+        return False
+    return has_local_statistics(learner, params) or buffers <= algorithm.personal_layers(params.layout)
 
 
 def extract_shared_state(context: RoundContext) -> Slots:
@@ -309,13 +311,17 @@ class _Client(CohortProgram):
 
     @cached_property
     def _clips(self) -> list[Clip]:
+        """The clipping stages with which the aggregation begins."""
         return list(takewhile(lambda stage: type(stage) is Clip, stages(self.aggregation)))
 
     @cached_property
     def _is_plain(self) -> bool:
-        core = stages(self.aggregation)[len(self._clips)]
+        """Whether the plan allows the vectorized form."""
+        first_other_stage = stages(self.aggregation)[len(self._clips)]
+        contribute = getattr(type(first_other_stage), "contribute", None)
+        sends_update_as_is = contribute in (WeightedMean.contribute, Rule.contribute)
         return (
-            getattr(type(core), "contribute", None) in (WeightedMean.contribute, Rule.contribute)
+            sends_update_as_is
             and len(self._clips) <= 1
             and self.algorithm.trains_plainly
             and not (self.confirmed or self.aggregation.is_secure or uses_dp_sgd(self.learner))
@@ -328,13 +334,15 @@ class _Client(CohortProgram):
         if not (self._is_plain and isinstance(invitation, TrainTask)) or is_model_requested(invitation.told):
             return False
         params = invitation.params
-        return not (has_local_statistics(self.learner, params) or (params.layout.buffers and self.bounds_buffers))
+        must_zero_buffers = params.layout.buffers and self.bounds_buffers
+        return not (has_local_statistics(self.learner, params) or must_zero_buffers)
 
     def vectorize(self, invitation: Message, cohort: Cohort) -> CohortStep | None:
         assert isinstance(invitation, TrainTask)
         task = invitation
         algorithm = self.algorithm
 
+        # A client that has state, or has already seen this round, needs its own program.
         allowance = self.allowance
         if allowance is not None or any(cohort.saved):
             for state in cohort.saved:
@@ -377,6 +385,7 @@ class _Client(CohortProgram):
 
 
 async def _run_client(client: _Client, me: Party) -> None:
+    """Answer one invitation: evaluate a model, or train it and contribute the update."""
     algorithm = client.algorithm
     learner = client.learner
     aggregation = client.aggregation
@@ -395,23 +404,25 @@ async def _run_client(client: _Client, me: Party) -> None:
     if task.round < saved.round:
         return
 
+    # A client that answers once remembers the attempt at the run, because a new attempt may repeat a round.
     once = client.once
-    confirmed = client.confirmed
     attempt = _make_attempt(me.agreement) if once else {}
     is_repeated = once and task.round == saved.round and saved.memory_before.get(_ATTEMPT) == attempt[_ATTEMPT]
     if is_repeated and allowance is None:
         return  # under a budget, _check_budget rejects the repetition
 
+    # If the server did not aggregate the last contribution, roll back to the state before it.
+    confirmed = client.confirmed
     slots = saved.slots
     memory = saved.memory
     if confirmed and task.counted < saved.round:
         slots = saved.before
         memory = {name: value for name, value in saved.memory_before.items() if name != _ATTEMPT}
 
+    # The state to save for this round, with what a later rollback needs.
     state = PartyState(task.round, {}, memory_before=attempt)
     if confirmed:
         state = replaced(state, before=dict(slots), memory_before={**memory, **attempt})
-
     try:
         if allowance is not None:
             _check_budget(saved, task.round, allowance)
@@ -431,10 +442,14 @@ async def _run_client(client: _Client, me: Party) -> None:
             await send_model(algorithm, learner, me, server, local)
             return
 
-        training = _train_or_zero(client, me, local) if once else train(algorithm, learner, me, local)
-        update, new_slots = await training
+        if once:
+            update, new_slots = await _train_or_zero(client, me, local)
+        else:
+            update, new_slots = await train(algorithm, learner, me, local)
         if context.still and client.bounds_buffers:
             update = zero_buffers(update, task.params.layout, aggregation)
+
+        # Save before contributing, so that a restart cannot forget a round whose update has left the client.
         if new_slots:
             state = replaced(state, slots={name: Tensor(value) for name, value in new_slots.items()})
         if new_slots or once or allowance is not None or broadcast is not None:
@@ -457,8 +472,10 @@ async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tupl
     """Train; if that fails under client-level DP, return a zero update and the client's unchanged state."""
     with conceal_failure(client.aggregation, me):
         return await train(client.algorithm, client.learner, me, local)
+
     layout = local.params.layout
-    zeros = np.zeros(layout.trained * (client.algorithm.vectors_per_update - 1) + layout.size, local.params.flat.dtype)
+    size = layout.trained * (client.algorithm.vectors_per_update - 1) + layout.size
+    zeros = np.zeros(size, local.params.flat.dtype)
     return Update(Tensor(zeros), 1.0, {}), local.client_state
 
 
@@ -495,7 +512,8 @@ async def evaluate(
     """Answer a request to evaluate a model on this client's test examples."""
     slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
     local = make_client_round(me, task.round, task.params, _to_arrays(task.shared), slots)
-    metrics = dict[str, float]()
+
+    metrics: dict[str, float] = {}
     examples = 0
     try:
         if me.data.test.total:
@@ -505,6 +523,7 @@ async def evaluate(
             if comparison is not None and len(me.data.train):
                 metrics |= await evaluate_baselines(comparison, learner, me, task.round, task.params)
     except Exception:
+        # An empty answer stops the server from waiting.
         await me.send(server, Scores(task.round, {}, 0))
         raise
 

@@ -90,10 +90,15 @@ class EarlyStopping:
             reported: the metrics that the run reports regularly.
             known: the metrics that the learner's settings define, by name.
         """
-        candidates = (name for name in (self.metric, "test_loss", "party_loss") if name in reported)
-        metric = self.metric if self.ends else next(candidates, self.metric)
-        explicit_mode = metric == self.metric and self.mode != "auto"
-        return Best(metric=metric, falls=self.falls if explicit_mode else direction(metric, known) == "smaller")
+        metric = self.metric
+        if not self.ends:
+            available = [name for name in (self.metric, "test_loss", "party_loss") if name in reported]
+            if available:
+                metric = available[0]
+
+        if metric == self.metric and self.mode != "auto":
+            return Best(metric=metric, falls=self.falls)
+        return Best(metric=metric, falls=direction(metric, known) == "smaller")
 
     def check(self, reported: Collection[str], known: Mapping[str, Metric], why: str) -> None:
         """Reject a rule that could never trigger.

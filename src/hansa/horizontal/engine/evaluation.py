@@ -83,21 +83,20 @@ class Evaluation:
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        for name, value in {
-            "every": self.every,
-            "parties": self.parties,
-            "parties_every": self.parties_every,
-            "held_out_clients": self.held_out_clients,
-        }.items():
+        for name in ("every", "parties", "parties_every", "held_out_clients"):
+            value = getattr(self, name)
             if value < 0:
                 raise ConfigError(f"Evaluation: {name} must not be negative, not {value}")
 
     @property
     def reads_rows(self) -> str:
         """Why a baseline needs the examples as arrays; empty if none does."""
-        names = [name for name in (self.compare.baselines if self.compare else ()) if name in ("prior", "neighbours")]
-        if names:
-            return f"compares with the baseline {names[0]!r}, which reads individual examples"
+        if self.compare is None:
+            return ""
+
+        for name in self.compare.baselines:
+            if name in ("prior", "neighbours"):
+                return f"compares with the baseline {name!r}, which reads individual examples"
         return ""
 
     def divided(self, me: Party, clients: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
@@ -114,7 +113,9 @@ class Evaluation:
             )
 
         unseen = frozenset(Uniform().draw(me.rng("unseen"), clients, self.held_out_clients))
-        return [name for name in clients if name not in unseen], [name for name in clients if name in unseen]
+        training = [name for name in clients if name not in unseen]
+        held_out = [name for name in clients if name in unseen]
+        return training, held_out
 
     def central_due(self, round: int, last: bool) -> bool:
         """Return whether centralized evaluation is due after ``round``."""
@@ -126,15 +127,15 @@ class Evaluation:
 
     def stores_best(self, rounds: int, has_test_set: bool) -> bool:
         """Return whether the server may keep an earlier round's model beside the latest."""
-        return self.keep_best and (
-            (has_test_set and 0 < self.every < rounds) or (self.parties > 0 and 0 < self.parties_every < rounds)
-        )
+        has_early_central = has_test_set and 0 < self.every < rounds
+        has_early_federated = self.parties > 0 and 0 < self.parties_every < rounds
+        return self.keep_best and (has_early_central or has_early_federated)
 
     def parties_due(self, round: int, last: bool) -> bool:
         """Return whether federated evaluation is due after ``round``."""
-        return self.parties + self.held_out_clients > 0 and (
-            last or (self.parties_every > 0 and round % self.parties_every == 0)
-        )
+        has_evaluators = self.parties + self.held_out_clients > 0
+        is_scheduled = self.parties_every > 0 and round % self.parties_every == 0
+        return has_evaluators and (last or is_scheduled)
 
 
 class MonitorSettings(Protocol):
@@ -176,11 +177,12 @@ def check_stop(
         return
 
     central = tested()
-    reported = {f"test_{name}" for name in metrics if central and evaluation.every}
+    reported: set[str] = set()
+    if central and evaluation.every:
+        reported.update(f"test_{name}" for name in metrics)
     if evaluation.parties and evaluation.parties_every:
-        reported |= {
-            f"party_{name}{suffix}" for name in metrics for suffix in ("", "_mean", "_median", "_worst_decile")
-        }
+        for suffix in ("", "_mean", "_median", "_worst_decile"):
+            reported.update(f"party_{name}{suffix}" for name in metrics)
 
     reason = ""
     if rule.metric.startswith("test_") and not central:
@@ -201,11 +203,15 @@ def make_best_model_getter(settings: MonitorSettings, learner: Learner) -> Calla
 
     def best(state: Any, example: Examples) -> Params | None:
         record: Best = state.best
-        if record.value is None or not (settings.evaluation.keep_best or record.round == state.round):
+        is_current = record.round == state.round
+        if record.value is None or not (settings.evaluation.keep_best or is_current):
             return None
-        if record.model is not None and not record.model.size:
+
+        if record.model is None:
+            return get_full_model(learner, state.params, example)
+        if not record.model.size:  # an empty model means that it was not kept
             return None
-        return get_full_model(learner, state.params if record.model is None else record.model, example)
+        return get_full_model(learner, record.model, example)
 
     return best
 
@@ -249,40 +255,51 @@ async def report(
     Raises:
         ConfigError: the stopping rule could never trigger.
     """
-    metrics = dict(metrics)
+    evaluation = settings.evaluation
     rule = settings.stop
     metric_defs = own_metrics(learner)
+    metrics = dict(metrics)
     notes = dict(notes)
-    parties = dict[str, dict[str, float]]()
-    counts = pool_counts(())
-    if not round and settings.evaluation.compare is not None:
-        settings.evaluation.compare.check(partial or has_local_statistics(learner, params))
-    if not round:
+
+    is_initial = round == 0
+    if is_initial:
+        if evaluation.compare is not None:
+            evaluation.compare.check(partial or has_local_statistics(learner, params))
         notes |= _collect_warnings(learner, me.data, params)
 
-    tested = len(me.data.test) > 0 and not partial and not has_local_statistics(learner, params)
-    if settings.evaluation.central_due(round, last) and tested:
-        central, _ = split_count(values(await me.compute(learner.evaluate, params, me.data.test)), me.data.test)
-        metrics |= {f"test_{name}": value for name, value in central.items()}
-    elif settings.evaluation.central_due(round, last) and len(me.data.test) and not round:
-        local_part = "layers of the model" if partial else "the running statistics"
-        notes["central test set"] = f"not evaluated, because {local_part} stay with the parties"
+    # Centralized evaluation needs a test set and a complete model.
+    has_test_set = len(me.data.test) > 0
+    tested = has_test_set and not partial and not has_local_statistics(learner, params)
+    if evaluation.central_due(round, last):
+        if tested:
+            measured = await me.compute(learner.evaluate, params, me.data.test)
+            central, _ = split_count(values(measured), me.data.test)
+            metrics |= {f"test_{name}": value for name, value in central.items()}
+        elif has_test_set and is_initial:
+            local_part = "layers of the model" if partial else "the running statistics"
+            notes["central test set"] = f"not evaluated, because {local_part} stay with the parties"
 
-    if not round:
+    # The first evaluation shows which metrics there are, so only now can the stopping rule be checked.
+    if is_initial:
         # Without a central test set, only the clients know the metric names.
         names = {name.removeprefix("test_") for name in metrics} or {rule.metric.removeprefix("party_")}
         check_stop(settings, learner, names, lambda: tested)
-        regular = {"party_loss"} if settings.evaluation.parties_due(round, last) else set()
+        regular = {"party_loss"} if evaluation.parties_due(round, last) else set()
         best = rule.begun(metrics.keys() | regular, metric_defs)
 
-    if rule.ends and rule.metric.startswith("train_") and "train_loss" in metrics and rule.metric not in metrics:
+    watches_training = rule.ends and rule.metric.startswith("train_")
+    if watches_training and "train_loss" in metrics and rule.metric not in metrics:
         raise ConfigError(f"EarlyStopping: the parties do not report '{rule.metric}'; {nearest(rule.metric, metrics)}")
 
+    # Federated evaluation also runs if the central result stops the run early, and may itself change the best result.
+    parties: dict[str, dict[str, float]] = {}
+    counts = pool_counts(())
     new_best = rule.updated(best, round, metrics)
-    if settings.evaluation.parties_due(round, last or rule.reached(new_best)):
+    if evaluation.parties_due(round, last or rule.reached(new_best)):
         task = EvaluateTask(round, params, dict(shared or {}))
-        trained, unseen = settings.evaluation.divided(me, me.roster["client"])
+        trained, unseen = evaluation.divided(me, me.roster["client"])
         scores = await _evaluate_parties(settings, me, task, trained, unseen, busy)
+
         metrics |= _summarize_scores(scores, unseen, metric_defs)
         parties = {name: values(client_scores) for name, client_scores in scores.items()}
         counts = pool_counts(client_scores for name, client_scores in scores.items() if name not in unseen)
@@ -291,15 +308,27 @@ async def report(
     if last or rule.reached(new_best):
         if new_best.value is not None:
             metrics["best_round"] = float(new_best.round)
-        if settings.evaluation.parties and not any(name.startswith(("test_", "party_")) for name in metrics):
+        if evaluation.parties and not any(name.startswith(("test_", "party_")) for name in metrics):
             notes["evaluation"] = (
                 "nothing was measured: the server has no test rows, and no party gave metrics of its own"
             )
 
-    note = "; ".join(f"{party}: {text}" for party, text in notes.items())
-    client_results = dict(verdicts or {}), _limit_invited(invited or {}), _hash_model(params), dict(credits or {})
-    await me.send(OBSERVER, attach_counts(Progress(round, metrics, parties, note, *client_results), counts))
-    return replace(new_best, model=None) if new_best.model is params else new_best
+    progress = Progress(
+        round=round,
+        metrics=metrics,
+        parties=parties,
+        note="; ".join(f"{party}: {text}" for party, text in notes.items()),
+        verdicts=dict(verdicts or {}),
+        invited=_limit_invited(invited or {}),
+        model=_hash_model(params),
+        credits=dict(credits or {}),
+    )
+    await me.send(OBSERVER, attach_counts(progress, counts))
+
+    # The current model is not stored a second time as the best one.
+    if new_best.model is params:
+        return replace(new_best, model=None)
+    return new_best
 
 
 def _collect_warnings(learner: Learner, data: Shard, params: Params) -> dict[str, str]:
@@ -309,8 +338,7 @@ def _collect_warnings(learner: Learner, data: Shard, params: Params) -> dict[str
     if column:
         warnings["data"] = (
             f"{column} has large values, with which training by gradients may learn nothing;"
-            " standardize=party in the data's"
-            " source brings all columns to one scale"
+            " standardize=party in the data's source brings all columns to one scale"
         )
 
     return {topic: text for topic, text in warnings.items() if text}
@@ -366,11 +394,15 @@ async def _evaluate_parties(
     unseen: Sequence[str],
     busy: Collection[str],
 ) -> dict[str, dict[str, float]]:
+    """Ask a sample of the idle ``clients`` and all ``unseen`` ones to evaluate; return the scores that come in time."""
     round = task.round
+
+    # Drawing as many more as are busy leaves enough idle clients in the sample.
     count = min(settings.evaluation.parties, len(clients))
     chosen = Uniform().draw(me.rng("evaluate", round), clients, min(count + len(busy), len(clients)))
     if busy:
-        chosen = Uniform().draw(me.rng("evaluate-idle", round), [name for name in chosen if name not in busy], count)
+        idle = [name for name in chosen if name not in busy]
+        chosen = Uniform().draw(me.rng("evaluate-idle", round), idle, count)
 
     chosen = [*chosen, *unseen]
     await broadcast(me, chosen, task)
@@ -388,7 +420,8 @@ async def _evaluate_parties(
             continue
 
         if isinstance(answer, Withdraw):  # refers to its training, unless the client is absent
-            pending -= {sender} if answer.reason in (GONE, OFFLINE) else set()
+            if answer.reason in (GONE, OFFLINE):
+                pending.discard(sender)
             continue
 
         pending.discard(sender)

@@ -34,8 +34,7 @@ def forbid_running_statistics(algorithm: str) -> Callable[[Params], Slots]:
         if params.layout.buffers:
             raise ConfigError(
                 f"{algorithm} cannot train a model with running statistics, such as batch normalization;"
-                " use group or layer"
-                " normalization"
+                " use group or layer normalization"
             )
         return {}
 

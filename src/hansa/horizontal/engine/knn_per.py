@@ -41,15 +41,20 @@ def evaluate_knn_per(learner: Learner, params: Params, train: Examples, test: Ex
             "PersonalizationBaselines: 'neighbours' needs a classifier with a representation, MLP or Torch; remove it from models"
         )
 
+    # Choose the bandwidth and lambda on the training examples, each of which is left out of its own vote.
     p_model: Array = softmax(learner.predict(params, train.x))
     keys = learner.represent(params, train.x)
     indices, distances = _find_nearest(keys, keys, leave_one_out=True)
-    bandwidth = float(np.median(distances[np.isfinite(distances)])) if np.isfinite(distances).any() else 0.0
-    p_knn = _vote(train, indices, distances, bandwidth, p_model.shape[1])
+    finite_distances = distances[np.isfinite(distances)]
+    bandwidth = float(np.median(finite_distances)) if finite_distances.size else 0.0
+
+    classes = p_model.shape[1]
+    p_knn = _vote(train, indices, distances, bandwidth, classes)
     losses = [_log_loss(lam * p_knn + (1 - lam) * p_model, train) for lam in _LAMBDAS]
     lam = _LAMBDAS[int(np.argmin(losses))]
+
     indices, distances = _find_nearest(learner.represent(params, test.x), keys)
-    votes = _vote(train, indices, distances, bandwidth, p_model.shape[1])
+    votes = _vote(train, indices, distances, bandwidth, classes)
     probs = lam * votes + (1 - lam) * softmax(learner.predict(params, test.x))
 
     return {
@@ -61,16 +66,20 @@ def evaluate_knn_per(learner: Learner, params: Params, train: Examples, test: Ex
 def _find_nearest(queries: Array, keys: Array, leave_one_out: bool = False) -> tuple[Array, Array]:
     """Return the indices and distances of each query's nearest keys; ``leave_one_out`` excludes the query itself."""
     squared_norms = (keys**2).sum(1)
-    blocks = []
+    nearest_indices = []
+    nearest_distances = []
     for start in range(0, len(queries), _BLOCK_SIZE):  # all distances at once may not fit into memory
         block = queries[start : start + _BLOCK_SIZE]
-        distances = np.sqrt(np.maximum((block**2).sum(1)[:, None] + squared_norms - 2 * block @ keys.T, 0.0))
+        squared_distances = (block**2).sum(1)[:, None] + squared_norms - 2 * block @ keys.T
+        distances = np.sqrt(np.maximum(squared_distances, 0.0))
         if leave_one_out:
             distances[np.arange(len(block)), np.arange(start, start + len(block))] = np.inf
-        indices = np.argsort(distances, axis=1, kind="stable")[:, :_K].copy()  # frees the full argsort
-        blocks.append((indices, np.take_along_axis(distances, indices, axis=1)))
 
-    return np.concatenate([indices for indices, _ in blocks]), np.concatenate([distances for _, distances in blocks])
+        indices = np.argsort(distances, axis=1, kind="stable")[:, :_K].copy()  # frees the full argsort
+        nearest_indices.append(indices)
+        nearest_distances.append(np.take_along_axis(distances, indices, axis=1))
+
+    return np.concatenate(nearest_indices), np.concatenate(nearest_distances)
 
 
 def _vote(train: Examples, indices: Array, distances: Array, bandwidth: float, classes: int) -> Array:

@@ -32,7 +32,7 @@ def declare_groups(learner: Learner, params: Params, example: Examples, groups: 
         ConfigError: the head is needed, and the user's own program hides the model's graph.
     """
     layout = params.layout
-    declared = dict[str, tuple[str, ...]]()
+    declared: dict[str, tuple[str, ...]] = {}
     for group in groups:
         names = learner.find_layers(group, params, example) if isinstance(learner, SupportsLayers) else None
         if names is None and group == "head":
@@ -51,12 +51,15 @@ def require_group_support(me: Party, layout: Layout) -> None:
     Raises:
         ConfigError: it has groups, and a node runs Hansa 0.2.0, which would choose other tensors.
     """
-    if layout.groups and (nodes := ", ".join(me.outdated_nodes)):
-        remedy = ", or set the protocol's head to the names of its tensors" if set(layout.groups) == {"head"} else ""
-        raise ConfigError(
-            f"Hansa 0.2.0 on {nodes} cannot identify this model's {' and '.join(layout.groups)} layers, which do not"
-            f" follow its naming convention; upgrade {nodes} to Hansa 0.3.0{remedy}"
-        )
+    if not layout.groups or not me.outdated_nodes:
+        return
+
+    nodes = ", ".join(me.outdated_nodes)
+    remedy = ", or set the protocol's head to the names of its tensors" if set(layout.groups) == {"head"} else ""
+    raise ConfigError(
+        f"Hansa 0.2.0 on {nodes} cannot identify this model's {' and '.join(layout.groups)} layers, which do not"
+        f" follow its naming convention; upgrade {nodes} to Hansa 0.3.0{remedy}"
+    )
 
 
 def list_stage_groups(aggregation: Aggregation[Any, Any]) -> list[LayerGroup]:
@@ -146,10 +149,16 @@ def _get_conventional(layout: Layout, group: LayerGroup) -> frozenset[str]:
         return frozenset(layout.list_dense_weights()[:1])
 
     if group == "head":
-        layers = {[name for name in layout.names if name not in layout.buffers][-1].rpartition(".")[0]}
+        trainable = [name for name in layout.names if name not in layout.buffers]
+        layers = {_get_layer(trainable[-1])}
     elif group == "batch_norm":
-        layers = {name.rpartition(".")[0] for name in layout.buffers if name.endswith("running_mean")}
+        layers = {_get_layer(name) for name in layout.buffers if name.endswith("running_mean")}
     else:
         return frozenset()
 
-    return frozenset(name for name in layout.names if name.rpartition(".")[0] in layers)
+    return frozenset(name for name in layout.names if _get_layer(name) in layers)
+
+
+def _get_layer(tensor_name: str) -> str:
+    """Return the layer of a tensor, such as ``"encoder.0"`` for ``"encoder.0.weight"``."""
+    return tensor_name.rpartition(".")[0]

@@ -92,11 +92,11 @@ class PersonalizationBaselines:
             ConfigError: such a baseline is requested.
         """
         models = renames_of(type(self)).standard_value("models", self.models)
-        if partial and (unsupported := [name for name in models if name != "local"]):
+        unsupported = [name for name in models if name != "local"]
+        if partial and unsupported:
             raise ConfigError(
                 f"PersonalizationBaselines: there is no complete global model, so {unsupported[0]!r} cannot be evaluated;"
-                " use models = ['local'], and compare"
-                " with a run of FedAvg"
+                " use models = ['local'], and compare with a run of FedAvg"
             )
 
 
@@ -107,24 +107,35 @@ async def evaluate_baselines(
     metrics: dict[str, float] = {}
     for name in comparison.baselines:
         if name == "neighbours":
-            knn_metrics = await me.compute(evaluate_knn_per, learner, params, me.data.train, me.data.test)
-            metrics |= {f"{name}_{metric}": value for metric, value in knn_metrics.items()}
-            continue
+            measured = await me.compute(evaluate_knn_per, learner, params, me.data.train, me.data.test)
+        else:
+            model = await _build_baseline(name, comparison, learner, me, round, params)
+            scores = await me.compute(learner.evaluate, model, me.data.test)
+            measured, _ = split_count(values(scores), me.data.test)
 
-        model = params
-        if name == "prior":
-            model = await _apply_label_prior(learner, me, round, params)
-        elif name != "common":
-            epochs = comparison.finetune_epochs if name == "tuned" else comparison.local_epochs
-            work = LocalWork(epochs=epochs, lr_scale=comparison.finetune_lr_scale if name == "tuned" else 1.0)
-            start = params if name == "tuned" else _init_local_model(learner, me, params)
-            update: Update = await me.compute(learner.fit, start, me.data.train, work, me.rng(name, round))
-            model = start + update.delta.array
-
-        measured, _ = split_count(values(await me.compute(learner.evaluate, model, me.data.test)), me.data.test)
         metrics |= {f"{name}_{metric}": value for metric, value in measured.items()}
 
     return metrics
+
+
+async def _build_baseline(
+    name: Baseline, comparison: PersonalizationBaselines, learner: Learner, me: Party, round: int, params: Params
+) -> Params:
+    """Return the model of a baseline other than ``neighbours``, given the global model ``params``."""
+    if name == "common":
+        return params
+    if name == "prior":
+        return await _apply_label_prior(learner, me, round, params)
+
+    if name == "tuned":
+        work = LocalWork(epochs=comparison.finetune_epochs, lr_scale=comparison.finetune_lr_scale)
+        start = params
+    else:
+        work = LocalWork(epochs=comparison.local_epochs, lr_scale=1.0)
+        start = _init_local_model(learner, me, params)
+
+    update: Update = await me.compute(learner.fit, start, me.data.train, work, me.rng(name, round))
+    return start + update.delta.array
 
 
 def compute_win_rates(
@@ -146,14 +157,14 @@ def compute_win_rates(
         return {}
 
     metric = candidates[0]
-    sign = -1.0 if direction(candidates[0], metric_defs) == "smaller" else 1.0
+    sign = -1.0 if direction(metric, metric_defs) == "smaller" else 1.0
+
     fractions: dict[str, float] = {}
     for prefix in ("", "tuned_", "prior_", "local_", "neighbours_"):
-        pairs = [(s[f"{prefix}{metric}"], s[f"common_{metric}"]) for s in with_baseline if f"{prefix}{metric}" in s]
-        if pairs:
-            fractions[f"party_{prefix}helped"] = float(
-                np.mean([sign * score > sign * global_score for score, global_score in pairs])
-            )
+        key = f"{prefix}{metric}"
+        wins = [sign * scores[key] > sign * scores[f"common_{metric}"] for scores in with_baseline if key in scores]
+        if wins:
+            fractions[f"party_{prefix}helped"] = float(np.mean(wins))
 
     return fractions
 
@@ -169,8 +180,13 @@ async def _apply_label_prior(learner: Learner, me: Party, round: int, params: Pa
     """
     train = me.data.train.drop_zero_weights()
     classes, end = find_output_bias(learner, params, train, "PersonalizationBaselines: 'prior'")
+
     order = me.rng("prior", round).permutation(len(train))
-    fit_half, validation_half = (train.subset(half) for half in (order[: len(order) // 2], order[len(order) // 2 :]))
+    middle = len(order) // 2
+    fit_half = train.subset(order[:middle])
+    validation_half = train.subset(order[middle:])
+
+    # The strength 0 stands for no correction.
     losses = {0.0: float((await me.compute(learner.evaluate, params, validation_half))["loss"])}
     for weight in _PRIOR_STRENGTHS:
         shifted = shift_logits(params, estimate_log_prior(fit_half, classes, weight), end=end)
@@ -196,9 +212,13 @@ def _init_local_model(learner: Learner, me: Party, params: Params) -> Params:
         ConfigError: the learner initializes a model with a different layout.
     """
     example = LocalData.empty() if isinstance(me.data.train, LocalData) else me.data.train.subset(np.arange(1))
+
+    # A learner takes its number of classes from the largest label, so give the example the global model's last class.
     if not isinstance(example, LocalData) and example.y.dtype.kind in "iu" and example.y.ndim == 1:
-        last = [name for name in params.layout.names if name not in params.layout.buffers][-1]
-        example = Examples(example.x, np.full(1, max(1, len(params[last]) - 1), example.y.dtype))
+        trainable = [name for name in params.layout.names if name not in params.layout.buffers]
+        outputs = len(params[trainable[-1]])
+        last_class = max(1, outputs - 1)
+        example = Examples(example.x, np.full(1, last_class, example.y.dtype))
 
     fresh = learner.init(me.rng("local-init"), example)
     if fresh.layout != params.layout:

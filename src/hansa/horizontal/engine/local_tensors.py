@@ -61,8 +61,10 @@ def reduce_update(update: Update, context: RoundContext) -> Update:
     """Return an update of the whole model without its local tensors."""
     if not isinstance(context, ReducedContext):
         return update
+
     delta = update.delta.array
-    is_sent = _repeat_mask(context, (delta.size - context.model.size) // context.model.layout.trained)
+    extra_vectors = (delta.size - context.model.size) // context.model.layout.trained
+    is_sent = _repeat_mask(context, extra_vectors)
     return Update(Tensor(delta[is_sent]), update.weight, update.scalars)
 
 
@@ -71,7 +73,8 @@ def expand_vector(vector: Array, context: RoundContext) -> Array:
     if not isinstance(context, ReducedContext):
         return vector
 
-    is_sent = _repeat_mask(context, (vector.size - context.params.size) // context.params.layout.trained)
+    extra_vectors = (vector.size - context.params.size) // context.params.layout.trained
+    is_sent = _repeat_mask(context, extra_vectors)
     whole = np.zeros(is_sent.size, vector.dtype)
     whole[is_sent] = vector
     return whole
@@ -90,4 +93,5 @@ def expand_aggregate(collected: Collected[Any], context: RoundContext) -> Collec
 
 def _repeat_mask(context: ReducedContext, extra_vectors: int) -> Array:
     """Return ``is_sent`` for an update with further vectors of the trainable size, such as a control variate."""
-    return np.concatenate([np.tile(context.is_sent[: context.model.layout.trained], extra_vectors), context.is_sent])
+    trainable_is_sent = context.is_sent[: context.model.layout.trained]
+    return np.concatenate([np.tile(trainable_is_sent, extra_vectors), context.is_sent])

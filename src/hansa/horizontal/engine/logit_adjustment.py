@@ -59,6 +59,7 @@ def find_output_bias(learner: Learner, params: Params, data: Examples, feature: 
         logits = learner.predict(params, data.x[:1])
         classes = logits.shape[-1]
 
+        # Any trainable tensor with one element per class may be the bias. It is if shifting it shifts the logits alike.
         offsets = np.arange(1.0, classes + 1)
         layout = params.layout
         ends = {end for start, end in pairwise(layout.offsets) if end - start == classes and end <= layout.trained}

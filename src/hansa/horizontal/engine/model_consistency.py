@@ -71,8 +71,7 @@ class Origin:
         if initial.layout != params.layout:
             raise MessageRefused(
                 "the server sent a model with other tensors than the plan's learner has; if that is the plan's own,"
-                " give the learner"
-                " its number of classes"
+                " give the learner its number of classes"
             )
         if round > 1 and self.reach is None:
             return
@@ -81,13 +80,11 @@ class Origin:
         size = params.size if round == 1 else params.layout.trained
         distance = float(np.linalg.norm(params.flat[:size].astype(np.float64) - initial.flat[:size]))
         max_distance = (round - 1) * (self.reach or 0.0)
-        if not distance <= max_distance + _RELATIVE_TOLERANCE * (
-            max_distance + float(np.linalg.norm(initial.flat[:size]))
-        ):
+        tolerance = _RELATIVE_TOLERANCE * (max_distance + float(np.linalg.norm(initial.flat[:size])))
+        if not distance <= max_distance + tolerance:  # negated so that NaN fails
             raise MessageRefused(
                 f"the server sent a model for round {round} that is {distance:.3g} away from the first one,"
-                f" and the plan's rounds lead {max_distance:.3g}"
-                " away at most"
+                f" and the plan's rounds lead {max_distance:.3g} away at most"
             )
 
 
@@ -105,11 +102,16 @@ def make_origin(
 
     # A server optimizer, DP noise or coarse quantization can step beyond the clip norm. So can a robust rule: a
     # coordinate-wise median may have a larger norm than every update.
-    unbounded = any(isinstance(stage, Mechanism | Rule) for stage in stages(aggregation)) or _quantizes_coarsely(
-        aggregation
+    may_exceed_clip_norm = (
+        any(isinstance(stage, Mechanism | Rule) for stage in stages(aggregation))
+        or _quantizes_coarsely(aggregation)
+        or free
+        or aggregation.group_size is not None
+        or algorithm.server_step is not fedavg_step
     )
-    unbounded = unbounded or free or aggregation.group_size is not None or algorithm.server_step is not fedavg_step
-    return Origin(seed, rounds, aggregation.bound if isinstance(aggregation, Pipeline) and not unbounded else None)
+    if may_exceed_clip_norm or not isinstance(aggregation, Pipeline):
+        return Origin(seed, rounds, reach=None)
+    return Origin(seed, rounds, reach=aggregation.bound)
 
 
 def _quantizes_coarsely(aggregation: Aggregation[Any, Any]) -> bool:

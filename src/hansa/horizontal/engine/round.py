@@ -46,7 +46,15 @@ _TIMEOUT_NOTE = "no answer in time"
 class RoundState(Message, frozen=True):
     """The server's checkpoint after a round.
 
-    ``agreement`` identifies the attempt of the run that saved it.
+    Args:
+        round, params: the round, and the global model after it.
+        slots: the algorithm's server state.
+        best: the best result so far.
+        counted: the last round that aggregated each client's contribution; see ``TrainTask.counted``.
+        memory: the state of the aggregation's stages.
+        agreement: identifies the attempt of the run that saved it.
+        broadcast: the state of downlink compression, if the plan has it.
+        valuation: the state of contribution valuation, if its method has one.
     """
 
     tag = "hansa.round-state/1"
@@ -124,11 +132,14 @@ async def gather(
     if state.broadcast is not None:
         model = state.broadcast.params
 
+    # With over-selection, the round ends once a full cohort has contributed.
     target = min(protocol.cohort, len(invited)) if protocol.over_selection > 1 else len(invited)
-    announced_quorum = quorum = share_of(target, protocol.quorum)
+    quorum = share_of(target, protocol.quorum)
+    announced_quorum = quorum
     if secret:  # the cohort size would leak who was sampled, and so would a round without fresh noise
         announced_quorum = 1
-        quorum = quorum if invited and protocol.missed_quorum == "stop" else 0
+        if not invited or protocol.missed_quorum != "stop":
+            quorum = 0
 
     needs_updates = len(clients) > 1 or protocol.attribution is not None or state.broadcast is not None
     accepts_model = not needs_updates and can_send_model(algorithm, learner, aggregation, model)
@@ -145,9 +156,8 @@ async def gather(
     )
     if algorithm.commit_on_ack or aggregation.is_stateful or state.broadcast is not None:
         for name in invited:
-            await me.send(
-                name, _make_invitation(name, replaced(task, counted=state.counted.get(name, 0)), state.broadcast)
-            )
+            own_task = replaced(task, counted=state.counted.get(name, 0))
+            await me.send(name, _make_invitation(name, own_task, state.broadcast))
     else:
         await broadcast(me, invited, task)
 
@@ -176,18 +186,26 @@ async def gather(
         updates = {names: (expand_vector(vector, context), weight) for names, (vector, weight) in updates.items()}
         collected = await _add_credits(protocol.attribution, algorithm, learner, me, state, collected, updates, round)
 
+    notes, outcomes = _explain_absences(collected, invited, target)
+    return collected, notes, outcomes
+
+
+def _explain_absences(
+    collected: Collected[Any], invited: Sequence[str], target: int
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the round's notes, and for each invited client why it did not contribute (empty if it did)."""
     notes = {**collected.refused, **collected.notes}
     contributors = set(collected.contributors)
     default_reason = _TIMEOUT_NOTE if len(contributors) < target else "the round had enough without it"
-
     outcomes = {name: "" if name in contributors else notes.get(name, default_reason) for name in invited}
+
     if len(collected.contributors) < target:
         dropouts = [name for name in invited if name not in notes and name not in contributors]
         notes |= dict.fromkeys(dropouts[:_MAX_NAMED_DROPOUTS], _TIMEOUT_NOTE)
         if len(dropouts) > _MAX_NAMED_DROPOUTS:
             notes["others"] = f"{_TIMEOUT_NOTE} from {len(dropouts) - _MAX_NAMED_DROPOUTS} more"
 
-    return collected, notes, outcomes
+    return notes, outcomes
 
 
 async def _add_credits(
@@ -216,14 +234,14 @@ async def _add_credits(
             server=me.name,
         ).params
 
+    def measure(params: Params) -> dict[str, float]:
+        metrics, _ = split_count(learner.evaluate(params, me.data.test), me.data.test)
+        return values(metrics)
+
+    # The server can score a subset's model only if it has a test set and the whole model.
     evaluated = None
     if len(me.data.test) and not algorithm.personal_layers(layout) and not has_local_statistics(learner, state.params):
-        evaluated = Evaluator(
-            model,
-            state.params,
-            lambda params: values(split_count(learner.evaluate(params, me.data.test), me.data.test)[0]),
-            own_metrics(learner),
-        )
+        evaluated = Evaluator(model, state.params, measure, own_metrics(learner))
 
     # A bound method stays in this process, where the updates are.
     credits, notes, valuation = await me.compute(
@@ -280,6 +298,10 @@ def apply_step(
     if confirmed:
         counted = {**counted, **dict.fromkeys(collected.contributors, round)}
 
+    downlink = state.broadcast
+    if downlink is not None:
+        downlink = downlink.record_responses(collected.contributors, collected.refused, round)
+
     return replaced(
         state,
         round=round,
@@ -287,7 +309,6 @@ def apply_step(
         slots={name: Tensor(value) for name, value in slots.items()},
         counted=counted,
         memory=dict(collected.memory),
-        broadcast=state.broadcast
-        and state.broadcast.record_responses(collected.contributors, collected.refused, round),
+        broadcast=downlink,
         valuation=collected.valuation,
     )

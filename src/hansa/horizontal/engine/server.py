@@ -11,7 +11,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace as replaced
 
@@ -114,7 +114,10 @@ class Synchronous(Protocol):
     @property
     def supported_options(self) -> tuple[str, ...]:
         """See :mod:`hansa.config.support`."""
-        return (*TRAINING_OPTIONS, "test", "inputs.history", *(["server"] if self.retrain else []))
+        options = (*TRAINING_OPTIONS, "test", "inputs.history")
+        if self.retrain:
+            return (*options, "server")
+        return options
 
     @abstractmethod
     def algorithm(self, learner: Learner) -> Algorithm:
@@ -216,8 +219,8 @@ class Synchronous(Protocol):
     def check(self, learner: Learner, metrics: Collection[str], tested: Callable[[], bool]) -> None:
         check_stop(self, learner, metrics, tested)
 
-    def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
-        algorithm = add_local_tensors(self.algorithm(learner), learner)
+    def _check_combination(self, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any]) -> None:
+        """Reject an algorithm that cannot work with this learner, aggregation or contribution valuation."""
         robust = any(isinstance(stage, Rule) for stage in stages(aggregation)) or aggregation.group_size is not None
         if algorithm.models_to_score is not None and getattr(learner, "chooses_evaluation_data", False):
             raise ConfigError(
@@ -256,8 +259,12 @@ class Synchronous(Protocol):
                     f"attribution: {type(self).__name__} cannot step on the mean of a subset of updates;"
                     " use FedAvg, or remove the attribution"
                 )
-        scores = (Scores,) if self.allowance is None else ()
 
+    def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        algorithm = add_local_tensors(self.algorithm(learner), learner)
+        self._check_combination(algorithm, learner, aggregation)
+
+        scores = (Scores,) if self.allowance is None else ()  # under a privacy budget, clients never evaluate
         noise_warning = describe_excess_noise(stages(aggregation), self.cohort)
 
         async def server(me: Party) -> Params:
@@ -348,50 +355,80 @@ async def serve(
             downlink = state.broadcast or Broadcast(state.params)
             state = replaced(state, broadcast=downlink.advance(protocol.broadcast, me, state.params, round))
 
-        metrics: dict[str, float] = {}
-        client_results: dict[str, Any] = {}
-        try:
-            gathered = await gather(protocol, algorithm, learner, aggregation, me, clients, state, round, secret)
-        except QuorumNotReached as missed:
-            if protocol.missed_quorum == "stop":
-                raise
-            state, notes = replaced(state, round=round), {"quorum": missed.what}
-            state = _reset_downlink(state)  # clients may have withdrawn because they lost their copies
-        else:
-            if gathered is None:
-                state = replaced(state, round=round)
-                notes = {"cohort": "no party was drawn, the model stays"}
-            else:
-                collected, notes, outcomes = gathered
-                confirmed = algorithm.commit_on_ack or aggregation.is_stateful
-                state = apply_step(
-                    algorithm, confirmed, state, collected, round, population=len(clients), server=me.name
-                )
-                if protocol.retrain:
-                    state = replaced(state, params=await embed_watermark(algorithm, learner, me, state.params, round))
-
-                mean = unwrap_mean(collected)
-                metrics = {f"train_{name}": value for name, value in sorted(mean.scalars.items())}
-                metrics |= algorithm.metrics({name: tensor.array for name, tensor in state.slots.items()})
-                if not secret:
-                    metrics["contributors"] = mean.count
-                    client_results = {"verdicts": collected.verdicts, "credits": collected.credits, "invited": outcomes}
-
-                del gathered, collected, mean  # model-sized: free them before the next round
+        state, metrics, round_notes, client_results = await _train_round(
+            protocol, algorithm, learner, aggregation, me, clients, state, secret
+        )
+        if secret and round_notes:
+            round_notes = {"cohort": "not all answered"}  # names would reveal the secret cohort
 
         last = round == protocol.most_rounds
-        if secret and notes:
-            notes = {"cohort": "not all answered"}  # names would reveal the secret cohort
-
         if allowance is not None:
             epsilon = await me.compute(spent, allowance, round)
             metrics |= {"epsilon": epsilon, "epsilon_limit": allowance.epsilon}
             if last and round < protocol.rounds:
-                notes["privacy"] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
+                round_notes["privacy"] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
 
-        state = await _finish_round(protocol, algorithm, learner, me, state, metrics, notes, last, **client_results)
+        state = await _finish_round(
+            protocol, algorithm, learner, me, state, metrics, round_notes, last, **client_results
+        )
 
     return get_full_model(learner, state.params, me.data.test)
+
+
+class _RoundOutcome(NamedTuple):
+    """The new state after a round's training, and what to report of it; see :func:`report` for the last three."""
+
+    state: RoundState
+    metrics: dict[str, float]
+    notes: dict[str, str]
+    client_results: dict[str, Any]
+
+
+async def _train_round(
+    protocol: Synchronous,
+    algorithm: Algorithm,
+    learner: Learner,
+    aggregation: Aggregation[Any, Any],
+    me: Party,
+    clients: Sequence[str],
+    state: RoundState,
+    secret: bool,
+) -> _RoundOutcome:
+    """Gather the next round's updates and take the server step. Without enough updates, the model stays as it is.
+
+    The aggregate has the model's size. It lives only in this function, so it is freed before evaluation begins.
+
+    Raises:
+        QuorumNotReached: too few clients contributed, and the plan does not skip such a round.
+    """
+    round = state.round + 1
+    try:
+        gathered = await gather(protocol, algorithm, learner, aggregation, me, clients, state, round, secret)
+    except QuorumNotReached as missed:
+        if protocol.missed_quorum == "stop":
+            raise
+        # Clients may have withdrawn because they lost their copies of the model.
+        skipped = _reset_downlink(replaced(state, round=round))
+        return _RoundOutcome(skipped, {}, {"quorum": missed.what}, {})
+
+    if gathered is None:
+        return _RoundOutcome(replaced(state, round=round), {}, {"cohort": "no party was drawn, the model stays"}, {})
+
+    collected, notes, outcomes = gathered
+    confirmed = algorithm.commit_on_ack or aggregation.is_stateful
+    state = apply_step(algorithm, confirmed, state, collected, round, population=len(clients), server=me.name)
+    if protocol.retrain:
+        state = replaced(state, params=await embed_watermark(algorithm, learner, me, state.params, round))
+
+    mean = unwrap_mean(collected)
+    metrics = {f"train_{name}": value for name, value in sorted(mean.scalars.items())}
+    metrics |= algorithm.metrics({name: tensor.array for name, tensor in state.slots.items()})
+    if secret:  # the count and the names would reveal the cohort
+        return _RoundOutcome(state, metrics, notes, {})
+
+    metrics["contributors"] = mean.count
+    client_results = {"verdicts": collected.verdicts, "credits": collected.credits, "invited": outcomes}
+    return _RoundOutcome(state, metrics, notes, client_results)
 
 
 def _name_head(algorithm: Algorithm, layout: Layout) -> dict[str, str]:
@@ -430,7 +467,9 @@ def _resume(state: RoundState, aggregation: Aggregation[Any, Any], private: bool
 
 def _reset_downlink(state: RoundState) -> RoundState:
     """Return ``state`` with the downlink history cleared, so that every client next receives the full model."""
-    return replaced(state, broadcast=state.broadcast and replaced(state.broadcast, held={}))
+    if state.broadcast is None:
+        return state
+    return replaced(state, broadcast=replaced(state.broadcast, held={}))
 
 
 def _init_state(

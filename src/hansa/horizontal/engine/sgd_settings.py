@@ -101,7 +101,9 @@ def require_stable_proximal(learner: Learner, algorithm: str, mu: float, name: s
     if not isinstance(optimizer, SGD):
         return
 
-    limit = 2 * (1 + optimizer.momentum) / (1 + 2 * optimizer.momentum * optimizer.nesterov)
+    limit = 2 * (1 + optimizer.momentum)
+    if optimizer.nesterov:
+        limit /= 1 + 2 * optimizer.momentum
     if mu * optimizer.learning_rate >= limit:
         settings = f"{name} {mu:g} and learning rate {optimizer.learning_rate:g}"
         raise PlanError([f"{algorithm} diverges with {settings}: lower one of them"])
