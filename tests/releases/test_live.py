@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from hansa import __version__
+from hansa.deployment.wire.packets import SOFTWARE
 from tests.deployment.bundles.test_runs import write_project
 from tests.releases.harness import TIMEOUT, wait_for
 from tests.releases.live import CURRENT, LEARNER, NODES, SECURE_SUM, Federation, extract_release, make_fedavg
@@ -57,11 +57,11 @@ def test_current_hub_with_node_and_commands_of_0_2(federation, v2):
     nodes = dict.fromkeys(NODES, CURRENT) | {"north": v2}
     federation.start(CURRENT, v2, nodes)
     check_runs_and_commands(federation, v2, nodes)
-    assert federation.list_versions(v2) == dict.fromkeys(NODES, __version__) | {"north": "0.2.0"}
+    assert federation.list_versions(v2) == dict.fromkeys(NODES, SOFTWARE) | {"north": "0.2.0"}
     assert "0.2.0" in federation.output(CURRENT, "hub", "members")
     assert "refused" not in federation.read_log("north")  # the hub's probe is silent
 
-    refusal = f"north runs Hansa 0.2.0 and the hub {__version__}; secure aggregation needs protocol 2"
+    refusal = f"north runs Hansa 0.2.0 and the hub {SOFTWARE}; secure aggregation needs protocol 2"
     secure = make_fedavg(cohort=3, aggregation=SECURE_SUM)
     failed = federation.wait_for_run(federation.submit(v2, secure))
     assert (failed.status, failed.round) == ("failed", None)
@@ -89,7 +89,7 @@ def test_hub_of_0_2_with_current_nodes_and_commands(federation, v2):
 
     failed = federation.wait_for_run(federation.submit(CURRENT, make_fedavg(aggregation=SECURE_SUM)))
     assert (failed.status, failed.round) == ("failed", None)
-    assert f"the hub runs Hansa 0.2.0 and west {__version__}; secure aggregation needs protocol 2" in failed.cause
+    assert f"the hub runs Hansa 0.2.0 and west {SOFTWARE}; secure aggregation needs protocol 2" in failed.cause
 
     refused = federation.run(CURRENT, "ada", "submit", write_project(federation.folder) / "plan.toml")
     assert "the hub runs Hansa 0.2.0" in refused.stderr and "a code bundle needs protocol 2" in refused.stderr
@@ -118,11 +118,11 @@ def test_secure_run_never_mixes_rules_while_machines_are_upgraded(federation, v2
     federation.stop("hub", "east")
     federation.start_hub(CURRENT)
     federation.start_nodes({"east": CURRENT})
-    assert f"east was upgraded from Hansa 0.2.0 to {__version__}" in federation.read_log("east")
+    assert f"east was upgraded from Hansa 0.2.0 to {SOFTWARE}" in federation.read_log("east")
     failed = federation.wait_for_run(run)
     assert failed.status == "failed"
-    assert f"runs Hansa 0.2.0 and the hub {__version__}" in failed.cause
-    assert f"the hub was upgraded from Hansa 0.2.0 to {__version__}" in federation.output(v2, "ada", "logs", run)
+    assert f"runs Hansa 0.2.0 and the hub {SOFTWARE}" in failed.cause
+    assert f"the hub was upgraded from Hansa 0.2.0 to {SOFTWARE}" in federation.output(v2, "ada", "logs", run)
 
     federation.stop(*NODES[1:])
     federation.start_nodes(dict.fromkeys(NODES[1:], CURRENT))
@@ -183,7 +183,7 @@ def test_ecdh_psi_continues_after_its_nodes_are_upgraded(federation, v2):
 def test_current_hub_names_versions_to_0_1(federation, v1):
     federation.start(CURRENT, v1, {"north": v1})
     sentence = (
-        f"node 'north' runs Hansa 0.1.0, which cannot work with Hansa {__version__} at the hub: upgrade node 'north'"
+        f"node 'north' runs Hansa 0.1.0, which cannot work with Hansa {SOFTWARE} at the hub: upgrade node 'north'"
     )
     assert federation.processes["north"].wait(TIMEOUT) == 2
     assert sentence in federation.read_log("north")
@@ -192,7 +192,7 @@ def test_current_hub_names_versions_to_0_1(federation, v1):
 
     run = federation.submit(CURRENT, make_fedavg(cohort=1), "--within", 0.5)
     assert "north runs Hansa 0.1.0" in federation.wait_for_run(run).cause
-    sentence = f"the client runs Hansa 0.1.0, which cannot work with Hansa {__version__} at the hub: upgrade the client"
+    sentence = f"the client runs Hansa 0.1.0, which cannot work with Hansa {SOFTWARE} at the hub: upgrade the client"
     assert_refused(federation.run(v1, "ada", "submit", "plan.toml"), sentence)
     assert_refused(federation.run(v1, "ada", "fetch", run, "--out", "fetched"), sentence)
     assert sentence in federation.read_log("hub")
@@ -201,10 +201,10 @@ def test_current_hub_names_versions_to_0_1(federation, v1):
 def test_hub_of_0_1_is_named_by_current_node_and_commands(federation, v1):
     federation.start(v1, CURRENT, {"north": CURRENT})
     federation.join(v1, "south")
-    sentence = f"the hub runs Hansa 0.1.0, which cannot work with Hansa {__version__} at this machine: upgrade the hub"
+    sentence = f"the hub runs Hansa 0.1.0, which cannot work with Hansa {SOFTWARE} at this machine: upgrade the hub"
     assert federation.processes["north"].wait(TIMEOUT) == 2
     assert sentence in federation.read_log("north")
-    assert f"Hansa {__version__} cannot work with this hub's 0.1.0" in federation.read_log("hub")
+    assert f"Hansa {SOFTWARE} cannot work with this hub's 0.1.0" in federation.read_log("hub")
 
     run = federation.submit(v1, make_fedavg(cohort=1), "--within", 0.5)
     for home, *words in (
@@ -221,4 +221,4 @@ def test_hub_of_0_1_is_named_by_current_node_and_commands(federation, v1):
     federation.start_nodes({"south": v1})
     pending = federation.run(CURRENT, "south", "pending")
     assert pending.returncode == 2
-    assert f"(such as 0.1.0) that is incompatible with this command's Hansa {__version__}" in pending.stderr
+    assert f"(such as 0.1.0) that is incompatible with this command's Hansa {SOFTWARE}" in pending.stderr

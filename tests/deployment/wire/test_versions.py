@@ -5,10 +5,10 @@ import dataclasses
 import pytest
 from msgspec.structs import replace
 
-from hansa import __version__
 from hansa.deployment.machine.settings import HubPolicy, HubSettings
 from hansa.deployment.transport import handshake
 from hansa.deployment.wire import versions
+from hansa.deployment.wire.packets import SOFTWARE
 from hansa.deployment.wire.versions import Peer
 from hansa.deployment.worker.setup import describe
 from hansa.errors import VersionMismatch
@@ -72,7 +72,7 @@ def test_only_legacy_version_is_ambiguous():
 
 @pytest.mark.parametrize(("newest", "oldest", "remedy"), [(0, 0, "the hub"), (9, 8, "this machine")])
 def test_command_refuses_hub_without_shared_protocol(newest, oldest, remedy):
-    with pytest.raises(VersionMismatch, match=f"Hansa 7.0.0 .* Hansa {__version__} .*upgrade {remedy}$"):
+    with pytest.raises(VersionMismatch, match=f"Hansa 7.0.0 .* Hansa {SOFTWARE} .*upgrade {remedy}$"):
         versions.require_hub_protocol("7.0.0", newest, oldest)
 
 
@@ -90,7 +90,7 @@ def test_secure_run_continues_without_protocol_1_node(away, tmp_path, monkeypatc
             assert view.status == "completed", view.cause
             (participant,) = [participant for participant in view.participants if participant.answer != "accepted"]
             assert (participant.party, participant.answer) == ("node-3", "refused")
-            assert f"node-3 runs Hansa 0.2.0 and the hub {__version__}" in participant.reason
+            assert f"node-3 runs Hansa 0.2.0 and the hub {SOFTWARE}" in participant.reason
             assert not node.runs.state(view.run)
 
     drive(scenario())
