@@ -17,6 +17,7 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.patterns.progress import PooledProgress
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.learners.pooled_roc import list_tasks, split_counts, trace_roc
 
@@ -88,7 +89,7 @@ def measure_central(learner: Any, params: Params, test: Examples) -> Classificat
 def _measure(learner: Any, params: Params, test: Examples) -> Classification | None:
     # Two rows are enough to learn what the model outputs.
     sample = test.subset(np.arange(min(len(test), 2))).x
-    scale = learner.scale(params, sample)
+    scale = with_standard_names(learner).output_type(params, sample)
     if scale == "numbers":
         return None
 

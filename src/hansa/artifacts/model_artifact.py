@@ -19,6 +19,7 @@ from hansa.artifacts.prediction import Prediction, Predictions
 from hansa.config import registry, schema
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.params import Params
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
 from hansa.data.readers import inference_rows
@@ -82,7 +83,7 @@ class ModelArtifact:
         """
         learner = self.learner
         if isinstance(learner, SupportsNativeModel):
-            return learner.restored(self.params)
+            return with_standard_names(learner).to_native(self.params)
         return self.params.tensors()
 
     def transform(self, table: Any, *, scale: bool = True) -> Array:

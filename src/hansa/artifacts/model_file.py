@@ -31,6 +31,7 @@ from hansa.core.initial_model import LAYOUT_KEY, InitialModel, serialize_layout
 from hansa.core.learner import Learner, SupportsUnsharedTensors
 from hansa.core.params import Layout, Params
 from hansa.core.platforms import replace_file
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import BFLOAT16, Array, upcast
 from hansa.data.signature.signature import UNKNOWN, Signature
 from hansa.errors import ConfigError
@@ -129,7 +130,9 @@ def collect_unshared(params: Params, learner: Learner | None) -> dict[str, Array
     if not isinstance(learner, SupportsUnsharedTensors) or params.layout.omits_base:
         return {}
     names = frozenset(params.layout.names)
-    return {name: tensor for name, tensor in learner.complete(params).items() if name not in names}
+    return {
+        name: tensor for name, tensor in with_standard_names(learner).to_state_dict(params).items() if name not in names
+    }
 
 
 def read_lineage(file: IO[bytes] | mmap) -> str:

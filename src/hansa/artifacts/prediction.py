@@ -16,6 +16,7 @@ from hansa.artifacts.strict_json import dumps
 from hansa.core.examples import has_index_names
 from hansa.core.learner import Learner, Scale, SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
 from hansa.data.readers import inference_rows
@@ -255,9 +256,9 @@ def probabilities(learner: Learner, params: Params, x: Array, output: Array) -> 
 
 def _get_output_scale(learner: Learner, params: Params, x: Array) -> Scale:
     if isinstance(learner, SupportsOutputScale):
-        return learner.scale(params, x)
+        return with_standard_names(learner).output_type(params, x)
     raise ConfigError(
-        f"{type(learner).__name__} does not declare the scale of its outputs; implement the method 'scale' of hansa.core.learner.SupportsOutputScale"
+        f"{type(learner).__name__} does not declare the scale of its outputs; implement the method 'output_type' of hansa.core.learner.SupportsOutputScale"
     )
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.params import Params
 from hansa.core.protocol import Protocol
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.errors import ConfigError, MissingExtra
 
 
@@ -35,7 +36,9 @@ def write(
         raise ConfigError(f"{folder} is a file; name a folder")
 
     try:
-        save_pretrained(getattr(learner, "model", None), learner.restored, params, folder, merge, classes)
+        save_pretrained(
+            getattr(learner, "model", None), with_standard_names(learner).to_native, params, folder, merge, classes
+        )
     except OSError as error:
         raise ConfigError(f"{folder} cannot be written: {error.strerror or error}") from None
 

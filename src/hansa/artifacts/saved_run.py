@@ -27,6 +27,7 @@ from hansa.config.bundles.folder import read_bundle
 from hansa.config.toml import Lines, respell_text, tables_of
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.params import Params
+from hansa.core.renames.interfaces import with_standard_names
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, PlanError, nearest
 from hansa.learners.metric_distribution import smaller_is_better
@@ -348,7 +349,7 @@ class SavedRun:
         params = self.params
         resolved = learner or self.learner
         if isinstance(resolved, SupportsNativeModel):
-            return resolved.restored(params)
+            return with_standard_names(resolved).to_native(params)
         return params.tensors()
 
     def save_pretrained(

@@ -57,18 +57,21 @@ def _add_other_name(kind: type, standard: str, former: str) -> None:
     # The nearest definition counts. It may be in a mixin, which does not derive from the decorated class.
     for parent in kind.__mro__:
         namespace = vars(parent)
-        if standard in namespace and former in namespace:
+        # dataclass(slots=True) creates a class twice, and the first one's _OtherName does not know the slot.
+        is_stale = parent is kind and any(isinstance(namespace.get(name), _OtherName) for name in (standard, former))
+        if standard in namespace and former in namespace and not is_stale:
             return
+
         for name, other in ((standard, former), (former, standard)):
             if name in namespace and not isinstance(namespace[name], _OtherName):
-                _define_like(kind, other, parent, name)
+                _define_like(kind, other, parent, name, is_standard=name == standard)
                 return
 
     if standard in inspect.get_annotations(kind):  # declared, but without a value
         setattr(kind, former, _OtherName(former, standard, _MISSING))
 
 
-def _define_like(kind: type, other: str, parent: type, name: str) -> None:
+def _define_like(kind: type, other: str, parent: type, name: str, *, is_standard: bool) -> None:
     """Define ``other`` in ``kind`` as ``name`` is defined in ``parent``."""
     definition = vars(parent)[name]
     is_field = name in inspect.get_annotations(parent)
@@ -78,8 +81,9 @@ def _define_like(kind: type, other: str, parent: type, name: str) -> None:
         return
 
     # A setting may happen to have the name that a method has now. It must not replace the method under its former name.
-    is_unrelated = inspect.isfunction(getattr(kind, other, None)) and not callable(definition)
-    if definition is None or not is_unrelated:
+    is_setting = definition is not None and not callable(definition)
+    is_unrelated = is_standard and is_setting and inspect.isfunction(getattr(kind, other, None))
+    if not is_unrelated:
         setattr(kind, other, _OtherName(other, name, definition))
 
 
