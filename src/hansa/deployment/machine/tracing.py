@@ -15,7 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from hansa.core.message import Message
 from hansa.deployment.wire.worker_messages import Began, Ended, Failed, Saved, Sent, Stepped
@@ -30,6 +30,15 @@ _STEPS: Final[Mapping[str, str]] = {
     "computed": "compute",
     "woke": "sleep",
 }
+
+
+class _Program(NamedTuple):
+    """Identifies one program on this machine."""
+
+    run: str
+    attempt: int
+    party: str
+    role: str
 
 
 @dataclass
@@ -68,7 +77,7 @@ class ProgramSpans:
     def __init__(self, add: AddSpan, clock: Callable[[], int] = time.time_ns) -> None:
         self._add = add
         self._clock = clock
-        self._parts: dict[tuple[str, int, str, str], _Part] = {}
+        self._parts: dict[_Program, _Part] = {}
 
     def report(
         self, run: str, attempt: int, party: str, role: str, message: Message, round_of: Callable[[Message], int | None]
@@ -80,36 +89,39 @@ class ProgramSpans:
             message: the report.
             round_of: returns the round of the sent or received message that a report refers to.
         """
-        name, sent = _activity(message)
-        if not name and not isinstance(message, Began | Ended | Failed):
+        activity_name, sent_tag = _classify_report(message)
+        if not activity_name and not isinstance(message, Began | Ended | Failed):
             return
 
         now = self._clock()
-        key = (run, attempt, party, role)
-        part = self._parts.get(key)
-        if part is None or isinstance(message, Began):
-            part = self._parts[key] = _Part(now, now)
+        program = _Program(run, attempt, party, role)
+        if program not in self._parts or isinstance(message, Began):
+            self._parts[program] = _Part(start=now, end=now)
+        part = self._parts[program]
 
         # A program's own messages decide its round; a received one does so only for a program that answers it.
-        if isinstance(message, Sent) or (part.round is None and name == "receive"):
+        if isinstance(message, Sent) or (part.round is None and activity_name == "receive"):
             round = round_of(message)
             if round is not None and part.round is not None and round > part.round:
-                self._end(key, part)
-                part = self._parts[key] = _Part(part.end, part.end)
-            part.round = round if part.round is None else part.round
+                self._end(program, part)
+                part = _Part(start=part.end, end=part.end)
+                self._parts[program] = part
+            if part.round is None:
+                part.round = round
 
-        if name:
-            _extend(part.activities, _Activity(name, sent, part.end, now))
+        if activity_name:
+            _extend(part.activities, _Activity(activity_name, sent_tag, start=part.end, end=now))
 
         part.end = now
         if isinstance(message, Ended | Failed):
-            self._end(key, part, failed=isinstance(message, Failed))
-            del self._parts[key]
+            self._end(program, part, failed=isinstance(message, Failed))
+            del self._parts[program]
 
     def end(self, run: str) -> None:
         """End the spans of a run that is over."""
-        for key in [key for key in self._parts if key[0] == run]:
-            self._end(key, self._parts.pop(key))
+        programs = [program for program in self._parts if program.run == run]
+        for program in programs:
+            self._end(program, self._parts.pop(program))
 
     def round(self, run: str, attempt: int, round: int, start: float, end: float) -> None:
         """Add the span of a whole round, from POSIX seconds ``start`` to ``end``."""
@@ -125,35 +137,40 @@ class ProgramSpans:
             )
         )
 
-    def _end(self, key: tuple[str, int, str, str], part: _Part, failed: bool = False) -> None:
+    def _end(self, program: _Program, part: _Part, failed: bool = False) -> None:
+        """Add the spans of a program's part of a round: one for each activity, and one that contains them."""
         if part.round is None:
             return
 
-        run, attempt, party, role = key
-
+        trace = trace_of(program.run, program.attempt, part.round)
         # A party may run several programs in a round: it trains, and later evaluates.
-        trace = trace_of(run, attempt, part.round)
-        program = f"{party}/{part.start}"
-        attributes: dict[str, str | float] = {"hansa.run": run, "hansa.round": part.round, "hansa.party": party}
+        parent = f"{program.party}/{part.start}"
+        attributes: dict[str, str | float] = {
+            "hansa.run": program.run,
+            "hansa.round": part.round,
+            "hansa.party": program.party,
+        }
+
         for index, activity in enumerate(part.activities):
-            extra: dict[str, str | float] = {"hansa.count": activity.count}
-            extra |= {"hansa.message": activity.message} if activity.message else {}
+            activity_attributes = {**attributes, "hansa.count": activity.count}
+            if activity.message:
+                activity_attributes["hansa.message"] = activity.message
             self._add(
                 Span(
                     trace=trace,
-                    path=(program, str(index)),
+                    path=(parent, str(index)),
                     name=activity.name,
                     start=activity.start,
                     end=activity.end,
-                    attributes=attributes | extra,
+                    attributes=activity_attributes,
                 )
             )
 
         self._add(
             Span(
                 trace=trace,
-                path=(program,),
-                name=role,
+                path=(parent,),
+                name=program.role,
                 start=part.start,
                 end=part.end,
                 attributes=attributes,
@@ -162,19 +179,28 @@ class ProgramSpans:
         )
 
 
-def _activity(message: Message) -> tuple[str, str]:
+def _classify_report(message: Message) -> tuple[str, str]:
     """Return the name of the activity that a report ends, and the class of the message that it sent; empty for none."""
     if isinstance(message, Stepped):
         return _STEPS[message.step.kind], ""
     if isinstance(message, Sent):
         return "send", message.body.tag
-    return ("save", "") if isinstance(message, Saved) else ("", "")
+    if isinstance(message, Saved):
+        return "save", ""
+    return "", ""
 
 
 def _extend(activities: list[_Activity], new: _Activity) -> None:
     """Append an activity, or merge it into the last one if it is of the same kind or the span limit is exceeded."""
-    last = activities[-1] if activities else None
-    if last is not None and ((last.name, last.message) == (new.name, new.message) or len(activities) > MAX_ACTIVITIES):
-        last.end, last.count = new.end, last.count + 1
+    if activities:
+        last = activities[-1]
+        is_same_kind = last.name == new.name and last.message == new.message
+        if is_same_kind or len(activities) > MAX_ACTIVITIES:
+            last.end = new.end
+            last.count += 1
+            return
+
+    if len(activities) < MAX_ACTIVITIES:
+        activities.append(new)
     else:
-        activities.append(new if len(activities) < MAX_ACTIVITIES else _Activity("others", "", new.start, new.end))
+        activities.append(_Activity("others", "", new.start, new.end))

@@ -89,27 +89,37 @@ def _convert(credentials: Credentials, database: Path, folder: Path, now: float,
     """Validate a home and write its converted files to ``folder``; return their names, the commit point first."""
     from hansa._compat.home.database import convert_database
 
-    home = credentials.home
-    names = list[str]()
-    credentials.pins()
-    if credentials.identity.kind == "hub":
-        Authority.open(home / "authority")
+    _validate_home(credentials, check_settings=not restoring)
 
-    settings = home / f"{credentials.identity.kind}.toml"
-    if settings.exists() and not restoring:
-        (load_hub if credentials.identity.kind == "hub" else load_node)(settings)
-
-    log = home / reader.LOG_FILE
+    log_files: list[str] = []
+    log = credentials.home / reader.LOG_FILE
     if reader.is_legacy(log):
-        names = _continue_legacy_log(log, folder, credentials.sealing.sign, now)
+        log_files = _continue_legacy_log(log, folder, credentials.sealing.sign, now)
     elif log.exists():  # 0.2.0 began it after the old one was moved away
         AuditLog(_copy_of_log(log, folder), lambda: now, key=credentials.sealing.sign).close()
 
     if not is_legacy_database(database):
-        return names[::-1]
+        # Without a database to convert, the new log is the commit point.
+        return list(reversed(log_files))
 
     convert_database(database, folder / database.name, now, restoring=restoring)
-    return [database.name, *(f"spool/{file.name}" for file in sorted((folder / "spool").iterdir())), *names]
+    spool_files = [f"spool/{file.name}" for file in sorted((folder / "spool").iterdir())]
+    return [database.name, *spool_files, *log_files]
+
+
+def _validate_home(credentials: Credentials, *, check_settings: bool) -> None:
+    """Load the files that a start needs and that are not converted, so that a damaged one stops the upgrade."""
+    home = credentials.home
+    kind = credentials.identity.kind
+
+    credentials.pins()
+    if kind == "hub":
+        Authority.open(home / "authority")
+
+    settings = home / f"{kind}.toml"
+    if settings.exists() and check_settings:
+        load_settings = load_hub if kind == "hub" else load_node
+        load_settings(settings)
 
 
 def _continue_legacy_log(path: Path, folder: Path, key: Ed25519PrivateKey, now: float) -> list[str]:
@@ -148,15 +158,19 @@ def _copy_of_log(log: Path, folder: Path) -> Path:
 def _checkpoint_wal(database: Path) -> None:
     """Merge and remove the write-ahead log that a killed process left, or SQLite would apply it to the new file."""
     wal = Path(f"{database}-wal")
+    if not wal.exists():
+        return
+
+    try:
+        with contextlib.closing(sqlite3.connect(database)) as connection:
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    except sqlite3.Error as error:
+        raise StoreError(f"{database} cannot be upgraded: {error}") from None
+
+    # SQLite removes the file when the last connection closes.
     if wal.exists():
-        try:
-            with contextlib.closing(sqlite3.connect(database)) as connection:
-                connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-        except sqlite3.Error as error:
-            raise StoreError(f"{database} cannot be upgraded: {error}") from None
-        if wal.exists():
-            raise StoreError(f"{database} cannot be upgraded while another program has it open; close that first")
-        sync(database.parent)
+        raise StoreError(f"{database} cannot be upgraded while another program has it open; close that first")
+    sync(database.parent)
 
 
 @contextlib.contextmanager

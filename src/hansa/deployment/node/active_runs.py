@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from hashlib import sha256
+from itertools import chain
 from pathlib import Path
 from typing import Any, final
 
@@ -30,8 +31,8 @@ from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import Journal, NodeRunTable
 from hansa.deployment.wire import packets, versions
-from hansa.deployment.wire.packets import Absences, End, Offer, Trouble
-from hansa.deployment.wire.worker_messages import Failed
+from hansa.deployment.wire.packets import Absences, End, Offer, Start, Trouble
+from hansa.deployment.wire.worker_messages import Described, Failed
 from hansa.deployment.worker import signatures
 from hansa.deployment.worker.binding import PROGRAMS, SPLIT_SECRET
 from hansa.errors import HansaError, StoreError, VersionMismatch
@@ -128,24 +129,8 @@ class ActiveRuns:
         if start is None or described is None:
             return
 
-        settings = self._settings()
         try:
-            if versions.began_under_old_rules(described):
-                cause = versions.explain_upgraded(described, self._name)
-                raise VersionMismatch(f"{cause}: upgrade the hub and the other nodes too")
-
-            require_as_offered(start, offer, self._name)
-
-            # Recheck the policy's minimum: the run may start with fewer parties than were offered.
-            require_allowed(settings.policy, offer, described, start)
-            require_bundle_allowed(settings, offer, described)
-            require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
-            if offer.hosts.get(self._name) == self._name:
-                self._budgets.begin(offer, start, described.summary)
-
-            self._sealed_channel.pin(run, offer.certificates, self._runs.recalled(run))
-            binds_plan = versions.required_protocol(described) > 1
-            self._sealed_channel.bind(run, start.epochs, plan=offer.digest if binds_plan else "")
+            self._admit(offer, start, described)
         except HansaError as error:
             self._sealed_channel.forget(run)
             self._runs.set_state(run, "ended", packets.sentence(str(error)))
@@ -153,9 +138,51 @@ class ActiveRuns:
             self._on_slot_freed()
             return
 
-        parties = {party for names in start.roles.values() for party in names}
-        spec = RunSpec(
-            run=run,
+        spec = self._build_spec(offer, start, described)
+        self._active[run] = ActiveRun(spec, start.addresses, described.classes)
+        self._supervisor.begin(spec)
+
+        revoked = self._runs.recalled(run)
+        for party, host in spec.hosts.items():
+            if host in revoked:
+                self._supervisor.excuse(run, party)
+
+        self._connect_to_peers(offer, start)
+        self._schedule_timeout(spec)
+
+    def _admit(self, offer: Offer, start: Start, described: Described) -> None:
+        """Check a run as it starts, charge its privacy budget, and fix the keys of its sealed messages.
+
+        Raises:
+            HansaError: this node cannot take part after all.
+        """
+        if versions.began_under_old_rules(described):
+            cause = versions.explain_upgraded(described, self._name)
+            raise VersionMismatch(f"{cause}: upgrade the hub and the other nodes too")
+
+        require_as_offered(start, offer, self._name)
+        # The policy is checked again, because the run may start with fewer parties than were offered.
+        self._check_policy(offer, start, described)
+
+        if offer.hosts.get(self._name) == self._name:
+            self._budgets.begin(offer, start, described.summary)
+
+        self._sealed_channel.pin(offer.run, offer.certificates, self._runs.recalled(offer.run))
+        bound_plan = offer.digest if versions.required_protocol(described) > 1 else ""
+        self._sealed_channel.bind(offer.run, start.epochs, plan=bound_plan)
+
+    def _check_policy(self, offer: Offer, start: Start, described: Described) -> None:
+        """Raise a ``HansaError`` if the current settings do not allow a started run."""
+        settings = self._settings()
+        require_allowed(settings.policy, offer, described, start)
+        require_bundle_allowed(settings, offer, described)
+        require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
+
+    def _build_spec(self, offer: Offer, start: Start, described: Described) -> RunSpec:
+        """Return what the supervisor needs to execute this node's programs in a run."""
+        parties = set(chain.from_iterable(start.roles.values()))
+        return RunSpec(
+            run=offer.run,
             attempt=offer.attempt,
             plan=described.plan,
             roles=start.roles,
@@ -165,31 +192,35 @@ class ActiveRuns:
             shape=start.shape,
             vouched=described.vouched,
             inputs=self._inputs(offer),
-            code=importable(select_policy(settings, offer, described)),
+            code=importable(select_policy(self._settings(), offer, described)),
             withdraws=Withdraw.tag in described.classes,
-            counted=self._name if self._budgets.counts(run) else "",
+            counted=self._name if self._budgets.counts(offer.run) else "",
             secret=described.summary.secret,
         )
-        self._active[run] = ActiveRun(spec, start.addresses, described.classes)
-        self._supervisor.begin(spec)
-        for party in [party for party, host in spec.hosts.items() if host in self._runs.recalled(run)]:
-            self._supervisor.excuse(run, party)
 
+    def _connect_to_peers(self, offer: Offer, start: Start) -> None:
+        """Dial the run's other nodes, and warn if those that dial this node use an address that it no longer has."""
         self._direct_links.connect(self._name, start.addresses, set(offer.certificates) - {HUB})
-        former = start.addresses.get(self._name)
-        if former is not None and former != str(settings.address or self._direct_links.address):
-            remedy = "restore listen and address in node.toml, or have the run stopped and resumed"
-            self._log.warning("peers dial a former address", run=run, address=former, remedy=remedy)
 
+        announced = start.addresses.get(self._name)
+        current = self._settings().address or self._direct_links.address
+        if announced is not None and announced != str(current):
+            remedy = "restore listen and address in node.toml, or have the run stopped and resumed"
+            self._log.warning("peers dial a former address", run=offer.run, address=announced, remedy=remedy)
+
+    def _schedule_timeout(self, spec: RunSpec) -> None:
+        """End the run after ``max_run_time``, which also counts the time before a restart of this node."""
         now = self._clock()
-        start_time = self._runs.began(run)
-        elapsed = max(0.0, now - (now if start_time is None else start_time))  # a clock may be set back
-        remaining = max(0.0, settings.limits.max_run_time - elapsed)
-        self._timeouts[run] = asyncio.get_running_loop().call_later(remaining, self._time_out, spec)
+        start_time = self._runs.began(spec.run)
+        if start_time is None:
+            start_time = now
+
+        elapsed = max(0.0, now - start_time)  # a clock may be set back
+        remaining = max(0.0, self._settings().limits.max_run_time - elapsed)
+        self._timeouts[spec.run] = asyncio.get_running_loop().call_later(remaining, self._time_out, spec)
 
     def enforce_policy(self) -> None:
         """Withdraw from each active run that the reloaded policy no longer allows, as a restart would."""
-        policy = self._settings().policy
         for run, active_run in list(self._active.items()):
             offer = self._runs.offer(run)
             start = self._runs.start(run)
@@ -197,9 +228,7 @@ class ActiveRuns:
             assert start is not None and described is not None
 
             try:
-                require_allowed(policy, offer, described, start)
-                require_bundle_allowed(self._settings(), offer, described)
-                require_listed_peers(policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
+                self._check_policy(offer, start, described)
             except HansaError as error:
                 self._decline(offer, error)
                 self.end(End(run, active_run.spec.attempt, "failed", packets.sentence(str(error))))
@@ -219,8 +248,11 @@ class ActiveRuns:
         run = end.run
         stopped = self._supervisor.end(run)
 
-        # A failed or stopped run may be resumed, so its state stays until the node forgets the run.
-        self._spawn(self._supervisor.discard_state(run, stopped) if end.status == "completed" else stopped)
+        if end.status == "completed":
+            self._spawn(self._supervisor.discard_state(run, stopped))
+        else:
+            # A failed or stopped run may be resumed, so its state stays until the node forgets the run.
+            self._spawn(stopped)
         if self._active.pop(run, None) is not None:
             self.on_finish(end)
 
@@ -260,9 +292,11 @@ class ActiveRuns:
         self._sealed_channel.recall(name)
         self._direct_links.cut(name)
         self._audit.append("recalled", name=name)
+
         for run, active_run in self._active.items():
-            for party in [party for party, host in active_run.spec.hosts.items() if host == name]:
-                self._supervisor.excuse(run, party)
+            for party, host in active_run.spec.hosts.items():
+                if host == name:
+                    self._supervisor.excuse(run, party)
 
     def rewind(self, run: str) -> None:
         """Rewind a run whose messages were lost in a power failure.
@@ -274,12 +308,12 @@ class ActiveRuns:
         described = self._runs.described(run)
         self._drop(run)
         self._journal.rewind(run)
+
         cause = "in-flight messages were lost in a power failure on the node"
-        hub_only = not set(offer.certificates) - {HUB}
-        self_starting = described is not None and any(
-            described.roles[role].starts for role, names in offer.roles.items() if self._hosts_any(offer, names)
-        )
-        if hub_only and not self_starting:
+        has_peers = any(machine != HUB for machine in offer.certificates)
+        local_roles = [role for role, names in offer.roles.items() if self._hosts_any(offer, names)]
+        sends_first = described is not None and any(described.roles[role].starts for role in local_roles)
+        if not has_peers and not sends_first:
             self._log.warning("messages lost", run=run, reason=cause)
             self._audit.append("set-back", run=run, cause=cause)
             return

@@ -26,18 +26,20 @@ from hansa.deployment.store import Database, Mailbox
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import lanes_received, open_stream, read_hello, welcome
 from hansa.deployment.transport.idle_connections import IdleConnections
-from hansa.deployment.transport.link import Ingress, Link
+from hansa.deployment.transport.link import Ingress, Link, Read
 from hansa.deployment.transport.send_slots import SendSlots
 from hansa.deployment.wire import packets
-from hansa.deployment.wire.packets import Welcome
+from hansa.deployment.wire.packets import Hello, Welcome
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError
 
 INITIAL_BACKOFF = 0.1
+"""Seconds before the first attempt to reconnect."""
 MAX_BACKOFF = 10.0
-"""Initial and maximum reconnection backoff, in seconds."""
+"""Longest backoff between attempts to reconnect, in seconds."""
 MAX_PEERS: Final = 1000
 """Maximum number of nodes that may connect to this one."""
 PORT_FILE: Final = "listen.port"
+"""The file in a node's home that records the port that the system chose."""
 _PEER: Final = "/hansa.Peer/Link"
 
 Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
@@ -45,10 +47,12 @@ Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
 
 def _read_port(file: Path | None) -> int:
     """Return the port recorded in a file, or 0 if there is none."""
+    if file is None:
+        return 0
+
     try:
-        if file is None:
-            return 0
-        return Address.of(f"localhost:{file.read_text(encoding='ascii').strip()}").port
+        port = file.read_text(encoding="ascii").strip()
+        return Address.of(f"localhost:{port}").port
     except (OSError, ValueError, ConfigError):
         return 0
 
@@ -120,10 +124,10 @@ class DirectLinks:
         self._idle_connections = IdleConnections(max_connections)
         method: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(self._answer)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("hansa.Peer", {"Link": method}),))
-        port = self._bind(server, Address(address.host, address.port or _read_port(port_file)))
-        if port == 0 and address.port == 0:
-            port = self._bind(server, address)
 
+        port = self._bind(server, Address(address.host, address.port or _read_port(port_file)))
+        if port == 0 and address.port == 0:  # the recorded port is taken, so the system chooses another
+            port = self._bind(server, address)
         if port == 0:
             raise ConfigError(f"this node cannot listen on {address}; check that the port is not in use")
 
@@ -132,7 +136,8 @@ class DirectLinks:
 
         await server.start()
         self._idle_watcher = asyncio.ensure_future(self._idle_connections.watch(port))
-        self._server, self.address = server, Address(address.host, port)
+        self._server = server
+        self.address = Address(address.host, port)
 
     def _bind(self, server: grpc.aio.Server, address: Address) -> int:
         """Return the bound port, or 0 if the address cannot be bound."""
@@ -226,43 +231,56 @@ class DirectLinks:
             self._log.warning("peer was restored from a backup", peer=link.peer)
 
     async def _answer(self, _: object, context: Context) -> None:
-        """Serve an incoming stream from a peer."""
+        """Serve an incoming stream from a peer, in place of any earlier stream from it."""
         try:
-            peer = self._caller(context)
-            name = peer.identity.name
+            peer_name = self._caller(context).identity.name
             reader = rpc.reader(context.read)
             hello = await read_hello(reader)
 
-            while (previous := self._streams.get(name)) is not None:  # another caller may connect during this wait
-                previous.cancel()
-                await asyncio.gather(previous, return_exceptions=True)
-                if self._streams.get(name) is previous:
-                    del self._streams[name]
-
-            async def serve_stream() -> str:
-                link = self._link(name)
-                self._greet(link, hello.epoch)
-                answer = welcome(self._credentials().identity.federation, self._clock(), link, protocol=hello.protocol)
-                await context.write(encode(answer))
-                self._log.info("connected directly", peer=name)
-
-                return await link.serve(reader, context.write, lanes_received(hello, link), protocol=hello.protocol)
-
-            serving = self._streams[name] = asyncio.ensure_future(serve_stream())
-            try:
-                await serving
-            except asyncio.CancelledError:
-                task = asyncio.current_task()
-                if task is None or task.cancelling():
-                    raise  # the peer disconnected, or this node is shutting down
-                raise LinkError("this node closed the stream") from None
-            finally:
-                serving.cancel()
-                if self._streams.get(name) is serving:
-                    del self._streams[name]
+            await self._close_stream(peer_name)
+            serving = asyncio.ensure_future(self._serve_stream(peer_name, hello, reader, context))
+            self._streams[peer_name] = serving
+            await self._wait_for_stream(peer_name, serving)
         except HansaError as error:
             self._log.warning("peer refused", address=context.peer(), kind=type(error).__name__, reason=str(error))
             await context.abort(grpc.StatusCode.ABORTED, rpc.error_text(error))
+
+    async def _close_stream(self, peer_name: str) -> None:
+        """Cancel the incoming stream from a peer, and wait until it has none."""
+        while peer_name in self._streams:  # another caller may connect during this wait
+            previous = self._streams[peer_name]
+            previous.cancel()
+            await asyncio.gather(previous, return_exceptions=True)
+            if self._streams.get(peer_name) is previous:
+                del self._streams[peer_name]
+
+    async def _serve_stream(self, peer_name: str, hello: Hello, reader: Read, context: Context) -> str:
+        """Welcome a peer, and exchange messages with it until the stream ends."""
+        link = self._link(peer_name)
+        self._greet(link, hello.epoch)
+        answer = welcome(self._credentials().identity.federation, self._clock(), link, protocol=hello.protocol)
+        await context.write(encode(answer))
+        self._log.info("connected directly", peer=peer_name)
+
+        return await link.serve(reader, context.write, lanes_received(hello, link), protocol=hello.protocol)
+
+    async def _wait_for_stream(self, peer_name: str, serving: asyncio.Task[str]) -> None:
+        """Wait until an incoming stream ends, and then forget it.
+
+        Raises:
+            LinkError: this node closed the stream.
+        """
+        try:
+            await serving
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise  # the peer disconnected, or this node is shutting down
+            raise LinkError("this node closed the stream") from None
+        finally:
+            serving.cancel()
+            if self._streams.get(peer_name) is serving:
+                del self._streams[peer_name]
 
     def _caller(self, context: Context) -> Certificate:
         """Authenticate the calling peer, and return its certificate.

@@ -151,16 +151,15 @@ class NodeEgress:
 
     def _commit(self, spec: RunSpec, party: str, body: Body) -> str:
         """Send the hub a signed commitment to the next message, and return its entry in the party's update log."""
-        run = spec.run
-        updates = self._updates.get((spec.run, party))
-        if updates is None:
-            updates = self._updates[run, party] = UpdateLog(run, party, self._key, self._recover_entries(spec, party))
+        key = (spec.run, party)
+        if key not in self._updates:
+            self._updates[key] = UpdateLog(spec.run, party, self._key, self._recover_entries(spec, party))
+        update_log = self._updates[key]
 
-        commitment = updates.append(self._mailbox.scan(body))
-        self._mailbox.put(
-            HUB, run, party, "", packets.control(Committed(commitment.salt, list(commitment.path), commitment.head))
-        )
-        return updates.entries[-1].hex()
+        commitment = update_log.append(self._mailbox.scan(body))
+        committed = Committed(commitment.salt, list(commitment.path), commitment.head)
+        self._mailbox.put(HUB, spec.run, party, "", packets.control(committed))
+        return update_log.entries[-1].hex()
 
     def _recover_entries(self, spec: RunSpec, party: str) -> Sequence[bytes]:
         """Recover from the audit log a party's update log entries from earlier attempts or before a restart."""
@@ -176,8 +175,9 @@ class NodeEgress:
 
     def forget(self, run: str) -> None:
         """Discard a finished run's update logs. Their entries remain in the audit log."""
-        for key in [key for key in self._updates if key[0] == run]:
-            del self._updates[key]
+        for logged_run, party in list(self._updates):
+            if logged_run == run:
+                del self._updates[run, party]
 
     def report(self, spec: RunSpec, party: str, body: Body) -> None:
         """Send a progress report to the run's owner through the hub."""
@@ -207,7 +207,8 @@ class NodeEgress:
         Under DP a data owner withholds the message of every error outside :data:`_DATA_FREE_ERRORS` too.
         """
         described = self._runs.described(spec.run)
-        if described is not None and described.dp_unit and party == self._name and failed.kind not in _DATA_FREE_ERRORS:
+        is_data_owner_under_dp = described is not None and described.dp_unit and party == self._name
+        if is_data_owner_under_dp and failed.kind not in _DATA_FREE_ERRORS:
             failed = replace(failed, what="details are withheld under DP; see the node's log", remedy="", detail=b"")
         elif failed.private:
             failed = replace(failed, what=f"see the log of {self._name}: the message may quote its data", detail=b"")

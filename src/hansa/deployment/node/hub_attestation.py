@@ -48,7 +48,9 @@ class AttestedHub:
         self._required = required
         self._clock = clock
         self._connected = asyncio.Event()
-        self._hub: tuple[Caller, bytes]  # with its TLS public key; valid while the event is set
+        # These two are valid while the event is set.
+        self._hub: Caller
+        self._hub_tls_key: bytes
 
     @contextlib.asynccontextmanager
     async def connection(self, credentials: Credentials, address: str) -> AsyncIterator[grpc.aio.Channel]:
@@ -66,8 +68,10 @@ class AttestedHub:
             async with rpc.channel_of(credentials, address) as channel:
                 yield channel
             return
-        async with self._open_attested(credentials, address) as (channel, key):
-            self._hub = Caller(channel, address), key
+
+        async with self._open_attested(credentials, address) as (channel, tls_key):
+            self._hub = Caller(channel, address)
+            self._hub_tls_key = tls_key
             self._connected.set()
             try:
                 yield channel
@@ -85,6 +89,7 @@ class AttestedHub:
             async with calling(credentials) as hub:
                 yield hub
             return
+
         async with self._open_attested(credentials, address) as (channel, _):
             yield Caller(channel, address)
 
@@ -127,15 +132,19 @@ class AttestedHub:
             TrustError: the evidence is invalid.
             HansaError: the hub refuses to provide it.
         """
-        while self._required.platform:
+        if not self._required.platform:
+            return
+
+        while True:
             await self._connected.wait()
             try:
-                await self._verify(*self._hub, run, plan)
-                break
+                await self._verify(self._hub, self._hub_tls_key, run, plan)
+                return
             except LinkError:
                 await asyncio.sleep(RETRY_DELAY)
 
     async def _verify(self, hub: Caller, key: bytes, run: str = "", plan: str = "") -> None:
+        """Request evidence, and verify that it binds a fresh nonce, the hub's TLS key and the plan's digest."""
         nonce = secrets.token_bytes(NONCE_BYTES)
         evidence = await hub.ask(api.Attest(nonce, run), api.Evidence)
         self._required.verify(evidence, bound_data(nonce, key, plan), datetime.fromtimestamp(self._clock(), UTC))

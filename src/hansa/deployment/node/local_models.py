@@ -56,8 +56,11 @@ def models(home: Path, run: str) -> dict[str, Params]:
 
 def read_unshared(home: Path, run: str) -> dict[str, dict[str, Array]]:
     """Return the further tensors of each model's file; the keys, arguments and errors are those of :func:`models`."""
-    results = _results(home, _query_node(home, run))
-    return {party + _BEST * best: result.get_unshared(best) for party, result in results for best in (False, True)}
+    by_model = {}
+    for party, result in _results(home, _query_node(home, run)):
+        by_model[party] = result.get_unshared(best=False)
+        by_model[f"{party}{_BEST}"] = result.get_unshared(best=True)
+    return by_model
 
 
 def tables(home: Path, run: str) -> dict[str, Message]:
@@ -67,8 +70,10 @@ def tables(home: Path, run: str) -> dict[str, Message]:
     if not frames:
         return {}
 
-    roles = _load_accepted_plan(stored)[1].values()
-    result_types = [role.result for role in roles if role.result is not None and issubclass(role.result, Message)]
+    _, roles = _load_accepted_plan(stored)
+    result_types = [
+        role.result for role in roles.values() if role.result is not None and issubclass(role.result, Message)
+    ]
     return {party: decode(frame, result_types) for party, frame in frames.items()}
 
 
@@ -93,12 +98,13 @@ def _load_accepted_plan(stored: owner_socket.KeptList) -> tuple[Plan, Mapping[st
 
 def write_results(results: Mapping[str, Message], folder: Path) -> list[Path]:
     """Write the results that are tables or model parts into a folder."""
-    written = (
-        write(folder, party, result)
-        for party, result in results.items()
-        for write in (result_table.write, part_file.write)
-    )
-    return [path for path in written if path is not None]
+    written = []
+    for party, result in results.items():
+        for write_result in (result_table.write, part_file.write):
+            path = write_result(folder, party, result)
+            if path is not None:
+                written.append(path)
+    return written
 
 
 def write_personal(home: Path, run: str, folder: Path) -> Path | None:
@@ -129,13 +135,14 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
     if personal_model is None:
         return None
 
-    path = folder / personal_models.FETCHED
+    metadata = {model_file.PARTY: stored.party}
     signature = _read_signature(stored)
-    metadata = {model_file.PARTY: stored.party} | (
-        {} if signature is None else model_file.serialize_signature(signature)
-    )
-    model_file.write(path, personal_model, metadata=metadata | model_file.serialize_learner(tables_of(stored.plan)))
+    if signature is not None:
+        metadata |= model_file.serialize_signature(signature)
+    metadata |= model_file.serialize_learner(tables_of(stored.plan))
 
+    path = folder / personal_models.FETCHED
+    model_file.write(path, personal_model, metadata=metadata)
     return path
 
 
@@ -183,15 +190,9 @@ def _build_personal_model(stored: owner_socket.KeptList, folder: Path, spool: Sp
     if role.tuned is None and (role.personal is None or stored.state is None):
         return None
 
-    path = folder / model_file.FILE
-    global_model = None
+    global_model = _read_global_model(folder)
+
     personal_model = None
-
-    if path.exists():
-        global_model = _GlobalModel(
-            model_file.read(path), max((record.round for record in read_tail(folder).records), default=0)
-        )
-
     if role.personal is not None and role.saves is not None and stored.state is not None:
         state, _ = read(stored.state.body, (role.saves,), spool)
         try:
@@ -220,6 +221,17 @@ class _GlobalModel(msgspec.Struct, frozen=True):
     slots: dict[str, Tensor] = {}
 
 
+def _read_global_model(folder: Path) -> _GlobalModel | None:
+    """Return the model in a fetched run's folder with its round, or None if the folder has no model."""
+    path = folder / model_file.FILE
+    if not path.exists():
+        return None
+
+    params = model_file.read(path)
+    last_round = max((record.round for record in read_tail(folder).records), default=0)
+    return _GlobalModel(params, last_round)
+
+
 def write(
     by_party: Mapping[str, Params], folder: Path, *, unshared: Mapping[str, Mapping[str, Array]] = {}
 ) -> list[Path]:
@@ -227,10 +239,14 @@ def write(
 
     The best round's model is written next to them, as ``best.safetensors`` or with ``.best`` after the party's name.
     """
+    parties = [name for name in by_party if not name.endswith(_BEST)]
+
     written = []
-    single = sum(not name.endswith(_BEST) for name in by_party) == 1
     for name, params in by_party.items():
-        path = folder / f"{('best' if name.endswith(_BEST) else 'model') if single else name}.safetensors"
+        stem = name
+        if len(parties) == 1:
+            stem = "best" if name.endswith(_BEST) else "model"
+        path = folder / f"{stem}.safetensors"
         model_file.write(path, params, unshared=unshared.get(name, {}))
         written.append(path)
 

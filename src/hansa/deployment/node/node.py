@@ -1,8 +1,10 @@
 """The node: one party's daemon. It connects to the hub, accepts or refuses runs by its policy, and executes programs.
 
-It runs only installed or approved code, on data bound in ``node.toml``, and records each message in its audit log before sending
-it. The hub can only make requests. This module handles the lifecycle, the hub stream, certificate renewal and incoming
-messages; ``offers.py`` decides on runs, ``active_runs.py`` executes them, and ``egress.py`` sends their messages.
+It runs only installed or approved code, on data bound in ``node.toml``, and records each message in its audit log
+before sending it. The hub can only make requests.
+
+This module handles the lifecycle, the hub stream, certificate renewal and incoming messages; ``offers.py`` decides on
+runs, ``active_runs.py`` executes them, and ``egress.py`` sends their messages.
 """
 
 from __future__ import annotations
@@ -81,12 +83,15 @@ from hansa.errors import (
 from hansa.monitoring.spans import AddSpan
 
 INITIAL_BACKOFF = 0.1
+"""Seconds before the first attempt to reconnect."""
 MAX_BACKOFF = 10.0
-"""Initial and maximum reconnection backoff, in seconds."""
+"""Longest backoff between attempts to reconnect, in seconds."""
 PROBE_INTERVAL = 1.0
+"""Initial interval between the probes that look for another leading hub, in seconds."""
 MAX_PROBE_INTERVAL = 60.0
+"""Longest interval between those probes, in seconds."""
 FAILOVER_TIMEOUT = 1.0
-"""Initial and maximum interval between failover probes, and the connected hub's timeout once another answers (s)."""
+"""Seconds within which the connected hub must respond once another hub answers a probe."""
 FAREWELL_TIMEOUT: Final = 2.0
 """Seconds that a node which shuts down waits for its ``Farewell`` to be sent."""
 RENEWAL_RETRY_DELAY: Final = 60.0
@@ -97,6 +102,8 @@ MAX_AUDITED_REJECTIONS_PER_MINUTE: Final = 30
 """Maximum rejected messages audited per peer and minute; each audit write blocks on the disk."""
 _STABLE_AFTER: Final = 1.0
 """Seconds after which a stream counts as stable, which resets the backoff."""
+_RENEWAL_CHECK_INTERVAL: Final = 3600.0
+"""Longest time between two checks of whether the certificate is due for renewal, in seconds."""
 
 
 @final
@@ -132,6 +139,7 @@ class Node:
         self.log = log
         self.metrics = metrics
         self.clock = clock
+
         self.credentials = _load_credentials(home, settings, clock())
         self.name = self.credentials.identity.name
         if self.credentials.identity.kind != "node":
@@ -143,6 +151,7 @@ class Node:
         if upgrade_home(home, clock()):
             log.info("home upgraded from Hansa 0.1.0")
 
+        # Storage.
         self.database = Database(home / "node.db")
         self.spool = Spool(home / "spool")
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=metrics.duplicates.add)
@@ -150,18 +159,20 @@ class Node:
         self.journal = Journal(self.database, self.mailbox)
         self.runs = NodeRunTable(self.database)
         self.audit = AuditLog(home / "audit.log", clock, key=self.credentials.sealing.sign)
+
+        # The execution of programs, and the messages that they send.
         self.active: dict[str, ActiveRun] = {}
         self.sealed_channel = SealedChannel(lambda: self.credentials, self.mailbox, self.spool, clock)
         self.egress = NodeEgress(
-            self.name,
-            self.active,
-            self.sealed_channel,
-            self.mailbox,
-            self.runs,
-            self.audit,
-            log,
-            metrics,
-            self.credentials.sealing.sign,
+            name=self.name,
+            active=self.active,
+            sealed_channel=self.sealed_channel,
+            mailbox=self.mailbox,
+            runs=self.runs,
+            audit=self.audit,
+            log=log,
+            metrics=metrics,
+            key=self.credentials.sealing.sign,
         )
         self.budgets = DataBudgets(self.database, lambda: self.settings.policy, self.audit, clock, self._get_target)
         limits = settings.limits
@@ -182,6 +193,8 @@ class Node:
             count=self.budgets.count,
             spans=None if add_span is None else ProgramSpans(add_span),
         )
+
+        # The streams to the hub and to other nodes.
         self.link = Link(
             peer=HUB,
             database=self.database,
@@ -211,6 +224,8 @@ class Node:
             log=log,
             clock=clock,
         )
+
+        # The lifecycle of runs.
         self.offers = Offers(
             name=self.name,
             settings=lambda: self.settings,
@@ -249,6 +264,8 @@ class Node:
             sign=self.credentials.sealing.sign.sign,
             home=home.resolve(),
         )
+
+        # Services that outlast a run.
         self.owner_requests = OwnerRequests(self.name, self.active, self.supervisor, self.mailbox)
         self.witness = Witness(
             home=home,
@@ -272,10 +289,12 @@ class Node:
             clock=clock,
         )
         self.publisher = self._create_publisher(workers)
+
         self._refusals = Rates(MAX_AUDITED_REJECTIONS_PER_MINUTE, clock, "peer")
         self._tasks: set[asyncio.Future[Any]] = set()
         self._failure: asyncio.Future[StoreError] = asyncio.get_running_loop().create_future()
-        self.database.on_failure = self.supervisor.on_failure = self._fail
+        self.database.on_failure = self._fail
+        self.supervisor.on_failure = self._fail
 
     def _create_publisher(self, workers: Workers) -> Publisher:
         return Publisher(
@@ -289,14 +308,13 @@ class Node:
             self.clock,
         )
 
-    # Lifecycle.
-
     def _get_target(self, data: str) -> str:
         return self.settings.data[data].target if data in self.settings.data else ""
 
     def _get_approvers(self, offer: Offer) -> Mapping[str, str]:
         return select_policy(self.settings, offer, self.runs.described(offer.run)).approvers
 
+    # Lifecycle.
     def reload(self, reload: Reload[NodeSettings]) -> None:
         """Put reloaded settings in force, also for the runs that wait or are in progress."""
         previous = self.settings
@@ -341,33 +359,39 @@ class Node:
         try:
             while True:
                 start_time = time.monotonic()
-                for address in await self._hubs():
-                    try:
-                        await self._connect(address)
-                    except (IdentityError, VersionMismatch):
-                        raise
-                    except HansaError as error:
-                        if self._failure.done():
-                            raise self._failure.result() from None
-                        await self._log_disconnect(address, error)
+                await self._connect_to_each_hub()
 
                 self.metrics.reconnects.add()
                 if time.monotonic() - start_time > _STABLE_AFTER:
                     backoff = INITIAL_BACKOFF
 
                 # Jitter avoids a thundering herd after a hub restart.
-                await asyncio.sleep(backoff * (0.5 + secrets.randbelow(1000) / 1000))
+                await asyncio.sleep(backoff * _draw_jitter(0.5, 1.5))
                 backoff = min(MAX_BACKOFF, backoff * 1.5)
         finally:
             for task in background:
                 task.cancel()
 
+    async def _connect_to_each_hub(self) -> None:
+        """Dial the hubs in turn, and serve each stream that opens until it ends. Raises as :meth:`run` does."""
+        for address in await self._hubs():
+            try:
+                await self._connect(address)
+            except (IdentityError, VersionMismatch):
+                raise
+            except HansaError as error:
+                if self._failure.done():
+                    raise self._failure.result() from None
+                await self._log_disconnect(address, error)
+
     async def _hubs(self) -> Sequence[str]:
         """Return the addresses to dial: the leader's if one of several hubs answers, otherwise all."""
-        addresses = self.credentials.addresses
-        route = self.credentials.route
-        leader = await find_leader(addresses, self.credentials.authority_pem, route=route) if len(addresses) > 1 else ""
-        return (leader,) if leader else addresses
+        credentials = self.credentials
+        if len(credentials.addresses) > 1:
+            leader = await find_leader(credentials.addresses, credentials.authority_pem, route=credentials.route)
+            if leader:
+                return (leader,)
+        return credentials.addresses
 
     async def _log_disconnect(self, address: str, error: HansaError) -> None:
         """Log why the stream to the hub ended.
@@ -436,7 +460,7 @@ class Node:
         credentials = self.credentials
         others = [other for other in credentials.addresses if other != address]
         if not others:
-            await asyncio.get_running_loop().create_future()
+            await asyncio.get_running_loop().create_future()  # until this task is cancelled
 
         interval = PROBE_INTERVAL
         while True:
@@ -501,7 +525,8 @@ class Node:
         """Renew the certificate whenever it is due."""
         while True:
             self.metrics.certificate_end.set(self.credentials.certificate.not_after)
-            await asyncio.sleep(min(3600.0, max(0.0, self.credentials.renew_at() - self.clock())))
+            until_due = max(0.0, self.credentials.renew_at() - self.clock())
+            await asyncio.sleep(min(_RENEWAL_CHECK_INTERVAL, until_due))
             if not self.credentials.renew_due(self.clock()):
                 continue
 
@@ -517,7 +542,7 @@ class Node:
 
     async def _witness_periodically(self) -> None:
         """Periodically request the hub's audit log checkpoint for cosigning."""
-        delay = MAX_INITIAL_DELAY * (0.5 + secrets.randbelow(1000) / 2000)  # jitter avoids a thundering herd
+        delay = MAX_INITIAL_DELAY * _draw_jitter(0.5, 1.0)  # jitter avoids a thundering herd
         while True:
             await asyncio.sleep(delay)
             await self.connected.wait()
@@ -576,12 +601,7 @@ class Node:
                 raise MessageRefused("this node no longer participates in that run")
             body = self.sealed_channel.open(active_run.spec, parcel) if parcel.sealed else parcel.body
         except (TrustError, MessageError) as error:
-            self.metrics.refusals.add(type(error).__name__)
-            self.log.warning("message refused", peer=peer, run=parcel.run or None, reason=str(error))
-            suppressed = self._refusals.take(peer)
-            if suppressed is not None:
-                extra_fields = {"left_out": suppressed} if suppressed else {}
-                self.audit.append("refused", run=parcel.run, sender=parcel.sender, reason=str(error), **extra_fields)
+            self._record_refusal(peer, parcel, error)
             raise
         except StoreError as error:
             self.database.abandon(error)
@@ -591,12 +611,23 @@ class Node:
         self.supervisor.deliver(parcel.run, parcel.sender, parcel.receiver, body)
         self.mailbox.unpin(body.blob)  # the file has no other reference if no program took the message
 
+    def _record_refusal(self, peer: str, parcel: Parcel, error: HansaError) -> None:
+        """Count and log a refused message, and audit it unless the peer has exceeded its rate of audited refusals."""
+        self.metrics.refusals.add(type(error).__name__)
+        self.log.warning("message refused", peer=peer, run=parcel.run or None, reason=str(error))
+
+        suppressed = self._refusals.take(peer)
+        if suppressed is not None:
+            extra_fields = {"left_out": suppressed} if suppressed else {}
+            self.audit.append("refused", run=parcel.run, sender=parcel.sender, reason=str(error), **extra_fields)
+
     def refused(self, peer: str, refused: Refused) -> None:
         """See :class:`hansa.deployment.transport.link.Ingress`."""
         self.metrics.refusals.add("by-the-hub")
         self.log.warning("the hub refused a message", run=refused.run or None, reason=refused.reason)
 
     def _control(self, message: Any) -> None:
+        """Handle a control message from the hub. A ``Start`` or ``End`` of another attempt is ignored."""
         if isinstance(message, Offer):
             self.offers.add(message)
         elif isinstance(message, Start):
@@ -651,16 +682,24 @@ class Node:
 
     def _on_task_done(self, task: asyncio.Future[Any]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            if isinstance(error, StoreError):
-                self.database.abandon(error)
-                self._fail(error)
-            else:
-                self.log.failed("background task failed", error)
+        if task.cancelled():
+            return
+
+        error = task.exception()
+        if isinstance(error, StoreError):
+            self.database.abandon(error)
+            self._fail(error)
+        elif error is not None:
+            self.log.failed("background task failed", error)
 
     def _fail(self, error: StoreError) -> None:
         if not self._failure.done():
             self._failure.set_result(error)
+
+
+def _draw_jitter(low: float, high: float) -> float:
+    """Return a random factor for a delay, from ``low`` up to ``high``."""
+    return low + (high - low) * secrets.randbelow(1000) / 1000
 
 
 def _load_credentials(home: Path, settings: NodeSettings, now: float) -> Credentials:

@@ -78,36 +78,16 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
 
     protocol = registry.standard_name("protocols", plan.protocol)
     policy = policy.select(request.data, request.submitter, protocol)
-    _require_listed(policy, "protocols", _standard_names("protocols", policy.protocols), protocol, show_list=True)
-    for learner in filter(None, (plan.learner, *plan.own_learners)):
-        _require_listed(policy, "learners", policy.learners, learner, show_list=True)
 
-    _require_listed(policy, "submitters", policy.submitters, request.submitter)
-    _require_listed(policy, "data", policy.data, request.data)
-    if policy.plan_digests and not any(digest in policy.plan_digests for digest in digests):
-        _refuse(policy, "plan_digests", f"does not list this plan's digest {plan.digest[:16]}")
-
-    for code in plan.code:
-        if not registry.is_listed(code, policy.allowlist):
-            setting = registry.name_allowlist(code)
-            _require_listed(policy, setting, getattr(policy, setting), code)
-
-    if plan.served:
-        _require_listed(policy, "aggregators", policy.aggregators, request.server)
-    elif request.server:
-        raise PolicyRefused(
-            f"{protocol} has no server, but the request names {abbreviate(request.server)}; submit it again"
-        )
-
+    _check_allowlists(policy, plan, request, protocol)
     _check_stages(policy, plan)
-    _check_sizes(policy, plan, request)
+    _check_group_sizes(policy, plan, request)
+    _check_row_counts(policy, plan)
+    _check_workload(policy, plan, request.data)
     for setting, reason in floors.find_violations(policy, plan, request.data, len(request.parties)):
         _refuse(policy, setting, reason)
-
     check_privacy(policy, plan, request.data)
-    distrusts = plan.expense is not None and not policy.trust_hub and policy.limit_of(request.data) is not None
-    if distrusts and (reason := floors.find_trust_in_hub(policy, plan, request.server == HUB)):
-        _refuse(policy, "trust_hub", f"= false does not let max_epsilon count {reason}")
+    _check_trust_in_hub(policy, plan, request)
 
 
 def check_local_data(policy: Policy, plan: PlanSummary, data: str, rows: int | None, labelled: bool) -> None:
@@ -151,13 +131,16 @@ def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[
         return
 
     if plan.expense is None:
-        sums = plan.question or plan.protocol == "boosting"
-        remedy = "set record_level_dp in [protocol]" if sums else "add a [privacy] table to the plan"
+        releases_sums = plan.question or plan.protocol == "boosting"
+        remedy = "set record_level_dp in [protocol]" if releases_sums else "add a [privacy] table to the plan"
         _refuse(policy, "max_epsilon", f"= {limit:g} requires a privacy budget; {remedy}")
 
     run = (plan.expense, plan.expense.answers)
     relation = _require_relation(policy, spent, run)
-    delta = plan.expense.delta if plan.expense.divergences else compose_deltas([run], policy.max_delta, relation)
+    if plan.expense.divergences:
+        delta = plan.expense.delta
+    else:
+        delta = compose_deltas([run], policy.max_delta, relation)
     if delta > policy.max_delta:
         converted = "" if delta == plan.expense.delta else f", which the plan has under {relation.adjacency} adjacency"
         _refuse(policy, "max_delta", f"= {policy.max_delta:g} does not allow a delta of {delta:g}{converted}")
@@ -172,18 +155,21 @@ def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[
 
 def _require_relation(policy: Policy, spent: Sequence[tuple[Expense, int]], run: tuple[Expense, int]) -> Relation:
     """Return the relation of a dataset's budget, after checking that the run has a guarantee under it."""
+    expense, _ = run
     charged = list_charges(spent)
-    offered = run[0].relation
     relation = find_relation(charged or [run], policy.relations)
-    if relation is None or not count_steps(offered, relation):
-        kept = relation or policy.relations[-1]
+    if relation is None or not count_steps(expense.relation, relation):
+        budget_relation = relation or policy.relations[-1]
         common = find_relation([*charged, run]) or RELATIONS[-1]
         if charged and relation is None:
             cause = "earlier runs on this dataset have no such guarantee; the node's owner can"
         else:
-            cause = f"the plan's guarantee ({offered}) does not imply one; change the plan, or ask the node's owner to"
+            cause = (
+                f"the plan's guarantee ({expense.relation}) does not imply one; "
+                "change the plan, or ask the node's owner to"
+            )
         remedy = f'set epsilon_unit = "{common.unit}" and epsilon_adjacency = "{common.adjacency}"'
-        _refuse(policy, "max_epsilon", f"is a budget for one relation ({kept}), but {cause} {remedy}")
+        _refuse(policy, "max_epsilon", f"is a budget for one relation ({budget_relation}), but {cause} {remedy}")
 
     return relation
 
@@ -220,19 +206,21 @@ def check_question(
     if not plan.question:
         return
 
-    min_parties = policy.min_parties
     max_queries = policy.max_queries.get(data, policy.max_queries.get(ANY))
-    if max_queries is not None and len({query_run for query_run, _ in answered} - {run}) >= max_queries:
+    other_runs = {query_run for query_run, _ in answered} - {run}
+    if max_queries is not None and len(other_runs) >= max_queries:
         _refuse(policy, "max_queries", f"= {max_queries} allows no more queries on this dataset")
 
-    # Retrying this run with the same parties reveals the same sums, so it is not a repeat.
-    repeats = [
-        query
-        for query_run, query in answered
-        if query.question == plan.question and not (query_run == run and set(query.parties) == set(parties))
-    ]
+    min_parties = policy.min_parties
     if min_parties < 2:
         return
+
+    repeats = []
+    for query_run, query in answered:
+        # Retrying this run with the same parties reveals the same sums, so it is not a repeat.
+        is_retry = query_run == run and set(query.parties) == set(parties)
+        if query.question == plan.question and not is_retry:
+            repeats.append(query)
 
     if repeats and (plan.terms.quorum < 1 or not all(query.whole for query in repeats)):
         _refuse(
@@ -243,7 +231,11 @@ def check_question(
         )
 
     overlapping = [query.parties for _, query in answered if query.overlaps(plan, target)]
-    if overlapping and (group_size := floors.min_isolated_group([parties, *overlapping])) < min_parties:
+    if not overlapping:
+        return
+
+    group_size = floors.min_isolated_group([parties, *overlapping])
+    if group_size < min_parties:
         _refuse(
             policy,
             "min_parties",
@@ -258,11 +250,51 @@ def _standard_names(group: str, names: Sequence[str]) -> list[str]:
     return [registry.standard_name(group, name) for name in names]
 
 
+def _check_allowlists(policy: Policy, plan: PlanSummary, request: RunRequest, protocol: str) -> None:
+    """Check that the policy lists the run's components, submitter, dataset, digest, code and server."""
+    _require_listed(policy, "protocols", _standard_names("protocols", policy.protocols), protocol, show_list=True)
+    for learner in (plan.learner, *plan.own_learners):
+        if learner:
+            _require_listed(policy, "learners", policy.learners, learner, show_list=True)
+
+    _require_listed(policy, "submitters", policy.submitters, request.submitter)
+    _require_listed(policy, "data", policy.data, request.data)
+
+    digests = (plan.digest, *plan.former_digests)
+    if policy.plan_digests and not any(digest in policy.plan_digests for digest in digests):
+        _refuse(policy, "plan_digests", f"does not list this plan's digest {plan.digest[:16]}")
+
+    for code in plan.code:
+        if not registry.is_listed(code, policy.allowlist):
+            setting = registry.name_allowlist(code)
+            _require_listed(policy, setting, getattr(policy, setting), code)
+
+    if plan.served:
+        _require_listed(policy, "aggregators", policy.aggregators, request.server)
+    elif request.server:
+        raise PolicyRefused(
+            f"{protocol} has no server, but the request names {abbreviate(request.server)}; submit it again"
+        )
+
+
+def _check_trust_in_hub(policy: Policy, plan: PlanSummary, request: RunRequest) -> None:
+    """Under ``trust_hub = false``, refuse a plan that is charged to a budget if its epsilon relies on an honest hub."""
+    if policy.trust_hub or plan.expense is None or policy.limit_of(request.data) is None:
+        return
+
+    reason = floors.find_trust_in_hub(policy, plan, hub_serves=request.server == HUB)
+    if reason:
+        _refuse(policy, "trust_hub", f"= false does not let max_epsilon count {reason}")
+
+
 def _check_stages(policy: Policy, plan: PlanSummary) -> None:
+    """Check that the plan's aggregation has no forbidden stage, and each required one within its bounds."""
     names = _standard_names("stages", [stage.name for stage in plan.stages])
+    nested_names = plan.safeguards.nested_stages if plan.safeguards else ()
     forbidden = _standard_names("stages", policy.forbid_stages)
     protocol = registry.standard_name("protocols", plan.protocol)
-    for name in (*names, *(plan.safeguards.nested_stages if plan.safeguards else ())):
+
+    for name in (*names, *nested_names):
         if name in forbidden:
             _refuse(policy, "forbid_stages", f"= {_quoted(forbidden)} does not allow the stage {name}")
 
@@ -298,69 +330,73 @@ def _violated_bound(stage: StageSummary, requirement: Required) -> str:
     return ""
 
 
-def _check_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -> None:
+def _check_group_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -> None:
+    """Check that the run has enough parties, and that no sum that it reveals is over fewer than ``min_parties``."""
     terms = plan.terms
     if plan.expense is not None and len(request.parties) < terms.min_parties:
         raise PolicyRefused(
-            f"the plan's privacy budget assumes {terms.min_parties} parties with data, but the run has {len(request.parties)}"
+            f"the plan's privacy budget assumes {terms.min_parties} parties with data, "
+            f"but the run has {len(request.parties)}"
         )
 
+    minimum = policy.min_parties
     min_aggregate = terms.min_contributions(frozenset(request.parties))
-    rounds = terms.rounds
-    wait = terms.timeout
 
-    if plan.group_size == 1 < policy.min_parties:
-        _refuse(
-            policy,
-            "min_parties",
-            f"= {policy.min_parties} does not allow a plan that reveals each party's individual result; see "
-            "`hansa explain`",
-        )
-    if plan.group_size is not None and plan.group_size < policy.min_parties:
-        _refuse(
-            policy,
-            "min_parties",
-            f"= {policy.min_parties} does not allow groups of {plan.group_size}, whose sums the aggregator sees",
-        )
+    if plan.group_size is not None and plan.group_size < minimum:
+        if plan.group_size == 1:
+            subject = "a plan that reveals each party's individual result; see `hansa explain`"
+        else:
+            subject = f"groups of {plan.group_size}, whose sums the aggregator sees"
+        _refuse(policy, "min_parties", f"= {minimum} does not allow {subject}")
 
-    if min_aggregate < policy.min_parties:
-        _refuse(
-            policy,
-            "min_parties",
-            f"= {policy.min_parties} does not allow an aggregate of {min_aggregate}; raise the cohort or the quorum",
-        )
+    if min_aggregate < minimum:
+        remedy = "raise the cohort or the quorum"
+        _refuse(policy, "min_parties", f"= {minimum} does not allow an aggregate of {min_aggregate}; {remedy}")
+
+
+def _check_row_counts(policy: Policy, plan: PlanSummary) -> None:
+    """Check that no statistic and no intersection is of fewer rows than the policy requires."""
     if plan.rests_on is not None and plan.rests_on < policy.min_rows:
         _refuse(
             policy,
             "min_rows",
             f"= {policy.min_rows} does not allow statistics computed from {plan.rests_on} rows; raise the "
-            "protocol's min_rows, or set record_level_dp with an epsilon of at most 10. A survival or Cox query also needs "
-            "a grid, and no robust errors",
+            "protocol's min_rows, or set record_level_dp with an epsilon of at most 10. A survival or Cox query "
+            "also needs a grid, and no robust errors",
         )
 
-    if terms.common is not None and terms.common < policy.min_intersection:
+    intersection = plan.terms.common
+    if intersection is not None and intersection < policy.min_intersection:
         _refuse(
             policy,
             "min_intersection",
-            f"= {policy.min_intersection} does not allow an intersection of {terms.common} rows; raise "
+            f"= {policy.min_intersection} does not allow an intersection of {intersection} rows; raise "
             "min_intersection in the plan's PSI settings",
         )
-    if policy.max_rounds and (rounds is None or not rounds <= policy.max_rounds):
-        _refuse(policy, "max_rounds", f"= {policy.max_rounds} does not allow {_or_unlimited(rounds)} rounds")
 
-    max_rows = policy.max_rows_per_day.get(request.data, policy.max_rows_per_day.get(ANY))
+
+def _check_workload(policy: Policy, plan: PlanSummary, data: str) -> None:
+    """Check the run's number of rounds, its predictions per day and its deadline."""
+    terms = plan.terms
+    if policy.max_rounds and not _is_within(terms.rounds, policy.max_rounds):
+        _refuse(policy, "max_rounds", f"= {policy.max_rounds} does not allow {_or_unlimited(terms.rounds)} rounds")
+
+    max_rows = policy.max_rows_per_day.get(data, policy.max_rows_per_day.get(ANY))
     if max_rows is not None and terms.rows_a_day is not None and terms.rows_a_day > max_rows:
-        requested = f"predictions for {terms.rows_a_day} rows in 24 hours"
         if terms.rows_a_day == UNCOUNTED:
             requested = f"{plan.protocol}, which does not count rows; use prediction_service"
+        else:
+            requested = f"predictions for {terms.rows_a_day} rows in 24 hours"
         _refuse(policy, "max_rows_per_day", f"= {max_rows} does not allow {requested}")
 
-    if wait is None or not wait <= policy.max_deadline:
-        _refuse(
-            policy,
-            "max_deadline",
-            f"= {policy.max_deadline:g} does not allow a deadline of {_or_unlimited(wait)} seconds",
-        )
+    if not _is_within(terms.timeout, policy.max_deadline):
+        requested = f"a deadline of {_or_unlimited(terms.timeout)} seconds"
+        _refuse(policy, "max_deadline", f"= {policy.max_deadline:g} does not allow {requested}")
+
+
+def _is_within(value: float | None, limit: float) -> bool:
+    """Return whether a value is at most a limit. None, which means unlimited, and NaN are not."""
+    return value is not None and value <= limit
 
 
 def _or_unlimited(value: float | None) -> str:
@@ -374,14 +410,16 @@ def _quoted(values: Sequence[str]) -> str:
 def _require_listed(
     policy: Policy, setting: str, allowed: Sequence[str], requested: str, show_list: bool = False
 ) -> None:
+    """Refuse a value that an allowlist lacks. Only with ``show_list`` does the refusal reveal the list."""
     if is_listed(requested, allowed):
         return
 
     description = requested if show_list else abbreviate(requested)
     if not allowed:
         _refuse(policy, setting, f"allows nothing, so it does not allow {description}")
-
-    _refuse(policy, setting, f"{'= ' + _quoted(allowed) + ' ' if show_list else ''}does not allow {description}")
+    if show_list:
+        _refuse(policy, setting, f"= {_quoted(allowed)} does not allow {description}")
+    _refuse(policy, setting, f"does not allow {description}")
 
 
 def _refuse(policy: Policy, setting: str, reason: str) -> NoReturn:

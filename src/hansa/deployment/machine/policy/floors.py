@@ -13,7 +13,7 @@ from hansa.config import registry
 from hansa.config.maturity import describe_unpublished
 from hansa.core.privacy.construction import KEY_LEVELS, KeyLevel
 from hansa.deployment.identity.names import party_name
-from hansa.deployment.wire.plan_summary import PlanSummary
+from hansa.deployment.wire.plan_summary import PlanSummary, Safeguards
 from hansa.errors import IdentityError
 
 
@@ -63,53 +63,74 @@ def find_violations(floors: Floors, plan: PlanSummary, data: str, parties: int) 
     """Yield the setting and the reason for each floor that a run of ``parties`` data owners on ``data`` violates."""
     safeguards = plan.safeguards
     if safeguards is None:  # 0.2.0 examined the offer, before these settings existed
-        raised = {
-            "min_key_level": floors.min_key_level == "128-bit",
-            "min_quorum": floors.min_quorum > 0,
-            "min_batch_size": floors.min_batch_size > 1,
-            "max_label_epsilon": bool(floors.max_label_epsilon),
-            "published_constructions_only": floors.published_constructions_only,
-        }
-        reason = "cannot be checked for an offer that an earlier release stored; submit the run again"
-        yield from ((setting, reason) for setting in raised if raised[setting])
+        for setting in _list_raised_floors(floors):
+            yield setting, "cannot be checked for an offer that an earlier release stored; submit the run again"
         return
 
-    if safeguards.key_level is not None:
-        setting, level = safeguards.key_level
-        if KEY_LEVELS.index(level) < KEY_LEVELS.index(floors.min_key_level):
-            risk = ", whose keys protect nothing" if level == "toy" else ""
-            minimum = f'= "{floors.min_key_level}"'
-            yield "min_key_level", f'{minimum} does not allow {setting} = "{level}"{risk}; set {setting} {minimum}'
+    for reason in _find_key_violations(floors.min_key_level, safeguards):
+        yield "min_key_level", reason
+    for reason in _find_quorum_violations(floors.min_quorum, safeguards, plan.terms.sampling):
+        yield "min_quorum", reason
+    for reason in _find_batch_violations(floors.min_batch_size, safeguards):
+        yield "min_batch_size", reason
 
-    if floors.min_quorum and plan.terms.sampling in ("poisson", "any"):
-        yield "min_quorum", f"= {floors.min_quorum:g} does not allow cohorts of variable size; use another sampling"
-    if safeguards.quorum < floors.min_quorum:
-        yield "min_quorum", f"= {floors.min_quorum:g} does not allow a quorum of {safeguards.quorum:g}; raise it"
+    label_limit = floors.max_label_epsilon.get(data, floors.max_label_epsilon.get("*"))
+    for reason in _find_label_violations(label_limit, safeguards):
+        yield "max_label_epsilon", reason
 
-    if safeguards.batch_size is not None and safeguards.batch_size < floors.min_batch_size:
-        yield (
-            "min_batch_size",
-            f"= {floors.min_batch_size} does not allow batch_size = {safeguards.batch_size}; raise it",
-        )
+    if floors.published_constructions_only:
+        unpublished = describe_unpublished(safeguards.constructions, parties)
+        if unpublished:
+            yield "published_constructions_only", f"does not allow {unpublished}"
 
-    if safeguards.min_train_rows is not None and safeguards.min_train_rows < floors.min_batch_size:
+
+def _list_raised_floors(floors: Floors) -> list[str]:
+    """Return the settings that are stricter than their defaults."""
+    is_raised = {
+        "min_key_level": floors.min_key_level == "128-bit",
+        "min_quorum": floors.min_quorum > 0,
+        "min_batch_size": floors.min_batch_size > 1,
+        "max_label_epsilon": bool(floors.max_label_epsilon),
+        "published_constructions_only": floors.published_constructions_only,
+    }
+    return [setting for setting in is_raised if is_raised[setting]]
+
+
+def _find_key_violations(min_level: KeyLevel, safeguards: Safeguards) -> Iterator[str]:
+    if safeguards.key_level is None:
+        return
+
+    setting, level = safeguards.key_level
+    if KEY_LEVELS.index(level) < KEY_LEVELS.index(min_level):
+        risk = ", whose keys protect nothing" if level == "toy" else ""
+        yield f'= "{min_level}" does not allow {setting} = "{level}"{risk}; set {setting} = "{min_level}"'
+
+
+def _find_quorum_violations(min_quorum: float, safeguards: Safeguards, sampling: str) -> Iterator[str]:
+    if min_quorum and sampling in ("poisson", "any"):
+        yield f"= {min_quorum:g} does not allow cohorts of variable size; use another sampling"
+    if safeguards.quorum < min_quorum:
+        yield f"= {min_quorum:g} does not allow a quorum of {safeguards.quorum:g}; raise it"
+
+
+def _find_batch_violations(minimum: int, safeguards: Safeguards) -> Iterator[str]:
+    if safeguards.batch_size is not None and safeguards.batch_size < minimum:
+        yield f"= {minimum} does not allow batch_size = {safeguards.batch_size}; raise it"
+
+    if safeguards.min_train_rows is not None and safeguards.min_train_rows < minimum:
         cause = f"an intersection that may leave {safeguards.min_train_rows} training rows"
-        remedy = "raise min_intersection in the plan's PSI settings"
-        yield "min_batch_size", f"= {floors.min_batch_size} does not allow {cause}; {remedy}"
+        yield f"= {minimum} does not allow {cause}; raise min_intersection in the plan's PSI settings"
 
-    limit = floors.max_label_epsilon.get(data, floors.max_label_epsilon.get("*"))
-    if limit is not None and safeguards.uses_labels:
-        if safeguards.label_epsilon is None:
-            remedy = f"set label_epsilon = {limit:g} or less, in a protocol that has this setting"
-            yield "max_label_epsilon", f"= {limit:g} does not allow vertical FL on the true labels; {remedy}"
-        elif safeguards.label_epsilon > limit:
-            yield (
-                "max_label_epsilon",
-                f"= {limit:g} does not allow label_epsilon = {safeguards.label_epsilon:g}; lower it",
-            )
 
-    if floors.published_constructions_only and (unpublished := describe_unpublished(safeguards.constructions, parties)):
-        yield "published_constructions_only", f"does not allow {unpublished}"
+def _find_label_violations(limit: float | None, safeguards: Safeguards) -> Iterator[str]:
+    if limit is None or not safeguards.uses_labels:
+        return
+
+    if safeguards.label_epsilon is None:
+        remedy = f"set label_epsilon = {limit:g} or less, in a protocol that has this setting"
+        yield f"= {limit:g} does not allow vertical FL on the true labels; {remedy}"
+    elif safeguards.label_epsilon > limit:
+        yield f"= {limit:g} does not allow label_epsilon = {safeguards.label_epsilon:g}; lower it"
 
 
 def find_data_violations(
@@ -119,8 +140,9 @@ def find_data_violations(
 
     The submitter receives the reason, so it states no row count.
     """
-    scores = registry.standard_name("protocols", plan.protocol) == "joint_prediction"
-    if labelled and scores and {data, "*"} & floors.max_label_epsilon.keys():
+    reports_metrics = registry.standard_name("protocols", plan.protocol) == "joint_prediction"
+    limits_labels = data in floors.max_label_epsilon or "*" in floors.max_label_epsilon
+    if labelled and reports_metrics and limits_labels:
         remedy = "use online_prediction, or a dataset without labels"
         yield "max_label_epsilon", f"does not allow joint_prediction's metrics of the true labels; {remedy}"
 
@@ -182,12 +204,14 @@ def find_trust_in_hub(floors: Floors, plan: PlanSummary, hub_serves: bool) -> st
 
 def find_unlisted_peer(floors: Floors, fingerprints: Mapping[str, str]) -> str:
     """Return why ``peers`` rejects one of these machines, given by name with their key fingerprints; empty if none."""
-    if floors.peers:
-        for name, fingerprint in sorted(fingerprints.items()):
-            if name not in floors.peers:
-                return f"does not list {name}; run the plan without it"
-            if _normalize(floors.peers[name]) != _normalize(fingerprint):
-                return f"lists another key for {name} than the offered one, {fingerprint}; verify it with its owner"
+    if not floors.peers:
+        return ""
+
+    for name, fingerprint in sorted(fingerprints.items()):
+        if name not in floors.peers:
+            return f"does not list {name}; run the plan without it"
+        if _normalize(floors.peers[name]) != _normalize(fingerprint):
+            return f"lists another key for {name} than the offered one, {fingerprint}; verify it with its owner"
     return ""
 
 
@@ -197,9 +221,11 @@ def min_isolated_group(party_sets: Sequence[Collection[str]]) -> int:
     >>> min_isolated_group(["abcd", "abcdef"]), min_isolated_group(["abcd", "abce"])
     (2, 1)
     """
-    return min(
-        Counter(tuple(party in party_set for party_set in party_sets) for party in set(chain(*party_sets))).values()
-    )
+    group_sizes: Counter[tuple[bool, ...]] = Counter()
+    for party in set(chain(*party_sets)):
+        membership = tuple(party in party_set for party_set in party_sets)
+        group_sizes[membership] += 1
+    return min(group_sizes.values())
 
 
 def _normalize(fingerprint: str) -> str:

@@ -134,47 +134,55 @@ class Policy:
 
     def __post_init__(self) -> None:
         errors = [
-            f"plan_digests contains {digest!r}, but a plan digest is 64 hexadecimal digits"
-            for digest in self.plan_digests
-            if not re.fullmatch(r"[0-9a-f]{64}", digest)
+            *self._validate_names(),
+            *_validate_code(self.allowed_imports),
+            *_validate_models(self.allowed_models),
+            *_validate_approvers(self.approvers, self.approval),
+            *floors.validate_floors(self),
+            *self._validate_limits(),
         ]
-        for setting, names in (("submitters", self.submitters), ("aggregators", self.aggregators)):
-            errors += [
-                f"{setting} contains {name!r}, which is not a valid name; use lower-case letters, digits and '-'"
-                for name in names
-                if name != ANY
-                and not PARTY.fullmatch(name.removeprefix("operator/") if setting == "submitters" else name)
-            ]
-
-        errors += _validate_code(self.allowed_imports) + _validate_models(self.allowed_models)
-        errors += _validate_approvers(self.approvers, self.approval)
-        errors += floors.validate_floors(self)
-        if self.min_parties < 1:
-            errors.append(f"min_parties must be at least 1, not {self.min_parties}")
-        if self.max_rounds < 0:
-            errors.append(f"max_rounds must be 0 (no limit) or more, not {self.max_rounds}")
-        if not (isfinite(self.max_deadline) and self.max_deadline > 0):
-            errors.append(f"max_deadline must be a finite number above 0, not {self.max_deadline:g}")
-
-        errors += [
-            f"max_epsilon of {name!r} must be a positive number, not {limit:g}"
-            for name, limit in self.max_epsilon.items()
-            if not (isfinite(limit) and limit > 0)
-        ]
-        errors += [
-            f"{setting} of {name!r} must be 0 or more, not {max_count}"
-            for setting, limits in (("max_queries", self.max_queries), ("max_rows_per_day", self.max_rows_per_day))
-            for name, max_count in limits.items()
-            if max_count < 0
-        ]
-        if not 0 < self.max_delta < 1:
-            errors.append(f"max_delta must be between 0 and 1, not {self.max_delta:g}")
-
-        errors = errors or list(self._validate_rules())
+        if not errors:  # each rule inherits these settings, and would repeat their errors
+            errors = list(self._validate_rules())
         if errors:
             raise ConfigError("\n".join(errors))
 
+    def _validate_names(self) -> Iterator[str]:
+        """Yield an error message for each malformed plan digest, submitter and aggregator."""
+        for digest in self.plan_digests:
+            if not re.fullmatch(r"[0-9a-f]{64}", digest):
+                yield f"plan_digests contains {digest!r}, but a plan digest is 64 hexadecimal digits"
+
+        remedy = "use lower-case letters, digits and '-'"
+        for name in self.submitters:
+            if name != ANY and not PARTY.fullmatch(name.removeprefix("operator/")):
+                yield f"submitters contains {name!r}, which is not a valid name; {remedy}"
+        for name in self.aggregators:
+            if name != ANY and not PARTY.fullmatch(name):
+                yield f"aggregators contains {name!r}, which is not a valid name; {remedy}"
+
+    def _validate_limits(self) -> Iterator[str]:
+        """Yield an error message for each numeric limit that is out of range."""
+        if self.min_parties < 1:
+            yield f"min_parties must be at least 1, not {self.min_parties}"
+        if self.max_rounds < 0:
+            yield f"max_rounds must be 0 (no limit) or more, not {self.max_rounds}"
+        if not (isfinite(self.max_deadline) and self.max_deadline > 0):
+            yield f"max_deadline must be a finite number above 0, not {self.max_deadline:g}"
+
+        for name, limit in self.max_epsilon.items():
+            if not (isfinite(limit) and limit > 0):
+                yield f"max_epsilon of {name!r} must be a positive number, not {limit:g}"
+
+        for setting, limits in (("max_queries", self.max_queries), ("max_rows_per_day", self.max_rows_per_day)):
+            for name, max_count in limits.items():
+                if max_count < 0:
+                    yield f"{setting} of {name!r} must be 0 or more, not {max_count}"
+
+        if not 0 < self.max_delta < 1:
+            yield f"max_delta must be between 0 and 1, not {self.max_delta:g}"
+
     def _validate_rules(self) -> Iterator[str]:
+        """Yield an error message for each rule that has an invalid setting, or that earlier rules shadow."""
         earlier: list[Policy] = []
         for index in range(len(self.rules)):
             try:
@@ -190,18 +198,23 @@ class Policy:
             earlier.append(variant)
 
     def _covers(self, data: str, submitter: str, protocol: str) -> bool:
-        protocol, *protocols = (registry.standard_name("protocols", name) for name in (protocol, *self.protocols))
+        """Return whether the allowlists contain a run's dataset, submitter and protocol."""
+        protocol = registry.standard_name("protocols", protocol)
+        protocols = [registry.standard_name("protocols", name) for name in self.protocols]
         return is_listed(data, self.data) and is_listed(submitter, self.submitters) and is_listed(protocol, protocols)
 
     def _apply(self, index: int) -> Policy:
         """Return the policy with a rule's settings, and with their lines, so that a refusal cites the rule."""
         overrides = self.rules[index].overrides
-        numbers = {f"policy.{name}": self.lines.find(f"policy.rules[{index}].{name}") for name in overrides}
-        return replace(self, **overrides, rules=(), lines=Lines(self.lines.source, {**self.lines.numbers, **numbers}))
+        line_numbers = dict(self.lines.numbers)
+        for name in overrides:
+            line_numbers[f"policy.{name}"] = self.lines.find(f"policy.rules[{index}].{name}")
+        return replace(self, **overrides, rules=(), lines=Lines(self.lines.source, line_numbers))
 
     def list_grants(self, data: str, submitter: str) -> list[Policy]:
         """Return the policies of the rules for a submitter and a dataset; without such a rule, only this policy."""
-        return [self._apply(i) for i, rule in enumerate(self.rules) if rule.matches(data, submitter)] or [self]
+        grants = [self._apply(index) for index, rule in enumerate(self.rules) if rule.matches(data, submitter)]
+        return grants or [self]
 
     def select(self, data: str, submitter: str, protocol: str) -> Policy:
         """Return the policy for a run: the first grant that lists its protocol, or else the first, which refuses it.
@@ -211,7 +224,10 @@ class Policy:
         (4, 2)
         """
         grants = self.list_grants(data, submitter)
-        return next((grant for grant in grants if grant._covers(data, submitter, protocol)), grants[0])
+        for grant in grants:
+            if grant._covers(data, submitter, protocol):
+                return grant
+        return grants[0]
 
     def grants(self, data: str, submitter: str) -> bool:
         """Return whether a submitter may use a dataset at all."""
@@ -221,8 +237,10 @@ class Policy:
     @property
     def variants(self) -> list[Policy]:
         """The policy of each rule, followed by this one unless it leaves all grants to its rules."""
-        own = [self] if not self.rules or (self.submitters and self.data) else []
-        return [*map(self._apply, range(len(self.rules))), *own]
+        variants = [self._apply(index) for index in range(len(self.rules))]
+        if not self.rules or (self.submitters and self.data):
+            variants.append(self)
+        return variants
 
     @property
     def allowlist(self) -> tuple[str, ...]:
@@ -279,9 +297,10 @@ class HubPolicy:
         for name in code:
             if not registry.is_listed(name, self.allowlist):
                 setting = registry.name_allowlist(name)
+                location = self.lines.place(f"policy.{setting}")
                 raise ConfigError(
-                    f"{self.lines.place(f'policy.{setting}')}: [policy] {setting} does not allow {abbreviate(name)} at the hub: let a node "
-                    f"that allows it run the server (--server NODE), or ask the hub's operator to list it"
+                    f"{location}: [policy] {setting} does not allow {abbreviate(name)} at the hub: let a node "
+                    "that allows it run the server (--server NODE), or ask the hub's operator to list it"
                 )
 
 
@@ -310,13 +329,12 @@ def _validate_code(code: Collection[str]) -> list[str]:
 
     It may list models too, as it had to before ``allowed_models`` existed.
     """
+    import_pattern = r"[A-Za-z_][\w.]*:(\*|[A-Za-z_]\w*)"
+    model_pattern = rf"{registry.PRETRAINED}[^*\s]+|{SCHEME}[0-9a-f]{{64}}"
     return [
         f"allowed_imports contains the invalid entry {name!r}; write package.module:Name or package.module:*"
         for name in code
-        if name != ANY
-        and not re.fullmatch(
-            rf"[A-Za-z_][\w.]*:(\*|[A-Za-z_]\w*)|{registry.PRETRAINED}[^*\s]+|{SCHEME}[0-9a-f]{{64}}", name, re.ASCII
-        )
+        if name != ANY and not re.fullmatch(f"{import_pattern}|{model_pattern}", name, re.ASCII)
     ]
 
 
@@ -341,8 +359,13 @@ def find_empty_allowlists(policy: Policy) -> list[str]:
     >>> find_empty_allowlists(Policy(submitters=("ada",), data=("hearts",)))
     ['protocols', 'learners']
     """
-    names = ("submitters", "data", "protocols", "learners", "aggregators")
-    return min(([name for name in names if not getattr(variant, name)] for variant in policy.variants), key=len)
+    required = ("submitters", "data", "protocols", "learners", "aggregators")
+    empty_by_variant = []
+    for variant in policy.variants:
+        empty_by_variant.append([setting for setting in required if not getattr(variant, setting)])
+
+    # One complete variant is enough to allow a run, so the one that lacks least is reported.
+    return min(empty_by_variant, key=len)
 
 
 def describe_unbound(policy: Policy, bound: Collection[str]) -> Iterator[str]:
@@ -350,16 +373,18 @@ def describe_unbound(policy: Policy, bound: Collection[str]) -> Iterator[str]:
 
     It is no error, because a consortium's nodes may share one policy. But a misspelt budget or rule protects nothing.
     """
-    budgets = ("max_epsilon", "max_queries", "max_rows_per_day", "max_label_epsilon")
-    named = {setting: getattr(policy, setting) for setting in ("data", *budgets)}
-    named |= {f"rules[{index}].data": rule.data for index, rule in enumerate(policy.rules)}
+    settings = ("data", "max_epsilon", "max_queries", "max_rows_per_day", "max_label_epsilon")
+    datasets_by_setting = {setting: getattr(policy, setting) for setting in settings}
+    for index, rule in enumerate(policy.rules):
+        datasets_by_setting[f"rules[{index}].data"] = rule.data
 
-    for setting, names in named.items():
-        for name in (name for name in names if name != ANY and name not in bound):
-            yield (
-                f"{policy.lines.place(f'policy.{setting}')}: [policy] {setting} has no effect for {name!r}, which this "
-                f"node does not bind; {nearest(name, bound) if bound else 'it binds no dataset'}"
-            )
+    for setting, datasets in datasets_by_setting.items():
+        for name in datasets:
+            if name == ANY or name in bound:
+                continue
+            location = policy.lines.place(f"policy.{setting}")
+            hint = nearest(name, bound) if bound else "it binds no dataset"
+            yield f"{location}: [policy] {setting} has no effect for {name!r}, which this node does not bind; {hint}"
 
 
 def abbreviate(text: str) -> str:
