@@ -57,7 +57,8 @@ class Bins:
         for index, column in enumerate(x.T):
             values, masses = _count_distinct(column.astype(np.float64), weights)
             if index in categorical:
-                edges.append(np.sort(values[np.argsort(-masses, kind="stable")[: count - 1]]))
+                most_frequent = np.argsort(-masses, kind="stable")[: count - 1]
+                edges.append(np.sort(values[most_frequent]))
             else:
                 cuts = choose_cuts(masses, count - 1)
                 edges.append(place_edges(values[cuts], values[cuts + 1]))
@@ -82,12 +83,15 @@ class Bins:
 
         x = to_float32(x) if self.float32 else x
         binned = np.empty((len(self.edges), len(x)), np.uint8)
-        for index, (column, exact) in enumerate(zip(x.astype(np.float64).T, self.edges, strict=True)):
-            edges = to_float32(exact) if index in self.categorical and x.dtype == np.float32 else exact
+        for index, (column, edges) in enumerate(zip(x.astype(np.float64).T, self.edges, strict=True)):
+            is_categorical = index in self.categorical
+            if is_categorical and x.dtype == np.float32:  # categories are matched by equality
+                edges = to_float32(edges)
+
             codes = np.searchsorted(edges, column)
             missing = np.isnan(column)
-            if index in self.categorical:
-                missing |= np.append(edges, np.nan)[codes] != column
+            if is_categorical:
+                missing |= np.append(edges, np.nan)[codes] != column  # unseen categories
             binned[index] = np.where(missing, self.count - 1, codes)
 
         return binned
@@ -131,27 +135,39 @@ def choose_cuts(masses: Array, bins: int) -> Array:
 
     # Relative masses are rounded so that ties do not depend on the scale of the weights.
     masses = np.maximum(np.rint(masses / compute_bin_mass(masses, bins) * 2.0**30), 1.0) / 2.0**30
+    bounds = _isolate_heavy_values(masses, bins)
+
+    # The bounds cut the values into runs. Each run is divided into bins of equal mass.
+    cumulative = np.append(0.0, np.minimum(masses, 1.0).cumsum())
+    ends = np.array(sorted(bounds))
+    bins_per_run = _apportion_bins(np.diff(cumulative[ends]), np.diff(ends), bins)
+    for (first, last), run_bins in zip(pairwise(ends.tolist()), bins_per_run.tolist(), strict=True):
+        targets = np.linspace(cumulative[first], cumulative[last], run_bins + 1)[1:-1]
+        above = np.searchsorted(cumulative, targets)
+        is_below_nearer = targets - cumulative[above - 1] <= cumulative[above] - targets
+        bounds.update(np.where(is_below_nearer, above - 1, above).tolist())
+
+    return np.array(sorted(bounds)[1:-1], np.intp) - 1
+
+
+def _isolate_heavy_values(masses: Array, bins: int) -> set[int]:
+    """Return bin boundaries that give each value of relative mass 1 or more its own bin, heaviest first, while bins last."""
     heavy = np.flatnonzero(masses >= 1)
     bounds = {0, len(masses)}
     for index in heavy[np.argsort(-masses[heavy], kind="stable")].tolist():
         isolated = bounds | {index, index + 1}
         if len(isolated) <= bins + 1:
             bounds = isolated
+    return bounds
 
-    cumulative = np.append(0.0, np.minimum(masses, 1.0).cumsum())
-    ends = np.array(sorted(bounds))
-    shares = np.ones(len(ends) - 1, np.int64)
-    spans = np.diff(cumulative[ends])
-    widths = np.diff(ends)
-    for _ in range(bins - len(shares)):  # apportion the other bins to the runs of lighter values
-        shares[np.where(shares < widths, spans / (shares + 0.5), -1.0).argmax()] += 1
 
-    for (first, last), share in zip(pairwise(ends.tolist()), shares.tolist(), strict=True):
-        targets = np.linspace(cumulative[first], cumulative[last], share + 1)[1:-1]
-        above = np.searchsorted(cumulative, targets)
-        bounds.update((above - (targets - cumulative[above - 1] <= cumulative[above] - targets)).tolist())
-
-    return np.array(sorted(bounds)[1:-1], np.intp) - 1
+def _apportion_bins(run_masses: Array, run_lengths: Array, bins: int) -> Array:
+    """Divide bins among runs by their masses (Sainte-Laguë method); each gets at least one, and at most one per value."""
+    bins_per_run = np.ones(len(run_masses), np.int64)
+    for _ in range(bins - len(bins_per_run)):
+        priority = np.where(bins_per_run < run_lengths, run_masses / (bins_per_run + 0.5), -1.0)
+        bins_per_run[priority.argmax()] += 1
+    return bins_per_run
 
 
 def place_edges(below: Array, above: Array) -> Array:
@@ -159,15 +175,19 @@ def place_edges(below: Array, above: Array) -> Array:
 
     Where float32 separates the pair, e is a rounding boundary, so that every x and its float32 rounding share a bin.
     """
-    below, above = (np.nan_to_num(values) for values in (below, above))
+    below = np.nan_to_num(below)
+    above = np.nan_to_num(above)
     middle = np.maximum(np.minimum(below / 2 + above / 2, np.nextafter(above, -np.inf)), below)
-    boundary = to_rounding_boundary(middle)
-    first = to_rounding_boundary(below)
 
     # The export takes an edge that is a float32 to be exact, so one that float32 cannot resolve must not be one.
     nudged = np.nextafter(middle, np.inf)
-    inexact = np.where((to_float32(middle) == middle) & (nudged < above), nudged, middle)
-    return np.where(boundary < above, boundary, np.where(first < above, first, inexact))
+    unresolved = np.where((to_float32(middle) == middle) & (nudged < above), nudged, middle)
+
+    # The rounding boundary at the midpoint is preferred, and then the first one after the lower value.
+    middle_boundary = to_rounding_boundary(middle)
+    first_boundary = to_rounding_boundary(below)
+    fallback = np.where(first_boundary < above, first_boundary, unresolved)
+    return np.where(middle_boundary < above, middle_boundary, fallback)
 
 
 def to_float32(values: Array) -> Array:
@@ -181,4 +201,7 @@ def to_rounding_boundary(values: Array) -> Array:
     rounded = to_float32(values)
     with np.errstate(over="ignore"):
         tie = (rounded.astype(np.float64) + np.nextafter(rounded, np.float32(np.inf))) / 2
-    return np.where(np.isfinite(tie), np.where(to_float32(tie) == rounded, tie, np.nextafter(tie, -np.inf)), np.inf)
+
+    # The value halfway to the next float32 rounds to even, so it may or may not belong to this one.
+    boundary = np.where(to_float32(tie) == rounded, tie, np.nextafter(tie, -np.inf))
+    return np.where(np.isfinite(tie), boundary, np.inf)

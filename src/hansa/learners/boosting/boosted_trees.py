@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
@@ -129,12 +130,12 @@ class BoostedTrees:
     def limits(self) -> Limits:
         """The constraints and regularization of each tree."""
         return Limits(
-            self.max_depth,
-            self.max_leaves,
-            self.min_samples_leaf,
-            self.min_split_gain,
-            self.l2,
-            get_max_step(self.loss),
+            depth=self.max_depth,
+            leaves=self.max_leaves,
+            min_samples_leaf=self.min_samples_leaf,
+            min_split_gain=self.min_split_gain,
+            l2=self.l2,
+            max_step=get_max_step(self.loss),
         )
 
     @property
@@ -185,10 +186,8 @@ class BoostedTrees:
         else:
             return dict.fromkeys(("loss", *self._resolve_metrics()), float("nan"))
 
-        return {
-            "loss": float(np.average(loss.pointwise(scores, y, weights), weights=data.normalized_weights())),
-            **metrics,
-        }
+        mean_loss = np.average(loss.pointwise(scores, y, weights), weights=data.normalized_weights())
+        return {"loss": float(mean_loss), **metrics}
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the probability of class 1, shape (n,), the probability of each class, or the regression values."""
@@ -205,30 +204,33 @@ class BoostedTrees:
         outputs = len(model.start)
         columns = len(codes)
 
-        trees = list[Tree]()
         weights = np.ones(len(y)) if weights is None else weights
         grad_hess = LOSSES[model.loss].differentiate(scores, y, weights)
+        rate = self.learning_rate / self.num_parallel_tree
+
+        trees: list[Tree] = []
         for index in range(outputs * self.num_parallel_tree):
             key = rng.child("tree", index)
-            sampled = np.ones(len(y), np.bool_)
-            sampled[key.permutation(len(y))[round(self.subsample * len(y)) :]] = False
-            quantized = quantize(grad_hess[:, index % outputs])
-            sample_columns = make_column_sampler(key, columns, self.colsample_bynode)
+            sampled = np.zeros(len(y), np.bool_)
+            sampled[key.permutation(len(y))[: round(self.subsample * len(y))]] = True
+
             growth = Growth(
-                grad_hess=quantized,
+                grad_hess=quantize(grad_hess[:, index % outputs]),
                 sampled=sampled,
                 limits=self.limits,
                 categorical=np.zeros(columns, np.bool_),
-                sample_columns=sample_columns,
+                sample_columns=make_column_sampler(key, columns, self.colsample_bynode),
             )
             grow_tree(growth, codes, model.bins.count)
-            rate = self.learning_rate / self.num_parallel_tree
             tree = growth.tree(rate)
             if self.loss == "absolute_error":
-                tree = refit_medians(tree, np.where(sampled, tree.leaves(codes), -1), y - scores[:, 0], weights, rate)
+                sampled_leaves = np.where(sampled, tree.leaves(codes), -1)
+                tree = refit_medians(tree, sampled_leaves, y - scores[:, 0], weights, rate)
 
             # A root with too few rows is no valid leaf: its value would disclose them.
-            trees.append(tree if sampled.sum() >= self.min_samples_leaf else replace(tree, value=0 * tree.value))
+            if sampled.sum() < self.min_samples_leaf:
+                tree = replace(tree, value=0 * tree.value)
+            trees.append(tree)
 
         return trees
 
@@ -253,9 +255,10 @@ class BoostedTrees:
             return check_numeric_targets(self.loss, y)
 
         labels = y.astype(np.int64)
-        if (labels != y).any() or ((labels < 0) | (labels >= max(outputs, 2))).any():
+        classes = max(outputs, 2)
+        if (labels != y).any() or ((labels < 0) | (labels >= classes)).any():
             raise DataError(
-                f"the learner expects classes numbered from 0 to {max(outputs, 2) - 1}, but the targets have others; "
+                f"the learner expects classes numbered from 0 to {classes - 1}, but the targets have others; "
                 "set its number of classes, or use a regression loss"
             )
 
@@ -292,13 +295,8 @@ def encode_trees(trees: Trees) -> Params:
     """
     count = trees.bins.count
     ensemble = trees.trees
-    left = [np.zeros((len(tree.column), count), np.bool_) for tree in ensemble]
     last_bins = np.array([len(edges) for edges in trees.bins.edges])
-    for padded, tree in zip(left, ensemble, strict=True):
-        padded[:, : tree.left.shape[1]] = tree.left  # a tree without a split has no bins
-        # Padding moves a feature's largest values to the last bin before that of missing values.
-        last = last_bins[tree.column]
-        padded[:, :-1] = np.take_along_axis(padded, np.minimum(np.arange(count - 1), last[:, None]), axis=1)
+    left = [_pad_directions(tree, last_bins, count) for tree in ensemble]
 
     tensors = {
         "edges": np.stack([_pad_edges(edges, count - 2) for edges in trees.bins.edges]),
@@ -320,8 +318,9 @@ def encode_trees(trees: Trees) -> Params:
 def append_trees(params: Params, model: Trees, trees: Sequence[Tree]) -> Params:
     """Return the encoded ensemble ``params``, which decodes to ``model``, with more trees."""
     added = encode_trees(replace(model, trees=trees))
-    tensors = {name: np.concatenate([params[name], added[name]]) for name in params.layout.names[2:]}
-    tensors["ends"][len(model.trees) :] += len(params["column"])
+    per_tree_names = [name for name in params.layout.names if name not in ("edges", "start")]
+    tensors = {name: np.concatenate([params[name], added[name]]) for name in per_tree_names}
+    tensors["ends"][len(model.trees) :] += len(params["column"])  # the new nodes follow the existing ones
     return Params.of({"edges": params["edges"], "start": params["start"], **tensors}, dtype="float64")
 
 
@@ -330,8 +329,21 @@ def encode_without_covers(model: Trees, trees: Sequence[Tree]) -> Params:
     return encode_trees(replace(model, trees=[replace(tree, cover=None) for tree in trees]))
 
 
+def _pad_directions(tree: Tree, last_bins: Array, count: int) -> Array:
+    """Return ``tree.left`` for ``count`` bins per feature; ``last_bins`` holds each feature's last bin before padding."""
+    padded = np.zeros((len(tree.column), count), np.bool_)
+    padded[:, : tree.left.shape[1]] = tree.left  # a tree without a split has no bins
+
+    # Padding moves a feature's largest values to the last bin before that of missing values, so every added bin goes
+    # the same way as the feature's last.
+    source_bins = np.minimum(np.arange(count - 1), last_bins[tree.column][:, None])
+    padded[:, :-1] = np.take_along_axis(padded, source_bins, axis=1)
+    return padded
+
+
 def _pad_edges(edges: Array, count: int) -> Array:
-    return np.append(edges, np.full(count - len(edges), edges[-1] if len(edges) else 0.0))
+    last_edge = edges[-1] if len(edges) else 0.0
+    return np.append(edges, np.full(count - len(edges), last_edge))
 
 
 def _concatenate(parts: Sequence[Array]) -> Array:
@@ -371,14 +383,22 @@ _TENSOR_NAMES: Final = ("edges", "start", "ends", "column", "child", "value", "g
 
 
 def _has_valid_layout(layout: Layout) -> bool:
-    names = layout.names
-    shapes = layout.shapes
-    if names[-1:] == ("cover",) and len(shapes) > 4 and shapes[-1] == (*shapes[3], 2):
-        names = names[:-1]
-        shapes = shapes[:-1]
-
-    if names != _TENSOR_NAMES or [len(shape) for shape in shapes] != [2, 1, 1, 1, 1, 1, 1, 2]:
+    """Return whether a layout has the names and shapes that :func:`encode_trees` writes."""
+    if layout.names not in (_TENSOR_NAMES, (*_TENSOR_NAMES, "cover")):
         return False
 
-    (columns, edges), (outputs,), _, *nodes, (_, width) = shapes
-    return bool(columns and outputs) and len({shape[0] for shape in nodes}) == 1 and width == -(-(edges + 2) // 8)
+    shapes = dict(zip(layout.names, layout.shapes, strict=True))
+    if any(len(shape) != (2 if name in ("edges", "left", "cover") else 1) for name, shape in shapes.items()):
+        return False
+
+    columns, edges = shapes["edges"]
+    (outputs,) = shapes["start"]
+    (nodes,) = shapes["column"]
+    _, bytes_per_node = shapes["left"]
+    bins = edges + 2
+    return (
+        bool(columns and outputs)
+        and shapes["child"] == shapes["value"] == shapes["gain"] == (nodes,)
+        and shapes.get("cover", (nodes, 2)) == (nodes, 2)
+        and bytes_per_node == math.ceil(bins / 8)
+    )

@@ -25,26 +25,42 @@ def compute_c_index(target: Array, risk: Array, weights: Array | None = None) ->
     """
     weights = np.ones(len(target)) if weights is None else weights
     is_event = target > 0
-    risks = np.unique(risk, return_inverse=True)[1]
-    times = np.unique(2 * np.unique(np.abs(target), return_inverse=True)[1] + ~is_event, return_inverse=True)[1]
-    concordant = pairs = 0.0
+    risk_ranks = _rank(risk)
+    time_ranks = _rank(2 * _rank(np.abs(target)) + np.where(is_event, 0, 1))  # at equal times, events come first
 
-    # Each pair of times is counted at the highest bit in which their ranks differ, which takes O(n log^2 n).
-    for bit in range(int(times.max(initial=0)).bit_length()):
-        is_later = (times >> bit) % 2 == 1
-        blocks = (times >> (bit + 1)) * len(target)
-        keys = (blocks + risks)[is_later]
-        earlier = is_event & ~is_later
-        order = np.argsort(keys)
+    # Each pair of times is counted at the highest bit in which their ranks differ, which takes O(n log^2 n). The rows
+    # that agree in all higher bits form a block.
+    concordant = 0.0
+    pairs = 0.0
+    for bit in range(int(time_ranks.max(initial=0)).bit_length()):
+        is_later = (time_ranks >> bit) % 2 == 1
+        is_earlier_event = is_event & ~is_later
+        block_starts = (time_ranks >> (bit + 1)) * len(target)
+
+        # With the later rows sorted by block and then by risk, the weight of a range is a difference of prefix sums.
+        keys = block_starts + risk_ranks
+        later_keys = keys[is_later]
+        order = np.argsort(later_keys)
         cumulative = np.append(0.0, weights[is_later][order].cumsum())
-        block = blocks[earlier]
-        bounds = (block, block + risks[earlier], block + risks[earlier] + 1, block + len(target))
-        ends = [cumulative[np.searchsorted(keys[order], bound)] for bound in bounds]
-        lower, tied, higher = (float(weights[earlier] @ (end - start)) for start, end in pairwise(ends))
+
+        # For each earlier event, these bounds divide the later rows of its block into lower, tied and higher risks.
+        start = block_starts[is_earlier_event]
+        key = keys[is_earlier_event]
+        bounds = (start, key, key + 1, start + len(target))
+        prefix_sums = [cumulative[np.searchsorted(later_keys[order], bound)] for bound in bounds]
+        event_weights = weights[is_earlier_event]
+        lower, tied, higher = (float(event_weights @ (after - before)) for before, after in pairwise(prefix_sums))
+
         concordant = concordant + lower + tied / 2
         pairs = pairs + lower + tied + higher
 
     return concordant / pairs if pairs else float("nan")
+
+
+def _rank(values: Array) -> Array:
+    """Return each value's index among the sorted distinct values."""
+    _, ranks = np.unique(values, return_inverse=True)
+    return ranks
 
 
 c_index = Metric(compute_c_index, "larger", "numbers")

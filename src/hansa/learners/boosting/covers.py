@@ -47,11 +47,15 @@ def compute_covers(tree: Tree, bins: Bins) -> Array:
     """
     cover = tree.cover
     if cover is None:
-        cover = estimate_cover(tree, _assume_equal_bins(bins) if len(tree.column) > 1 else np.ones((1, 1))).cover
+        bin_rows = _assume_equal_bins(bins) if len(tree.column) > 1 else np.ones((1, 1))
+        cover = estimate_cover(tree, bin_rows).cover
         assert cover is not None
 
     rows = np.maximum(np.rint(cover[:, 1]), 1.0)
-    hessians = np.maximum(cover[:, 0], 1e-6 * cover[0, 0]) if cover[0, 0] > 0 else rows
+    root_hessian = cover[0, 0]  # 0 if only row counts were estimated
+    hessians = np.maximum(cover[:, 0], 1e-6 * root_hessian) if root_hessian > 0 else rows
+
+    # Children have higher indices than their parent, so summing in reverse order works from the leaves up.
     covers = np.stack([hessians, rows], axis=1)
     for node in np.flatnonzero(tree.column >= 0)[::-1]:
         covers[node] = covers[tree.child[node]] + covers[tree.child[node] + 1]
@@ -73,5 +77,6 @@ def _assume_equal_bins(bins: Bins) -> Array:
     """Return the rows per feature and bin if the edges are quantiles: a repeated edge adds to its first bin."""
     rows = np.zeros((len(bins.edges), bins.count))
     for counts, edges in zip(rows, bins.edges, strict=True):
-        np.add.at(counts, np.append(np.searchsorted(edges, edges), len(edges)), _NOMINAL_ROWS / (len(edges) + 1))
+        bin_indices = np.append(np.searchsorted(edges, edges), len(edges))
+        np.add.at(counts, bin_indices, _NOMINAL_ROWS / (len(edges) + 1))
     return rows

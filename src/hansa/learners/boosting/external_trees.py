@@ -65,7 +65,7 @@ class GrowsTrees(Protocol):
     def grow(
         self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
     ) -> Sequence[Tree]:
-        """Return the next trees, ``form.forest`` for each output.
+        """Return the next trees, ``form.num_parallel_tree`` for each output.
 
         Args:
             model: supplies the bins and the loss.
@@ -102,9 +102,8 @@ class LibraryTrees(GrowsTrees):
             error: what the library raises for an invalid parameter.
         """
         coerce_fields(self, "metrics")
-        object.__setattr__(
-            self, "params", check_params(type(self).__name__, self.params, supported, {**_REFUSED, **rejected})
-        )
+        params = check_params(type(self).__name__, self.params, supported, {**_REFUSED, **rejected})
+        object.__setattr__(self, "params", params)
         dry_run(self, self.params, error)
 
     def _make_form(self, objectives: Mapping[str, str], **settings: Any) -> BoostedTrees:
@@ -232,7 +231,8 @@ def compute_gradients(
 
     gradient, hessian = np.moveaxis(LOSSES[loss].differentiate(scores, y, weights), 2, 0)
     size = np.abs(gradient).sum() / hessian.sum() if loss == "squared_error" else 0.0
-    unit = float(np.ldexp(1.0, np.frexp(size)[1]))
+    _, exponent = np.frexp(size)
+    unit = float(np.ldexp(1.0, exponent))  # a power of 2, so that dividing by it is exact; 1 for a size of 0
     return gradient / unit, hessian, unit
 
 
@@ -273,13 +273,16 @@ def dry_run(learner: GrowsTrees, params: Mapping[str, Any], error: type[Exceptio
         ConfigError: with the first line of the library's ``error``, or if a constraint names features other than by index.
     """
     form = learner.form
-    x = np.repeat(np.arange(8.0)[:, None], _count_constrained_columns(type(learner).__name__, params), axis=1)
+    rows = 8
+    columns = _count_constrained_columns(type(learner).__name__, params)
+    x = np.repeat(np.arange(float(rows))[:, None], columns, axis=1)
+    y = x[:, 0] if form.numbers else np.arange(rows) % (form.classes or 2)
 
-    example = Examples(x, x[:, 0] if form.numbers else np.arange(8) % (form.classes or 2))
+    example = Examples(x, y)
     model = form.trees(form.init(Key.root(0), example))
     outputs = len(model.start)
     try:
-        learner.grow(model, model.bins.codes(x), form.targets(outputs, example), np.zeros((8, outputs)), Key.root(0))
+        learner.grow(model, model.bins.codes(x), form.targets(outputs, example), np.zeros((rows, outputs)), Key.root(0))
     except error as library_error:
         # The message may be prefixed with a timestamp and a source location.
         message = re.sub(r"^\[[\d:]+\] \S+ ", "", str(library_error).partition("\n")[0])
@@ -288,17 +291,20 @@ def dry_run(learner: GrowsTrees, params: Mapping[str, Any], error: type[Exceptio
 
 def _count_constrained_columns(name: str, params: Mapping[str, Any]) -> int:
     """Return the number of features that the constraints refer to, or 1 if there are none."""
-    signs, groups = (params.get(f"{kind}_constraints", "") for kind in ("monotone", "interaction"))
-    signed = len(re.findall(r"\d+", str(signs)))
+    signs = str(params.get("monotone_constraints", ""))
+    groups = str(params.get("interaction_constraints", ""))
+    num_signs = len(re.findall(r"\d+", signs))
 
     # A plan may come from another party: its numbers must not decide how much memory the trial takes.
-    if signed >= _MAX_COLUMNS or re.search(r"[A-Za-z]|\d{5}", f"{signs}{groups}"):
+    has_name_or_large_index = re.search(r"[A-Za-z]|\d{5}", signs + groups)
+    if num_signs >= _MAX_COLUMNS or has_name_or_large_index:
         raise ConfigError(
             f"{name}: constraints must name columns by indices below {_MAX_COLUMNS}, as in monotone_constraints = [1, 0, -1] and"
             " interaction_constraints = [[0, 1], [2]]"
         )
 
-    return max(signed, 1 + max(map(int, re.findall(r"\d+", str(groups))), default=0))
+    largest_index = max(map(int, re.findall(r"\d+", groups)), default=0)
+    return max(num_signs, largest_index + 1)
 
 
 def derive_seed(rng: Key) -> int:
@@ -326,23 +332,34 @@ def convert_tree(root: Any, parse_node: Callable[[Any], ParsedNode], bins: int) 
         bins: the number of bins per feature.
     """
     nodes = [root]
-    rows = list[tuple[int, int, float, float]]()
-    left = list[Array]()
-    for index, node in enumerate(nodes):  # the list grows with each split
+    columns = []
+    left = []
+    children = []
+    values = []
+    gains = []
+    for index, node in enumerate(nodes):  # the list grows with each split, so this is a breadth-first traversal
         content = parse_node(node)
         if isinstance(content, tuple):
-            column, mask, gain, *children = content
-            rows.append((column, len(nodes), 0.0, gain))
-            nodes += children
+            column, goes_left, gain, left_child, right_child = content
+            columns.append(column)
+            left.append(goes_left)
+            children.append(len(nodes))
+            values.append(0.0)
+            gains.append(gain)
+            nodes += [left_child, right_child]
         else:
-            mask = np.zeros(bins, np.bool_)
-            rows.append((-1, index, content, 0.0))
+            columns.append(-1)
+            left.append(np.zeros(bins, np.bool_))
+            children.append(index)
+            values.append(content)
+            gains.append(0.0)
 
-        left.append(mask)
-
-    columns, child, value, gains = (np.array(part) for part in zip(*rows, strict=True))
     return Tree(
-        column=columns.astype(np.int32), left=np.stack(left), child=child.astype(np.int32), value=value, gain=gains
+        column=np.array(columns, np.int32),
+        left=np.stack(left),
+        child=np.array(children, np.int32),
+        value=np.array(values),
+        gain=np.array(gains),
     )
 
 

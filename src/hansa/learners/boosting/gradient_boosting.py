@@ -144,12 +144,12 @@ class GradientBoosting:
     def limits(self) -> Limits:
         """The constraints and regularization of each tree."""
         return Limits(
-            self.max_depth,
-            self.max_leaves,
-            self.min_samples_leaf,
-            self.min_split_gain,
-            self.l2,
-            get_max_step(self.loss),
+            depth=self.max_depth,
+            leaves=self.max_leaves,
+            min_samples_leaf=self.min_samples_leaf,
+            min_split_gain=self.min_split_gain,
+            l2=self.l2,
+            max_step=get_max_step(self.loss),
         )
 
     def train(
@@ -209,11 +209,11 @@ class Training:
         self.rng = rng
         self.loss, self.y = resolve_loss(settings.loss, y)
         self.weights = np.ones(len(y)) if weights is None else weights.astype(np.float64)
+
         order = rng.child("held out").permutation(len(y))
         n_validation = round(settings.validation_fraction * len(y))
-        self.validation_rows, self.train_rows = (
-            np.sort(rows[self.weights[rows] > 0]) for rows in (order[:n_validation], order[n_validation:])
-        )
+        self.validation_rows = self._select_weighted(order[:n_validation])
+        self.train_rows = self._select_weighted(order[n_validation:])
         if not len(self.train_rows):
             raise DataError("boosting needs a training row with a positive weight")
 
@@ -224,6 +224,10 @@ class Training:
         self.history: list[float] = []
         self._grad_hess: Array = np.zeros(0)
 
+    def _select_weighted(self, rows: Array) -> Array:
+        """Return the rows that have a positive weight, sorted."""
+        return np.sort(rows[self.weights[rows] > 0])
+
     @property
     def best_tree_count(self) -> int:
         """The number of trees to keep: those up to the round with the lowest validation loss."""
@@ -233,10 +237,10 @@ class Training:
     def next_tree(self) -> Growth | None:
         """Start the next tree, or return None if training has ended."""
         round, output = divmod(len(self.trees), len(self.start))
-        if not output:
-            stale = len(self.history) - self.best_tree_count // len(self.start)
-            if round == self.settings.rounds or (self.history and stale >= self.settings.patience):
+        if output == 0:  # all trees of a round use the gradients at its start
+            if self._should_stop(round):
                 return None
+
             train = self.train_rows
             self._grad_hess = np.zeros((len(self.y), len(self.start), 2))
             self._grad_hess[train] = LOSSES[self.loss].differentiate(
@@ -245,10 +249,17 @@ class Training:
 
         grad_hess, rows = self._sample_goss(self._grad_hess[:, output], self.rng.child("sample", round, output))
         sampled = None if len(rows) == len(self.scores) else np.isin(np.arange(len(self.scores)), rows)
+
+        # The test rows have no gradients; they are only routed to their leaves.
         padded = np.zeros((len(self.scores), 2))
         padded[: len(grad_hess)] = quantize(grad_hess)
-
         return Growth(padded, sampled, self.settings.limits, self.categorical)
+
+    def _should_stop(self, round: int) -> bool:
+        if round == self.settings.rounds:
+            return True
+        rounds_since_best = len(self.history) - self.best_tree_count // len(self.start)
+        return bool(self.history) and rounds_since_best >= self.settings.patience
 
     def add(self, growth: Growth) -> None:
         """Add a fully grown tree, and update the scores."""
@@ -267,7 +278,8 @@ class Training:
             self.scores[rows, output] += tree.value[leaf]
 
         self.trees.append(tree)
-        if output == len(self.start) - 1 and len(self.validation_rows):
+        ends_round = output == len(self.start) - 1
+        if ends_round and len(self.validation_rows):
             rows = self.validation_rows
             losses = LOSSES[self.loss].pointwise(self.scores[rows], self.y[rows], self.weights[rows])
             self.history.append(float(np.average(losses, weights=self.weights[rows])))

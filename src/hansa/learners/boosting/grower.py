@@ -41,6 +41,10 @@ SMOOTHING: Final = 10.0
 
 _BLOCK: Final = 1 << 15
 """Values per ``bincount`` call: few enough for the CPU cache, while small leaves process several features at once."""
+_GRADIENT: Final = 0
+_HESSIAN: Final = 1
+_COUNT: Final = 2
+"""The position of each sum on the last axis of a histogram."""
 
 
 @final
@@ -112,9 +116,10 @@ class Tree:
         """Return the leaf of each row, given the bin indices of shape (columns, rows)."""
         rows = np.arange(codes.shape[1])
         nodes = np.zeros(codes.shape[1], np.intp)
-        while (inner := self.column[nodes] >= 0).any():
-            rows_left = self.left[nodes, codes[self.column[nodes], rows]]
-            nodes = np.where(inner, self.child[nodes] + ~rows_left, nodes)
+        # All rows descend one level at a time. The right child follows the left one.
+        while (is_inner := self.column[nodes] >= 0).any():
+            goes_right = ~self.left[nodes, codes[self.column[nodes], rows]]
+            nodes = np.where(is_inner, self.child[nodes] + goes_right, nodes)
 
         return nodes
 
@@ -146,8 +151,10 @@ def quantization_step(grad_hess: Array) -> Array:
     """
     mantissa, exponent = np.frexp([np.abs(values).max(initial=0.0) for values in grad_hess.T])
     bits = min(GRADIENT_BITS, 53 - len(grad_hess).bit_length())  # the sum over all rows must be exact in float64
+
     # A maximum that was rounded up to a power of 2 must keep its step.
-    steps: Array = np.ldexp(1.0, np.maximum(exponent - (mantissa == 0.5) - bits, -1022))
+    exponent = np.where(mantissa == 0.5, exponent - 1, exponent)
+    steps: Array = np.ldexp(1.0, np.maximum(exponent - bits, -1022))  # 2^-1022 is the smallest normal float64
     return steps
 
 
@@ -168,13 +175,15 @@ def build_histograms(codes: Array, leaves: Sequence[Array], grad_hess: Array, bi
     columns_per_block = max(1, _BLOCK // max(len(rows), cells, 1))
     histograms = np.empty((len(leaves), len(codes), bins, 3))
     for start in range(0, len(codes), columns_per_block):
-        block = codes[start : start + columns_per_block, rows]
+        columns = slice(start, start + columns_per_block)
+        block = codes[columns, rows]
+
+        # One key identifies a (column, leaf, bin), so that a single bincount fills all histograms of the block.
         keys = (block + (starts + cells * np.arange(len(block))[:, None])).ravel()
-        for statistic, weights in enumerate((gradients, hessians, None)):
-            sums = np.bincount(keys, None if weights is None else np.tile(weights, len(block)), len(block) * cells)
-            histograms[:, start : start + columns_per_block, :, statistic] = sums.reshape(
-                len(block), len(leaves), bins
-            ).swapaxes(0, 1)
+        for statistic, values in ((_GRADIENT, gradients), (_HESSIAN, hessians), (_COUNT, None)):
+            weights = None if values is None else np.tile(values, len(block))
+            sums = np.bincount(keys, weights, len(block) * cells)
+            histograms[:, columns, :, statistic] = sums.reshape(len(block), len(leaves), bins).swapaxes(0, 1)
 
     return histograms
 
@@ -204,14 +213,17 @@ class Frontier:
         self.categorical = categorical
         self._sample_columns = sample_columns
         self.leaves = {0}
+
+        # These lists have an entry for each node.
         self._totals = [total]
         self._depths = [0]
         self._children = [0]
-        self._splits: dict[int, Split] = {}
+
+        self._splits: dict[int, Split] = {}  # the best split of each leaf that has one
         self._applied: dict[int, Split] = {}
-        self._histograms: dict[int, Array] = {}
+        self._histograms: dict[int, Array] = {}  # kept until the histograms of the node's children are known
         self.pending = [0] if self._may_split(0) else []
-        self._siblings: dict[int, tuple[int, int]] = {}
+        self._siblings: dict[int, tuple[int, int]] = {}  # the parent and the larger sibling of each pending leaf
 
     def find_splits(self, sums: Array) -> None:
         """Find the best split of each new leaf; the larger sibling's histogram is the parent's minus the smaller's.
@@ -228,7 +240,8 @@ class Frontier:
 
         nodes = [node for node in histograms if self._may_split(node)]
         if nodes:
-            sums, totals = (np.stack([by_node[node] for node in nodes]) for by_node in (histograms, self._totals))
+            sums = np.stack([histograms[node] for node in nodes])
+            totals = np.stack([self._totals[node] for node in nodes])
             allowed = None if self._sample_columns is None else np.stack([self._sample_columns(node) for node in nodes])
             best = find_best_splits(nodes, sums, totals, self.limits, self.categorical, allowed)
             self._splits |= {split.node: split for split in best}
@@ -249,20 +262,25 @@ class Frontier:
         """Apply a split from :meth:`select_splits`; return the index of the left child, which the right one follows."""
         node = split.node
         self._applied[node] = self._splits.pop(node)
-        child = self._children[node] = len(self._children)
-        self.leaves = self.leaves - {node} | {child, child + 1}
-        self._children += [child, child + 1]
+
+        left = len(self._children)
+        right = left + 1
+        self._children[node] = left
+        self._children += [left, right]
+        self.leaves = (self.leaves - {node}) | {left, right}
         self._depths += [self._depths[node] + 1] * 2
         self._totals += [split.sums, self._totals[node] - split.sums]
 
-        if self._may_split(child) or self._may_split(child + 1):
-            small = child + bool(self._totals[child + 1][2] < self._totals[child][2])
-            self.pending.append(small)
-            self._siblings[small] = (node, 2 * child + 1 - small)
-        else:
+        if not (self._may_split(left) or self._may_split(right)):
             del self._histograms[node]
+        elif self._totals[right][_COUNT] < self._totals[left][_COUNT]:
+            self.pending.append(right)
+            self._siblings[right] = (node, left)
+        else:
+            self.pending.append(left)
+            self._siblings[left] = (node, right)
 
-        return child
+        return left
 
     def tree(self, learning_rate: float) -> Tree:
         """Return the tree, with the leaf values -G / (H + l2) scaled by ``learning_rate``."""
@@ -289,13 +307,14 @@ class Frontier:
             child=np.array(self._children, np.int32),
             value=value,
             gain=gain,
-            cover=np.stack(self._totals)[:, 1:],
+            cover=np.stack(self._totals)[:, _HESSIAN:],
         )
 
     def _may_split(self, node: int) -> bool:
-        enough = self._totals[node][2] >= 2 * self.limits.min_samples_leaf
-        leaves = self.limits.leaves
-        return bool(enough and self._depths[node] < self.limits.depth and (leaves is None or len(self.leaves) < leaves))
+        limits = self.limits
+        has_enough_rows = self._totals[node][_COUNT] >= 2 * limits.min_samples_leaf
+        has_room_for_leaf = limits.leaves is None or len(self.leaves) < limits.leaves
+        return bool(has_enough_rows and has_room_for_leaf and self._depths[node] < limits.depth)
 
 
 @final
@@ -323,9 +342,8 @@ class Growth:
         all_rows = np.arange(len(grad_hess))
         self.rows = {0: all_rows}
         root_rows = self._filter_sampled(all_rows)
-        self._frontier = Frontier(
-            np.append(grad_hess[root_rows].sum(axis=0), len(root_rows)), limits, categorical, sample_columns
-        )
+        total = np.append(grad_hess[root_rows].sum(axis=0), len(root_rows))
+        self._frontier = Frontier(total, limits, categorical, sample_columns)
 
     def pending(self) -> list[Array]:
         """Return the sampled rows of each leaf whose histogram :meth:`find_splits` needs next."""
@@ -363,7 +381,8 @@ def grow_tree(growth: Growth, codes: Array, bins: int) -> None:
     """Grow a tree to completion on local data, given the bin indices of shape (columns, rows)."""
     growth.find_splits(build_histograms(codes, growth.pending(), growth.grad_hess, bins))
     while splits := growth.select_splits():
-        growth.apply_split(splits, [split.left[codes[split.column, growth.rows[split.node]]] for split in splits])
+        directions = [split.left[codes[split.column, growth.rows[split.node]]] for split in splits]
+        growth.apply_split(splits, directions)
         growth.find_splits(build_histograms(codes, growth.pending(), growth.grad_hess, bins))
 
 
@@ -394,6 +413,7 @@ def find_best_splits(
         order = np.where(categorical[:, None], _order_categories(bins, totals), order)
         bins = np.take_along_axis(bins, order[..., None], axis=2)
 
+    # The left child's sums for every candidate, shape (nodes, columns, directions of missing values, cuts, 3).
     cumulative = bins.cumsum(axis=2)
     left = np.stack([cumulative, cumulative + missing], axis=2) if missing.any() else cumulative[:, :, None]
     gain = _split_gains(left, totals[:, None, None, None], limits)
@@ -421,14 +441,14 @@ def find_best_splits(
 def _split_gains(left: Array, total: Array, limits: Limits) -> Array:
     """Return the gain of splitting ``total`` into ``left`` and the rest; -inf if a child has too few rows or H <= 0."""
     right = total - left
-    allowed = (
-        (np.minimum(left[..., 2], right[..., 2]) >= limits.min_samples_leaf) & (left[..., 1] > 0) & (right[..., 1] > 0)
-    )
+    has_enough_rows = np.minimum(left[..., _COUNT], right[..., _COUNT]) >= limits.min_samples_leaf
+    allowed = has_enough_rows & (left[..., _HESSIAN] > 0) & (right[..., _HESSIAN] > 0)
+
+    def score(sums: Array) -> Array:
+        return _score_leaves(sums[..., _GRADIENT], sums[..., _HESSIAN] + limits.l2, limits.max_step)
+
     with np.errstate(divide="ignore", invalid="ignore"):
-        scores = [
-            _score_leaves(side[..., 0], side[..., 1] + limits.l2, limits.max_step) for side in (left, right, total)
-        ]
-        return np.where(allowed, 0.5 * (scores[0] + scores[1] - scores[2]), -np.inf)
+        return np.where(allowed, 0.5 * (score(left) + score(right) - score(total)), -np.inf)
 
 
 def _score_leaves(gradient: Array, hessian: Array, max_step: float) -> Array:
@@ -437,13 +457,13 @@ def _score_leaves(gradient: Array, hessian: Array, max_step: float) -> Array:
     if max_step == np.inf:
         return scores
 
-    return np.where(
-        np.abs(gradient) > max_step * hessian, max_step * (2 * np.abs(gradient) - max_step * hessian), scores
-    )
+    is_clipped = np.abs(gradient) > max_step * hessian
+    return np.where(is_clipped, max_step * (2 * np.abs(gradient) - max_step * hessian), scores)
 
 
 def _order_categories(bins: Array, totals: Array) -> Array:
     """Return the order of each feature's bins by their smoothed G / H."""
-    mean = np.divide(totals[:, 0], totals[:, 1], out=np.zeros(len(totals)), where=totals[:, 1] > 0)
-    smooth = (bins[..., 0] + SMOOTHING * mean[:, None, None]) / (bins[..., 1] + SMOOTHING)
+    hessians = totals[:, _HESSIAN]
+    mean = np.divide(totals[:, _GRADIENT], hessians, out=np.zeros(len(totals)), where=hessians > 0)
+    smooth = (bins[..., _GRADIENT] + SMOOTHING * mean[:, None, None]) / (bins[..., _HESSIAN] + SMOOTHING)
     return np.argsort(smooth, axis=2, kind="stable")

@@ -91,7 +91,8 @@ def _logistic_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array,
 
 def _softmax_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
     p = _softmax(scores)
-    return p - (y[:, None] == np.arange(scores.shape[1])), p * (1 - p)
+    one_hot = y[:, None] == np.arange(scores.shape[1])
+    return p - one_hot, p * (1 - p)
 
 
 def _softmax_loss(scores: Array, y: Array, weights: Array) -> Array:
@@ -123,7 +124,8 @@ def compute_median(values: Array, weights: Array) -> float:
         return 0.0
     order = np.argsort(values, kind="stable")
     cumulative = weights[order].cumsum()
-    return float(values[order[np.searchsorted(cumulative, cumulative[-1] * (0.5 - 1e-12))]])
+    half = cumulative[-1] * (0.5 - 1e-12)  # the tolerance keeps rounding from moving an exact half to the next value
+    return float(values[order[np.searchsorted(cumulative, half)]])
 
 
 def compute_risk_terms(scores: Array, y: Array, weights: Array) -> Array:
@@ -131,11 +133,18 @@ def compute_risk_terms(scores: Array, y: Array, weights: Array) -> Array:
     return np.stack([weights * (y > 0), weights * _exp(scores)], axis=1)
 
 
+def _sum_at_risk(sums: Array) -> Array:
+    """Return R_t for each time t: the sum of the risk terms at that time and all later ones."""
+    at_risk: Array = sums[::-1, 1].cumsum()[::-1]
+    return at_risk
+
+
 def accumulate_hazards(sums: Array) -> Array:
     """Return A and B of the Cox loss, shape (times, 2), from the sums of :func:`compute_risk_terms` at each time."""
-    at_risk = sums[::-1, 1].cumsum()[::-1]
+    events = sums[:, 0]
+    at_risk = _sum_at_risk(sums)
     at_risk = np.where(at_risk > 0, at_risk, np.inf)
-    hazard = sums[:, 0] / at_risk
+    hazard = events / at_risk
     return np.stack([hazard, hazard / at_risk], axis=1).cumsum(axis=0)
 
 
@@ -143,13 +152,16 @@ def compute_cox_grad_hess(scores: Array, y: Array, weights: Array, hazards: Arra
     """Return the gradient and Hessian of the Cox loss, given A and B at each row's time, shape (rows, 2)."""
     risk = _exp(scores)
     a, b = hazards.T
-    return (risk * a - (y > 0))[:, None], np.maximum(risk * (a - weights * risk * b), 0.0)[:, None]
+    gradient = risk * a - (y > 0)
+    hessian = np.maximum(risk * (a - weights * risk * b), 0.0)
+    return gradient[:, None], hessian[:, None]
 
 
 def _sum_by_time(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
     """Return the rank of each row's time, and the sums of :func:`compute_risk_terms` at each distinct time."""
-    ranks = np.unique(np.abs(y), return_inverse=True)[1]
-    return ranks, np.stack([np.bincount(ranks, terms) for terms in compute_risk_terms(scores, y, weights).T], axis=1)
+    _, ranks = np.unique(np.abs(y), return_inverse=True)
+    sums = [np.bincount(ranks, terms) for terms in compute_risk_terms(scores, y, weights).T]
+    return ranks, np.stack(sums, axis=1)
 
 
 def _cox_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
@@ -159,41 +171,47 @@ def _cox_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array, Arra
 
 def _cox_loss(scores: Array, y: Array, weights: Array) -> Array:
     ranks, sums = _sum_by_time(scores, y, weights / (weights.mean() or 1.0))
-    at_risk = np.maximum(sums[::-1, 1].cumsum()[::-1], np.finfo(float).tiny)
+    at_risk = np.maximum(_sum_at_risk(sums), np.finfo(float).tiny)
     return np.where(y > 0, np.log(at_risk[ranks]) - scores[:, 0], 0.0)
 
 
-_LOGISTIC: Final = Loss(
-    _logistic_base_score,
-    _logistic_grad_hess,
-    lambda scores, y, _: np.logaddexp(0.0, np.where(y, -1, 1) * scores[:, 0]),
-    _sigmoid,
-)
-_SOFTMAX: Final = Loss(
-    lambda y, weights: np.log(_class_priors(y, weights)), _softmax_grad_hess, _softmax_loss, _softmax
-)
-_SQUARED: Final = Loss(
-    lambda y, weights: np.average(y, weights=weights, keepdims=True),
-    lambda scores, y, _: (scores - y[:, None], np.ones_like(scores)),
-    lambda scores, y, _: (scores[:, 0] - y) ** 2,
-    lambda scores: scores[:, 0],
-)
-_ABSOLUTE: Final = Loss(
-    lambda y, weights: np.array([compute_median(y, weights)]),
-    lambda scores, y, _: (np.sign(scores - y[:, None]), np.ones_like(scores)),
-    lambda scores, y, _: np.abs(scores[:, 0] - y),
-    lambda scores: scores[:, 0],
-)
-_POISSON: Final = Loss(
-    lambda y, weights: compute_log_mean(np.average(y, weights=weights)), _poisson_grad_hess, _poisson_deviance, _exp
-)
 LOSSES: Final[Mapping[str, Loss]] = {
-    "logistic": _LOGISTIC,
-    "softmax": _SOFTMAX,
-    "squared_error": _SQUARED,
-    "absolute_error": _ABSOLUTE,
-    "poisson": _POISSON,
-    "cox": Loss(lambda *_: np.zeros(1), _cox_grad_hess, _cox_loss, _exp),
+    "logistic": Loss(
+        start=_logistic_base_score,
+        gradient_hessian=_logistic_grad_hess,
+        pointwise=lambda scores, y, _: np.logaddexp(0.0, np.where(y, -1, 1) * scores[:, 0]),
+        inverse_link=_sigmoid,
+    ),
+    "softmax": Loss(
+        start=lambda y, weights: np.log(_class_priors(y, weights)),
+        gradient_hessian=_softmax_grad_hess,
+        pointwise=_softmax_loss,
+        inverse_link=_softmax,
+    ),
+    "squared_error": Loss(
+        start=lambda y, weights: np.average(y, weights=weights, keepdims=True),
+        gradient_hessian=lambda scores, y, _: (scores - y[:, None], np.ones_like(scores)),
+        pointwise=lambda scores, y, _: (scores[:, 0] - y) ** 2,
+        inverse_link=lambda scores: scores[:, 0],
+    ),
+    "absolute_error": Loss(
+        start=lambda y, weights: np.array([compute_median(y, weights)]),
+        gradient_hessian=lambda scores, y, _: (np.sign(scores - y[:, None]), np.ones_like(scores)),
+        pointwise=lambda scores, y, _: np.abs(scores[:, 0] - y),
+        inverse_link=lambda scores: scores[:, 0],
+    ),
+    "poisson": Loss(
+        start=lambda y, weights: compute_log_mean(np.average(y, weights=weights)),
+        gradient_hessian=_poisson_grad_hess,
+        pointwise=_poisson_deviance,
+        inverse_link=_exp,
+    ),
+    "cox": Loss(
+        start=lambda *_: np.zeros(1),
+        gradient_hessian=_cox_grad_hess,
+        pointwise=_cox_loss,
+        inverse_link=_exp,
+    ),
 }
 """The losses by name; ``log_loss`` resolves to ``logistic`` or ``softmax``."""
 
@@ -231,4 +249,5 @@ def resolve_loss(name: LossName, y: Array) -> tuple[str, Array]:
             "log_loss needs two classes or more, numbered from 0; for other targets use loss='squared_error'"
         )
 
-    return "logistic" if classes.max() == 1 else "softmax", classes
+    key = "logistic" if classes.max() == 1 else "softmax"
+    return key, classes

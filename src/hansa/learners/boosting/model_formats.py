@@ -13,6 +13,7 @@ import json
 import math
 import re
 import warnings
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
@@ -49,6 +50,9 @@ _XGBOOST_SPELLINGS: Final = str.maketrans({"[": "(", "]": ")", "<": "lt_"})
 _NO_PARENT: Final = 2**31 - 1
 _FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
 _FLOAT64_MAX: Final = float(np.finfo(np.float64).max)
+_NAN_IS_MISSING: Final = 8
+_MISSING_GOES_LEFT: Final = 2
+"""Flags in LightGBM's ``decision_type``."""
 
 
 def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: Sequence[str] = ()) -> bytes:
@@ -124,31 +128,37 @@ def _deduplicate(names: Sequence[str], cleaned: Sequence[str]) -> list[str]:
 
 def _find_unresolved_columns(trees: Trees, recipe: Mapping[str, Any]) -> list[int]:
     """Return the features with a split where rounding to float32 moves more than a thousandth of a bin across it."""
-    splits = {
-        (int(tree.column[node]), _count_left_bins(tree.left[node]))
-        for tree in trees.trees
-        for node in np.flatnonzero(tree.column >= 0)
-    }
-    unresolved = list[int]()
-    for column in sorted({column for column, _ in splits}):
-        edges = _to_raw(trees.bins.edges[column], column, recipe)
-        used = edges[[bins - 1 for other, bins in splits if other == column and 0 < bins <= len(edges)]]
-        used = used[(to_float32(used) != used) & (to_rounding_boundary(used) != used)]
-        distances = np.abs(used[:, None] - edges)
-        widths = np.where(distances > 0, distances, np.inf).min(axis=1, initial=np.inf)
+    splits_by_column = defaultdict[int, set[int]](set)  # each split as the number of bins that go left
+    for tree in trees.trees:
+        for node in np.flatnonzero(tree.column >= 0):
+            splits_by_column[int(tree.column[node])].add(_count_left_bins(tree.left[node]))
 
-        # A lone edge has no bin to compare with: a scaled one has the column's spread, any other splits equal float32s.
-        if "mean" in recipe:
-            lone = recipe["deviation"][column]
-        elif recipe.get("scale", 1.0) != 1:
-            lone = np.inf
-        else:
-            lone = 0.0
+    return [
+        column for column in sorted(splits_by_column) if _is_unresolved(trees, column, splits_by_column[column], recipe)
+    ]
 
-        if (np.abs(used) * 2.0**-24 > 1e-3 * np.where(np.isfinite(widths), widths, lone)).any():
-            unresolved.append(column)
 
-    return unresolved
+def _is_unresolved(trees: Trees, column: int, splits: set[int], recipe: Mapping[str, Any]) -> bool:
+    edges = _to_raw(trees.bins.edges[column], column, recipe)
+    thresholds = edges[[bins - 1 for bins in splits if 0 < bins <= len(edges)]]
+
+    # A threshold that is a float32, or a rounding boundary between two, is exact.
+    is_inexact = (to_float32(thresholds) != thresholds) & (to_rounding_boundary(thresholds) != thresholds)
+    thresholds = thresholds[is_inexact]
+
+    # A lone edge has no bin to compare with: a scaled one has the column's spread, any other splits equal float32s.
+    if "mean" in recipe:
+        lone_width = recipe["deviation"][column]
+    elif recipe.get("scale", 1.0) != 1:
+        lone_width = np.inf
+    else:
+        lone_width = 0.0
+
+    distances = np.abs(thresholds[:, None] - edges)
+    bin_widths = np.where(distances > 0, distances, np.inf).min(axis=1, initial=np.inf)
+    bin_widths = np.where(np.isfinite(bin_widths), bin_widths, lone_width)
+    rounding_errors = np.abs(thresholds) * 2.0**-24
+    return bool((rounding_errors > 1e-3 * bin_widths).any())
 
 
 def _prepend_base_scores(trees: Trees) -> list[Tree]:
@@ -176,10 +186,13 @@ def _encode_xgboost_tree(trees: Trees, tree: Tree, index: int, recipe: Mapping[s
     for node in np.flatnonzero(inner):
         parents[tree.child[node] + np.arange(2)] = node
 
-    conditions = [
-        _xgboost_threshold(trees.bins.edges[column], left, column, recipe) if column >= 0 else _round_to_float32(value)
-        for column, left, value in zip(tree.column.tolist(), tree.left, tree.value.tolist(), strict=True)
-    ]
+    # XGBoost stores a leaf's value where a split has its threshold.
+    conditions = []
+    for column, left, value in zip(tree.column.tolist(), tree.left, tree.value.tolist(), strict=True):
+        if column >= 0:
+            conditions.append(_xgboost_threshold(trees.bins.edges[column], left, column, recipe))
+        else:
+            conditions.append(_round_to_float32(value))
     return {
         "base_weights": tree.value.tolist(),
         "categories": [],
@@ -210,19 +223,25 @@ def _xgboost_threshold(edges: Array, left: Array, column: int, recipe: Mapping[s
     edge = _raw_threshold(edges, left, column, recipe)
     if abs(edge) >= _FLOAT32_MAX:
         return float(np.copysign(_FLOAT32_MAX, edge))
-    nearest = np.float32(edge)
-    return _round_to_float32(nearest if float(nearest) > edge else np.nextafter(nearest, np.float32(np.inf)))
+
+    threshold = np.float32(edge)
+    if float(threshold) <= edge:
+        threshold = np.nextafter(threshold, np.float32(np.inf))
+    return _round_to_float32(threshold)
 
 
 def _raw_threshold(edges: Array, left: Array, column: int, recipe: Mapping[str, Any]) -> float:
     """Return the largest raw value that a split sends left; +inf if all values go left, -inf if none do."""
     bins = _count_left_bins(left)
-    if not 0 < bins <= len(edges):
-        return math.inf if bins else -math.inf
+    if bins == 0:
+        return -math.inf
+    if bins > len(edges):
+        return math.inf
     return float(_to_raw(edges[bins - 1], column, recipe))
 
 
 def _count_left_bins(left: Array) -> int:
+    """Return the number of bins that a numeric split sends left, without the last one, which holds missing values."""
     return len(left) - 1 if left[:-1].all() else int(left.argmin())
 
 
@@ -276,18 +295,19 @@ def _encode_lightgbm_tree(trees: Trees, tree: Tree, recipe: Mapping[str, Any]) -
     inner = tree.column >= 0
     splits = np.flatnonzero(inner)
     leaves = np.flatnonzero(~inner)
-    node_ids = np.where(inner, np.cumsum(inner) - 1, 0 - np.cumsum(~inner))
+    node_ids = np.where(inner, np.cumsum(inner) - 1, -np.cumsum(~inner))
     edges = [
         _raw_threshold(trees.bins.edges[tree.column[node]], tree.left[node], tree.column[node], recipe)
         for node in splits
     ]
+    goes_left_if_missing = tree.left[splits, -1]
+    decision_types = np.where(goes_left_if_missing, _NAN_IS_MISSING | _MISSING_GOES_LEFT, _NAN_IS_MISSING)
     hessians, rows = compute_covers(tree, trees.bins).T
     fields: dict[str, Sequence[Any]] = {
         "split_feature": tree.column[splits].tolist(),
         "split_gain": tree.gain[splits].tolist(),
         "threshold": np.clip(edges, -_FLOAT64_MAX, _FLOAT64_MAX).tolist(),
-        # 8 treats NaN as missing; 2 sends missing values left.
-        "decision_type": [8 + 2 * int(tree.left[node, -1]) for node in splits],
+        "decision_type": decision_types.tolist(),
         "left_child": node_ids[tree.child[splits]].tolist(),
         "right_child": node_ids[tree.child[splits] + 1].tolist(),
         "leaf_value": tree.value[leaves].tolist(),

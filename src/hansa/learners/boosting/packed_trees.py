@@ -6,7 +6,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Sequence
 from hashlib import sha256
-from typing import Final, final, overload
+from typing import Final, NamedTuple, final, overload
 
 import numpy as np
 
@@ -25,7 +25,8 @@ class PackedTrees(Sequence[Tree]):
     def __init__(self, params: Params, bins: int) -> None:
         self._bins = bins
         self._offsets = np.append(0, params["ends"].astype(np.int64))
-        self._column, self._child = (params[name].astype(np.int32) for name in ("column", "child"))
+        self._column = params["column"].astype(np.int32)
+        self._child = params["child"].astype(np.int32)
         self._left = params["left"]
         self._value = params["value"]
         self._gain = params["gain"]
@@ -42,8 +43,8 @@ class PackedTrees(Sequence[Tree]):
         if isinstance(index, slice):
             return [self[number] for number in range(len(self))[index]]
 
-        number = range(len(self))[index]
-        nodes = slice(*self._offsets[number : number + 2])
+        number = range(len(self))[index]  # resolves a negative index, and raises IndexError
+        nodes = slice(self._offsets[number], self._offsets[number + 1])
         left = np.unpackbits(self._left[nodes].astype(np.uint8), axis=1, count=self._bins).view(np.bool_)
         cover = self._cover[nodes] if self._cover[nodes].any() else None
 
@@ -62,9 +63,10 @@ class PackedTrees(Sequence[Tree]):
         if self._offsets[-1] != len(self._column) or ((sizes <= 0) | (sizes > len(self._column))).any():
             return False
 
-        node = np.arange(len(self._column)) - np.repeat(self._offsets[:-1], sizes)
-        valid = (self._child > node) & (self._child < np.repeat(sizes, sizes) - 1) & (self._column < columns)
-        return bool(valid[self._column >= 0].all())
+        node_in_tree = np.arange(len(self._column)) - np.repeat(self._offsets[:-1], sizes)
+        has_later_children = (self._child > node_in_tree) & (self._child < np.repeat(sizes, sizes) - 1)
+        is_valid = has_later_children & (self._column < columns)
+        return bool(is_valid[self._column >= 0].all())
 
     def digest(self, count: int) -> bytes:
         """Return a hash of all that determines the predictions of the first ``count`` trees."""
@@ -75,6 +77,14 @@ class PackedTrees(Sequence[Tree]):
         return digest.digest()
 
 
+class _CachedScores(NamedTuple):
+    """The raw scores after the first ``tree_count`` trees, whose hash is ``digest``."""
+
+    tree_count: int
+    digest: bytes
+    scores: Array
+
+
 @final
 class ScoreCache:
     """The raw scores of recently evaluated rows, to which the next evaluation adds only the new trees.
@@ -83,14 +93,14 @@ class ScoreCache:
     """
 
     def __init__(self) -> None:
-        self._entries = OrderedDict[bytes, tuple[int, bytes, Array]]()
+        self._entries = OrderedDict[bytes, _CachedScores]()
         self._lock = threading.Lock()
 
     def score(self, trees: PackedTrees, start: Array, codes: Array) -> Array:
         """Return the raw scores, shape (rows, outputs), from base scores and bin indices of shape (columns, rows)."""
         key = sha256(repr((start.tolist(), codes.shape, codes.dtype.str)).encode() + codes.tobytes()).digest()
         with self._lock:
-            count, digest, scores = self._entries.pop(key, (0, b"", start))
+            count, digest, scores = self._entries.pop(key, _CachedScores(0, b"", start))
 
         if count > len(trees) or digest != trees.digest(count):
             count = 0
@@ -100,9 +110,10 @@ class ScoreCache:
             scores[:, index % len(start)] += tree.value[tree.leaves(codes)]
 
         with self._lock:
-            self._entries[key] = len(trees), trees.digest(len(trees)), scores.copy()
-            held = sum(entry[2].nbytes for entry in self._entries.values())
-            while len(self._entries) > _CACHE_ENTRIES or (held > _CACHE_BYTES and len(self._entries) > 1):
-                held -= self._entries.popitem(last=False)[1][2].nbytes
+            self._entries[key] = _CachedScores(len(trees), trees.digest(len(trees)), scores.copy())
+            cached_bytes = sum(entry.scores.nbytes for entry in self._entries.values())
+            while len(self._entries) > _CACHE_ENTRIES or (cached_bytes > _CACHE_BYTES and len(self._entries) > 1):
+                _, oldest = self._entries.popitem(last=False)
+                cached_bytes -= oldest.scores.nbytes
 
         return scores

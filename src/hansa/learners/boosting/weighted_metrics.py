@@ -68,7 +68,8 @@ def measure_weighted(
     for name, metric in metrics.items():
         if metric in _FROM_MOMENTS:
             sums = _sum_moments(y, score, weights)
-            results |= {name: metric.value(sums), **{f"{name}:{n}": float(part) for n, part in enumerate(sums)}}
+            results[name] = metric.value(sums)
+            results |= {f"{name}:{index}": float(part) for index, part in enumerate(sums)}
         else:
             results[name] = float(_VALUES[metric](y, score, weights))
 
