@@ -54,7 +54,7 @@ def measure_plaintext(size: Size) -> Figures:
         raise Unavailable("scikit-learn is not installed") from error
 
     x, y = make_table(size.of(ROWS, 200))
-    ours = hs.learners.GradientBoosting(rounds=20, leaves=31, depth=30, bins=256)
+    ours = hs.learners.GradientBoosting(rounds=20, max_leaves=31, max_depth=30, max_bins=256)
     theirs = HistGradientBoostingClassifier(max_iter=20, early_stopping=False)
     seconds = time_interleaved({"ours": lambda: ours.train(x, y), "theirs": lambda: theirs.fit(x, y)}, size.of(5, 1))
 
@@ -172,7 +172,7 @@ class TrainingTime:
 def time_secureboost(
     guest: Array, host: Array, y: Array, trees: GradientBoosting, size: Size, **settings: Any
 ) -> TrainingTime:
-    """Train at least three trees with a fresh key; ``settings`` are ``scheme``, or the plan's ``published_only``.
+    """Train at least three trees with a fresh key; ``settings`` are ``scheme``, or the plan's ``published_constructions_only``.
 
     The first and the last tree do not count towards the time per tree: the guest precomputes each tree's encryptions of
     0 during the previous one.
@@ -181,7 +181,7 @@ def time_secureboost(
     parties = {"guest": hs.data.arrays(guest, y.astype(np.int64), ids=ids), "host": hs.data.arrays(host, None, ids=ids)}
     aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties, progress=False).raise_if_failed()
     level: Level = "toy" if size.quick else "112-bit"
-    boosting = hs.vertical.SecureBoost(trees=trees, test=0.0, scheme=settings.pop("scheme", None), level=level)
+    boosting = hs.vertical.SecureBoost(trees=trees, test=0.0, scheme=settings.pop("scheme", None), security_level=level)
     okamoto_uchiyama_secret_key.cache_clear()
     plan = hs.Plan(boosting, inputs={"alignment": "run:aligned"}, **settings)
     timer = BlockTimer(1, 1, clock=perf_counter)
@@ -204,7 +204,7 @@ def _measure_tree(x: Array, y: Array, size: Size) -> Figure:
     parties = {"guest": hs.data.arrays(x[:, :half], y, ids=ids), "host": hs.data.arrays(x[:, half:], None, ids=ids)}
     aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties).raise_if_failed()
 
-    joined = hs.learners.GradientBoosting(rounds=1, depth=5, bins=BINS)
+    joined = hs.learners.GradientBoosting(rounds=1, max_depth=5, max_bins=BINS)
     seconds = list[float]()
 
     def time_plaintext_tree() -> None:

@@ -63,12 +63,12 @@ def _measure_network(model: Callable[[], nn.Module], size: Size, name: str) -> F
     images = rng.standard_normal((4 * batch, 1, 28, 28), dtype=np.float32)
     data = Examples(images, rng.integers(0, 10, 4 * batch))
     plain = Torch(model=model, optimizer=SGD(0.1), batch_size=batch, steps=steps, engine="sequential")
-    private = replace(plain, engine="auto", private=DPSGDConfig(1.0))
+    private = replace(plain, engine="auto", dp_sgd=DPSGDConfig(1.0))
     start = plain.init(Key.root(0), data)
     key = Key.of_secret(bytes(32))
 
     one_batch = Examples(images[:batch], data.y[:batch])
-    unbounded = replace(private, steps=1, private=DPSGDConfig(1e-9, bound=1e4))
+    unbounded = replace(private, steps=1, dp_sgd=DPSGDConfig(1e-9, max_grad_norm=1e4))
     plain_delta, private_delta = (
         learner.fit(start, one_batch, LocalWork(), key).delta.array for learner in (replace(plain, steps=1), unbounded)
     )

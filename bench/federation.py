@@ -65,11 +65,11 @@ _ALLOW_ALL: Final = Policy(
     learners=("*",),
     submitters=("*",),
     data=("*",),
-    servers=("*",),
+    aggregators=("*",),
     min_parties=1,
     approval="automatic",
     min_key_level="toy",
-    code=("bench.image_program:*",),
+    allowed_imports=("bench.image_program:*",),
 )
 
 
@@ -328,11 +328,11 @@ def hub_settings(port: int, store: str = "", other: int = 0) -> HubSettings:
     limits = HubLimits(connections_per_minute=1_000_000, enrolments_per_minute=1_000_000)
     return HubSettings(
         listen=Address("127.0.0.1", port),
-        others=(Address("127.0.0.1", other),) if other else (),
+        extra_addresses=(Address("127.0.0.1", other),) if other else (),
         store=Store(*store.split()),
         limits=limits,
         # The hub runs the servers of plans whose learner is this package's own.
-        policy=HubPolicy(code=("bench.noop_learner:*", "bench.image_program:*")),
+        policy=HubPolicy(allowed_imports=("bench.noop_learner:*", "bench.image_program:*")),
     )
 
 

@@ -73,8 +73,8 @@ def _decentralized(shape: Shape) -> Job:
 
 
 def _boosting(shape: Shape) -> Job:
-    protocol = hs.Boosting(rounds=shape.rounds, shown=True)
-    return hs.Plan(protocol, hs.learners.BoostedTrees(depth=4)), _partition(shape), {}
+    protocol = hs.Boosting(rounds=shape.rounds, reveal_histograms=True)
+    return hs.Plan(protocol, hs.learners.BoostedTrees(max_depth=4)), _partition(shape), {}
 
 
 def _statistics(shape: Shape) -> Job:
@@ -90,13 +90,15 @@ def _split_columns(shape: Shape) -> dict[str, Any]:
 
 
 def _psi(shape: Shape) -> Job:
-    return hs.Plan(hs.vertical.PSI(method="oblivious_transfer")), _split_columns(shape), {}
+    return hs.Plan(hs.vertical.PSI(method="kkrt")), _split_columns(shape), {}
 
 
 def _secureboost(shape: Shape) -> Job:
     plan, parties, _ = _psi(shape)
     aligned = hs.simulate(plan, parties, progress=False).raise_if_failed()
-    protocol = hs.vertical.SecureBoost(trees=hs.learners.GradientBoosting(rounds=shape.rounds, depth=3, bins=16))
+    protocol = hs.vertical.SecureBoost(
+        trees=hs.learners.GradientBoosting(rounds=shape.rounds, max_depth=3, max_bins=16)
+    )
     return hs.Plan(protocol, inputs={"alignment": "run:aligned"}), parties, {"alignment": aligned}
 
 

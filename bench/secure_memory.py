@@ -29,7 +29,7 @@ name = "bench"
 seed = 1
 protocol = {{ name = "fedavg", rounds = 1, cohort = {nodes}, evaluation = {{ every = 0, parties = 0 }} }}
 learner = {{ name = "resting", parameters = {parameters} }}
-aggregation = [{{ name = "clip", bound = 0.01 }}, {{ name = "secure_sum" }}]
+aggregation = [{{ name = "clip", clip_norm = 0.01 }}, {{ name = "secure_sum" }}]
 """
 
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from hansa.config import catalog, registry, schema
+from hansa.config import catalog, registry, schema, spellings
 from hansa.config.settings import REQUIRED, settings
 from hansa.deployment.placement import Deployment
 from hansa.plan import DataSpec
@@ -34,7 +34,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | Key | Content | In the digest |
 |---|---|---|
 | `seed` | The seed of all public randomness | yes |
-| `published_only` | Selects [published constructions](constructions.md), and rejects the plan if it needs another | yes |
+| `published_constructions_only` | Selects [published constructions](constructions.md), and rejects the plan if it needs another | yes |
 | `[protocol]` | One of the [protocols](protocols/index.md) | yes |
 | `[learner]` | One of the [learners](components/learners.md), if the protocol trains a model | yes |
 | `[[aggregation]]` | The [stages](components/stages.md) of the pipeline, in order; by default the weighted mean | yes |
@@ -47,6 +47,14 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `[[attack]]` | [Byzantine parties](components/attacks.md), in a simulation only | no |
 | `[deployment]` | [Who takes part over a network](#deployment) | no |
 | `[search]` | A [hyperparameter search](#search) | no |
+"""
+
+
+FORMER_SPELLINGS = """\
+# Former spellings
+
+Earlier releases spelled these names and settings differently. Both spellings are valid; [Compatibility](compatibility.md#former-spellings) says where
+each one appears.
 """
 
 
@@ -67,7 +75,7 @@ def render_default(default: Any) -> str:
         return "required"
     if default is None:
         return "unset"
-    return "`" + re.sub(r'"(\w+)": ', r"\1 = ", json.dumps(schema.write(default))) + "`"
+    return "`" + re.sub(r'"(\w+)": ', r"\1 = ", json.dumps(schema.write(default, spelling="standard"))) + "`"
 
 
 def render_plan_file() -> str:
@@ -104,11 +112,42 @@ def render_group(group: str) -> str:
     return "\n".join(lines)
 
 
+def render_former_spellings() -> str:
+    """Return the page that lists every former spelling with its standard one."""
+    lines = [FORMER_SPELLINGS, "## Names", "", "| Group | Former | Standard |", "|---|---|---|"]
+    for group, names in spellings.NAMES.items():
+        lines += [f"| {group} | `{former}` | `{standard}` |" for standard, former in names.items()]
+
+    lines += ["", "## Settings", "", "| Table | Python class | Former | Standard |", "|---|---|---|---|"]
+    for class_name, renames in spellings.COMPONENTS.items():
+        tables = ", ".join(_name_table(table) for table in renames.tables)
+        if not tables:  # no file has such a table
+            continue
+
+        pairs = list(renames.settings.items())
+        for setting, values in renames.values.items():
+            pairs += [(f'{setting} = "{standard}"', f'{setting} = "{former}"') for standard, former in values.items()]
+        lines += [f"| {tables} | `{class_name}` | `{former}` | `{standard}` |" for standard, former in pairs]
+
+    return "\n".join(lines) + "\n"
+
+
+def _name_table(table: str) -> str:
+    group, _, name = table.partition(".")
+    if group in registry.GROUPS:
+        return f"`{registry.standard_name(group, name)}`"
+    return table if " " in table else f"`{table}`"
+
+
 def on_config(config: Any) -> Any:
     """Add the pages to the reference section."""
     components = [{title: f"components/{group}.md"} for group, (title, _) in GROUPS.items()]
     reference = next(section["Reference"] for section in config["nav"] if "Reference" in section)
-    reference[:0] = [{"Plan file": "plan-file.md"}, {"Components": components}]
+    reference[:0] = [
+        {"Plan file": "plan-file.md"},
+        {"Components": components},
+        {"Former spellings": "former-spellings.md"},
+    ]
     return config
 
 
@@ -117,6 +156,7 @@ def on_files(files: Any, config: Any) -> Any:
     from mkdocs.structure.files import File
 
     files.append(File.generated(config, "plan-file.md", content=render_plan_file()))
+    files.append(File.generated(config, "former-spellings.md", content=render_former_spellings()))
     for group in GROUPS:
         files.append(File.generated(config, f"components/{group}.md", content=render_group(group)))
     return files

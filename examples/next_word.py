@@ -102,7 +102,7 @@ def main(file: str | None = None, seed: str = "1") -> None:
     data = hs.data.from_parties(
         {role: make_windows(hashes, vocabulary) for role, hashes in roles.items()}, test=0.2, split_by="time"
     )
-    evaluation = hs.Evaluation(every=0, parties=20, compare=Comparison(("tuned", "local"), local_epochs=3))
+    evaluation = hs.Evaluation(every=0, parties=20, compare=Comparison(("finetuned", "local"), local_epochs=3))
     plan = hs.Plan(
         protocol=hs.FedAvg(rounds=60, cohort=min(10, len(roles)), evaluation=evaluation),
         learner=hs.learners.Torch(model=Net, optimizer=hs.SGD(0.5), batch_size=16, epochs=1),

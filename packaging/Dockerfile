@@ -24,7 +24,7 @@ USER 10001:10001
 WORKDIR /var/lib/hansa
 VOLUME /var/lib/hansa
 STOPSIGNAL SIGTERM
-# Asks the address that hub.toml or node.toml gives as `health`.
+# Asks the address that hub.toml or node.toml gives as `metrics_listen`.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
   CMD ["python", "-c", "import os, urllib.request; urllib.request.urlopen('http://' + os.environ['HANSA_HEALTH'] + '/healthz', timeout=4)"]
 ENTRYPOINT ["hansa"]

@@ -147,7 +147,7 @@ def measure_openmined(size: Size) -> Figures:
     count = size.of(10_000, 40)
     kkrt_count = size.of(100_000, 400)
 
-    def measure_rate(method: Literal["ecdh", "oblivious_transfer"], ids: int) -> float:
+    def measure_rate(method: Literal["ecdh", "kkrt"], ids: int) -> float:
         start = perf_counter()
         psi.run_psi(PSI(method=method), ids)
         return ids / (perf_counter() - start)
@@ -159,7 +159,7 @@ def measure_openmined(size: Size) -> Figures:
         theirs.append(run(OPENMINED, python, [str(count)]))
         ecdh.append(measure_rate("ecdh", count))
 
-    rates = {"": median(ecdh), "/transfer": measure_rate("oblivious_transfer", kkrt_count)}
+    rates = {"": median(ecdh), "/transfer": measure_rate("kkrt", kkrt_count)}
     reference = f"openmined-psi {theirs[0]['version']}, {_describe_cores()}"
     peer_rate = median(result["rate"] for result in theirs)
     return [Figure(f"peers/openmined{end}", rate, "ids/s", reference, peer_rate) for end, rate in rates.items()]
@@ -174,7 +174,7 @@ def measure_xgboost(size: Size) -> Iterator[Figure]:
     """
     python = ensure_environment(XGBOOST)
     table = vertical.read_features("default_credit", size.of(30_000, 300))
-    few = GradientBoosting(size.of(4, 3), 0.3, 3, bins=32)
+    few = GradientBoosting(size.of(4, 3), 0.3, 3, max_bins=32)
     many = replace(few, rounds=size.of(10, 3))
     three = replace(few, rounds=3)
     guest, y = boosting.make_table(size.of(10_000, 300))
@@ -185,7 +185,7 @@ def measure_xgboost(size: Size) -> Iterator[Figure]:
         "": (table, few, {"scheme": "okamoto-uchiyama"}),
         "/sampled": (table, replace(few, top_rate=0.1, other_rate=0.1), {"scheme": "okamoto-uchiyama"}),
         "/wide": (wide, three, {}),
-        "/published": ([part[:1000] for part in table], three, {"published_only": True}),
+        "/published": ([part[:1000] for part in table], three, {"published_constructions_only": True}),
         "/transfer": (table, many, {"scheme": "oblivious_transfer"}),
         "/transfer/sampled": (table, replace(many, top_rate=0.1, other_rate=0.1), {"scheme": "oblivious_transfer"}),
     }

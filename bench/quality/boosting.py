@@ -26,8 +26,11 @@ from hansa.learners import BoostedTrees
 from hansa.learners.metrics import roc_auc
 
 BANKS: Final = ("guest", "host_1", "host_2")
-BOOSTED: Final = (50, BoostedTrees(depth=4, learning_rate=0.2))
-FOREST: Final = (1, BoostedTrees(depth=8, learning_rate=1.0, forest=50, rows=0.6, columns=0.4))
+BOOSTED: Final = (50, BoostedTrees(max_depth=4, learning_rate=0.2))
+FOREST: Final = (
+    1,
+    BoostedTrees(max_depth=8, learning_rate=1.0, num_parallel_tree=50, subsample=0.6, colsample_bynode=0.4),
+)
 """The rounds and the trees of each model."""
 
 
@@ -58,7 +61,9 @@ def train_and_predict(banks: FederatedData, rounds: int, trees: Any, test: Array
     no_evaluation = hs.Evaluation(every=0, parties=0)
 
     # Secure aggregation gives the same trees, bit for bit, and takes longer.
-    run = hs.simulate(hs.Plan(hs.Boosting(rounds=rounds, shown=True, evaluation=no_evaluation, **how), trees), banks)
+    run = hs.simulate(
+        hs.Plan(hs.Boosting(rounds=rounds, reveal_histograms=True, evaluation=no_evaluation, **how), trees), banks
+    )
     params = run.raise_if_failed().params
     assert params is not None
     predictions: Array = trees.predict(params, test)

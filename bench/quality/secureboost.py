@@ -21,7 +21,7 @@ from hansa.learners.metrics import roc_auc
 from hansa.vertical import GuestTrees, SecureBoost
 from hansa.vertical.secureboost.messages import HostSplits, Leaves
 
-TREES: Final = GradientBoosting(rounds=30, depth=3, learning_rate=0.3, bins=32)
+TREES: Final = GradientBoosting(rounds=30, max_depth=3, learning_rate=0.3, max_bins=32)
 KNOWN: Final = 300
 DEFENCES: Final[Mapping[str, float | None]] = {"": None, "/label_epsilon-3": 3.0, "/label_epsilon-1": 1.0}
 
@@ -47,10 +47,10 @@ def measure(size: Size) -> Figures:
 
 def train_and_attack(data: Mapping[str, Any], rounds: int, epsilon: float | None) -> tuple[float, float, float, float]:
     """Train, and return the AUC of the model, of the guest alone, of the host's attack, and of the attack's baseline."""
-    learner = hs.learners.GradientBoosting(rounds, TREES.learning_rate, TREES.depth, bins=TREES.bins)
+    learner = hs.learners.GradientBoosting(rounds, TREES.learning_rate, TREES.depth, max_bins=TREES.bins)
 
     # A toy key suffices: the key length does not affect the trees.
-    plan = hs.Plan(SecureBoost(trees=learner, label_epsilon=epsilon, level="toy"))
+    plan = hs.Plan(SecureBoost(trees=learner, label_epsilon=epsilon, security_level="toy"))
     run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
     part = run.results["guest"]
     assert isinstance(part, GuestTrees)
@@ -62,7 +62,7 @@ def train_and_attack(data: Mapping[str, Any], rounds: int, epsilon: float | None
     host_x = data["host"].x[run.results["host"].alignment.rows.array][:train]
     known = np.arange(KNOWN)
     others = np.arange(KNOWN, train)
-    host_model = GradientBoosting(rounds=20, depth=2, min_samples_leaf=10).train(host_x[known], y[known])
+    host_model = GradientBoosting(rounds=20, max_depth=2, min_samples_leaf=10).train(host_x[known], y[known])
 
     return (
         roc_auc(y[train:], part.scores.array[train:, 0]),  # with label_epsilon, the run scores randomized labels

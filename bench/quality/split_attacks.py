@@ -35,16 +35,20 @@ EPOCHS = 20
 SEEDS = (0, 1, 2)
 STRIPS: Final = {"guest": slice(0, 3), "first": slice(3, 5), "second": slice(5, 8)}
 """Each party's image columns."""
-UNDEFENDED: Final[Mapping[str, Any]] = {"hide_labels": "none"}
+UNDEFENDED: Final[Mapping[str, Any]] = {"label_defense": "none"}
 DEFENCES: Final[Mapping[str, Mapping[str, Any]]] = {
-    'none: `hide_labels = "none"`': UNDEFENDED,
-    '`hide_labels = "max_norm"`, the default': {},
-    '`hide_labels = "marvell"`, `label_auc = 0.7`': {"hide_labels": "marvell", "label_auc": 0.7},
+    'none: `label_defense = "none"`': UNDEFENDED,
+    '`label_defense = "max_norm"`, the default': {},
+    '`label_defense = "marvell"`, `label_auc = 0.7`': {"label_defense": "marvell", "label_auc": 0.7},
     "`label_epsilon = 3`": {**UNDEFENDED, "label_epsilon": 3.0},
     "`label_epsilon = 1`": {**UNDEFENDED, "label_epsilon": 1.0},
-    "`label_penalty = 1`, with the default": {"label_penalty": 1.0},
-    "`bound = 1`, `noise_multiplier = 0.5`": {**UNDEFENDED, "bound": 1.0, "noise_multiplier": 0.5},
-    "`column_penalty = 5`": {**UNDEFENDED, "column_penalty": 5.0},
+    "`label_dcor_weight = 1`, with the default": {"label_dcor_weight": 1.0},
+    "`embedding_clip_norm = 1`, `noise_multiplier = 0.5`": {
+        **UNDEFENDED,
+        "embedding_clip_norm": 1.0,
+        "noise_multiplier": 0.5,
+    },
+    "`feature_dcor_weight = 5`": {**UNDEFENDED, "feature_dcor_weight": 5.0},
     "`secure_sum = true`": {**UNDEFENDED, "secure_sum": True},
 }
 

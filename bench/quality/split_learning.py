@@ -41,11 +41,11 @@ BATCH = 256
 KNOWN = 100
 DEFENCES: Final[Mapping[str, Mapping[str, Any]]] = {
     "max_norm": {},
-    "marvell-0.7": {"hide_labels": "marvell", "label_auc": 0.7},
-    "none": {"hide_labels": "none"},
-    "label_epsilon-1": {"hide_labels": "none", "label_epsilon": 1.0},
-    "label_epsilon-3": {"hide_labels": "none", "label_epsilon": 3.0},
-    "noise-0.5": {"bound": 1.0, "noise_multiplier": 0.5},
+    "marvell-0.7": {"label_defense": "marvell", "label_auc": 0.7},
+    "none": {"label_defense": "none"},
+    "label_epsilon-1": {"label_defense": "none", "label_epsilon": 1.0},
+    "label_epsilon-3": {"label_defense": "none", "label_epsilon": 3.0},
+    "noise-0.5": {"embedding_clip_norm": 1.0, "noise_multiplier": 0.5},
 }
 
 

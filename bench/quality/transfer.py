@@ -147,7 +147,7 @@ def measure_transfer_learning(size: Size) -> Iterator[Figure]:
         epochs=size.of(40, 1),
         test=0.0,
         scheme="okamoto-uchiyama",
-        level="toy",
+        security_level="toy",
     )
     bank, company, labels = read_features("default_credit")
     for known, common, share in CUSTOMERS:
@@ -218,7 +218,7 @@ def train_plaintext(protocol: TransferLearning, x: Array, y: Array, z: Array, co
     targets = blend_targets(protocol, guest.columns(x), signs, both)
     for step in range(1, protocol.epochs + 1):
         terms = (
-            compute_guest_terms(guest, x, signs, both, targets, protocol.alignment),
+            compute_guest_terms(guest, x, signs, both, targets, protocol.alignment_loss_weight),
             compute_host_terms(host, z[:common]),
         )
         by_guest, by_host = (

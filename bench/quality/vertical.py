@@ -97,7 +97,7 @@ def fit_logistic(x: Array, y: Array) -> Any:
 
 def train_regression(guest: Array, host: Array, y: Array, **settings: Any) -> Mapping[str, RegressionPart]:
     """Train a regression on all rows with a toy key, which does not affect the weights, and return both parts."""
-    protocol = VerticalRegression(test=0.0, scheme="okamoto-uchiyama", level="toy", **settings)
+    protocol = VerticalRegression(test=0.0, scheme="okamoto-uchiyama", security_level="toy", **settings)
     run = hs.simulate(hs.Plan(protocol), tables(guest, host, y), progress=False).raise_if_failed()
     parts = {name: part for name, part in run.results.items() if isinstance(part, RegressionPart)}
     assert len(parts) == 2
@@ -156,7 +156,7 @@ def _measure_vehicle(size: Size) -> Figure:
 
 def train_secureboost(guest: Array, host: Array, y: Array, trees: GradientBoosting) -> Array:
     """Return SecureBoost's predictions for its training rows."""
-    plan = hs.Plan(SecureBoost(trees=trees, test=0.0, level="toy"))
+    plan = hs.Plan(SecureBoost(trees=trees, test=0.0, security_level="toy"))
     part = hs.simulate(plan, tables(guest, host, y), progress=False).raise_if_failed().results["guest"]
     assert isinstance(part, GuestTrees)
     predictions = np.empty(len(y))
@@ -167,7 +167,7 @@ def train_secureboost(guest: Array, host: Array, y: Array, trees: GradientBoosti
 
 def _measure_credit_trees(size: Size, max_rows: int | None) -> Figure:
     guest, host, y = read_features("default_credit", max_rows)
-    trees = GradientBoosting(size.of(30, 2), 0.3, 3, bins=32)
+    trees = GradientBoosting(size.of(30, 2), 0.3, 3, max_bins=32)
     federated = train_secureboost(guest, host, y.astype(np.int64), trees)
     joined = _joined_trees(guest, host, y, trees)
     return Figure("quality/vertical/trees", roc_auc(y, federated), "AUC", "scikit-learn, joined", roc_auc(y, joined))
@@ -175,7 +175,7 @@ def _measure_credit_trees(size: Size, max_rows: int | None) -> Figure:
 
 def _measure_student(size: Size) -> Figure:
     guest, host, y = read_features("student")
-    trees = GradientBoosting(size.of(50, 2), 0.3, 3, bins=32, loss="squared_error", min_samples_leaf=1)
+    trees = GradientBoosting(size.of(50, 2), 0.3, 3, max_bins=32, loss="squared_error", min_samples_leaf=1)
     federated, joined = (
         float(np.sqrt(np.square(predicted - y).mean()))
         for predicted in (train_secureboost(guest, host, y, trees), _joined_trees(guest, host, y, trees))

@@ -23,7 +23,7 @@ invitation: ""
 data: ""
 
 # The rest of hub.toml or node.toml, tables included. For a node, start from the template in docs/settings.md, whose
-# [policy] sets published_only = true and trust_hub = false.
+# [policy] sets published_constructions_only = true and trust_hub = false.
 settings: ""
 
 storage: 20Gi # for keys, state, results and messages in flight

@@ -460,17 +460,20 @@ def _aliases(group: str) -> dict[str, str]:
 
 
 def name_of(group: str, kind: type) -> str | None:
-    """Return the canonical name of ``kind`` in ``group``, or None; it imports an entry only if its name is that of the class."""
+    """Return the canonical name of ``kind`` in ``group``, or None if it is no entry of the group."""
     import_path = f"{kind.__module__}:{kind.__qualname__}"
     entries = names(group)
     for name, entry_path in entries.items():
         if entry_path == import_path:
             return canonical_name(group, name)
 
-    for name in entries:
+    # An entry may point to a package that re-exports the class. Importing is slow and runs code, so only the entries
+    # whose names suggest this class are imported.
+    for name, entry_path in entries.items():
         canonical = canonical_name(group, name)
-        name_matches = kind.__name__.lower() in (name.replace("_", ""), canonical.replace("_", ""))
-        if name_matches and may_find(group, name) and find(group, name) is kind:
+        is_named_alike = kind.__name__.lower() in (name.replace("_", ""), canonical.replace("_", ""))
+        is_built_in_class = entry_path.endswith(f":{kind.__name__}") and is_built_in(group, name)
+        if (is_named_alike or is_built_in_class) and may_find(group, name) and find(group, name) is kind:
             return canonical
 
     return None

@@ -98,37 +98,48 @@ def read_entry(group: str, data: Any, place: str, note: Note) -> Any:
     return _read_named(data, place, note, lambda name: registry.find(group, name))
 
 
-def write(value: Any, defaults: bool = False) -> Any:
-    """Convert a value to plain data in the canonical spelling; the inverse of :func:`read`.
+def write(value: Any, defaults: bool = False, *, spelling: spellings.Spelling = "canonical") -> Any:
+    """Convert a value to plain data; the inverse of :func:`read`.
 
     Args:
         value: a plan component or setting.
         defaults: whether to include fields at their default. The result may then contain None, which TOML cannot express.
+        spelling: the spelling of names and settings.
     """
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        table: dict[str, Any] = {}
-        name = type_name(type(value))
-        if name is not None:
-            table["name"] = name
-
-        renames = spellings.renames_of(type(value))
-        for field in list_setting_fields(value):
-            item = renames.former_value(field.name, getattr(value, field.name))
-            if defaults or not _is_default(field, item, renames):
-                table[field.name] = write(item, defaults)
-
-        return table
-
+        return _write_dataclass(value, defaults, spelling)
     if isinstance(value, Mapping):
-        return {str(key): write(item, defaults) for key, item in value.items()}
+        return {str(key): write(item, defaults, spelling=spelling) for key, item in value.items()}
     if isinstance(value, tuple | list):
-        return [write(item, defaults) for item in value]
+        return [write(item, defaults, spelling=spelling) for item in value]
     if value is None or isinstance(value, str | int | float | bool):
         return value
     if callable(value) and getattr(value, "__qualname__", None):
         return f"{value.__module__}:{value.__qualname__}"
 
     return f"{type(value).__module__}:{type(value).__qualname__}"
+
+
+def _write_dataclass(value: Any, defaults: bool, spelling: spellings.Spelling) -> dict[str, Any]:
+    kind = type(value)
+    table: dict[str, Any] = {}
+    name = type_name(kind)
+    if name is not None:
+        table["name"] = display_name(kind) if spelling == "standard" else name
+
+    renames = spellings.renames_of(kind)
+    for field in list_setting_fields(value):
+        key = field.name
+        item = renames.former_value(key, getattr(value, key))
+        if not defaults and _is_default(field, item, renames):
+            continue
+
+        if spelling == "standard":
+            key = renames.standard(key)
+            item = renames.standard_value(key, item)
+        table[key] = write(item, defaults, spelling=spelling)
+
+    return table
 
 
 def list_setting_fields(kind: Any) -> list[dataclasses.Field[Any]]:

@@ -1,4 +1,4 @@
-"""The signature of a constructor or function whose parameters were renamed.
+"""The signature of a constructor or function whose settings were renamed.
 
 A parameter has only one name, but a renamed setting has two, and two kinds of reader. A program that inspects
 ``parameters`` finds the former name in its place, as in earlier releases, and the standard name among the keyword-only
@@ -11,6 +11,7 @@ import inspect
 from typing import Any, Self, final
 
 from hansa.config.spellings import NONE, Renames
+from hansa.core.renames.signatures import as_released
 
 
 def with_both_spellings(signature: inspect.Signature, renames: Renames) -> inspect.Signature:
@@ -22,15 +23,16 @@ def with_both_spellings(signature: inspect.Signature, renames: Renames) -> inspe
     ('(clip_norm)', ['bound', 'clip_norm'])
     """
     parameters = []
-    for parameter in signature.parameters.values():
-        former = renames.former(parameter.name)
-        parameters.append(parameter.replace(name=former, default=renames.former_value(former, parameter.default)))
+    for given in signature.parameters.values():
+        standard_name = renames.standard(given.name)
+        former_name = renames.former(given.name)
+        standard = given.replace(name=standard_name, default=renames.standard_value(given.name, given.default))
+        parameters.append(as_released(standard, former_name, renames.former_value(given.name, given.default)))
 
-        standard = renames.standard(former)
-        if standard != former:
+        if standard_name != former_name:
             # If the setting is required, its former parameter says so.
-            default = ... if parameter.default is parameter.empty else parameter.default
-            parameters.append(parameter.replace(name=standard, kind=parameter.KEYWORD_ONLY, default=default))
+            default = ... if standard.default is standard.empty else standard.default
+            parameters.append(standard.replace(kind=standard.KEYWORD_ONLY, default=default))
 
     parameters.sort(key=lambda parameter: parameter.kind)
     result = _Signature(parameters, return_annotation=signature.return_annotation)
@@ -40,7 +42,7 @@ def with_both_spellings(signature: inspect.Signature, renames: Renames) -> inspe
 
 @final
 class _Signature(inspect.Signature):
-    """A signature with both spellings of its parameters, of which it prints the standard one."""
+    """A signature that has each renamed setting twice, and prints it once."""
 
     renames = NONE
 
@@ -53,17 +55,13 @@ class _Signature(inspect.Signature):
         return super().bind(*args, **{self.renames.former(name): value for name, value in kwargs.items()})
 
     def __str__(self) -> str:
-        return str(self._to_standard())
+        return str(self._without_duplicates())
 
     def format(self, **options: Any) -> str:
         """Return the text that ``help()`` prints from Python 3.13 on."""
-        standard: Any = self._to_standard()
-        return str(standard.format(**options))
+        signature: Any = self._without_duplicates()
+        return str(signature.format(**options))
 
-    def _to_standard(self) -> inspect.Signature:
-        parameters = []
-        for name, parameter in self.parameters.items():
-            if name not in self.renames.settings:
-                default = self.renames.standard_value(name, parameter.default)
-                parameters.append(parameter.replace(name=self.renames.standard(name), default=default))
+    def _without_duplicates(self) -> inspect.Signature:
+        parameters = [parameter for name, parameter in self.parameters.items() if name not in self.renames.settings]
         return inspect.Signature(parameters, return_annotation=self.return_annotation)

@@ -15,7 +15,6 @@ import msgspec
 from hansa._compat.statements import parse_claims
 from hansa.config import catalog, registry, schema
 from hansa.config.maturity import find_key_level
-from hansa.config.respell import to_standard
 from hansa.config.spellings import renames_of
 from hansa.core.learner import example_release, uses_dp_sgd
 from hansa.core.message import Message
@@ -438,7 +437,7 @@ def _format_settings(stage: Any) -> dict[str, Any]:
 
 def _format_value(value: Any) -> Any:
     if isinstance(value, Stage):
-        table = to_standard({"rule": schema.write(value)})["rule"]
+        table = schema.write(value, spelling="standard")
         del table["name"]
         return f"{schema.display_name(type(value))} ({_format_value(table)})"
 

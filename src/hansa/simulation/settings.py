@@ -76,7 +76,7 @@ class Simulation:
 
         kind, _, address = self.backend.partition(":")
         if self.backend not in ("", "ray") and (kind != "ray" or not address):
-            raise ConfigError(f"simulation: on must be 'ray' or 'ray:ADDRESS', not {self.backend!r}")
+            raise ConfigError(f"simulation: backend must be 'ray' or 'ray:ADDRESS', not {self.backend!r}")
         if not 0 <= self.gpus < float("inf"):
             raise ConfigError(f"simulation: gpus must be 0 or more, not {self.gpus}")
         if self.gpus and not self.backend:

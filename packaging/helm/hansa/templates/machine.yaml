@@ -17,8 +17,8 @@ metadata:
   labels: {{ $labels }}
 data:
   {{ .Values.role }}.toml: |
-    health = "0.0.0.0:9464"
-    log = "json"
+    metrics_listen = "0.0.0.0:9464"
+    log_format = "json"
     {{- if $hub }}
     listen = "0.0.0.0:7400"
     address = {{ .Values.address | quote }}

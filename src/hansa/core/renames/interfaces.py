@@ -6,6 +6,7 @@ learners' interfaces accept either name, and Hansa calls a renamed method throug
 
 from __future__ import annotations
 
+import sys
 from abc import ABCMeta
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, final
 from weakref import WeakKeyDictionary
@@ -93,7 +94,15 @@ class RenamedInterface(_ProtocolMeta):
         return super().__instancecheck__(learner) and _has_renamed_methods(learner, cls)
 
     def __subclasscheck__(cls, kind: type) -> bool:
-        return super().__subclasscheck__(kind) and _has_renamed_methods(kind, cls)
+        try:
+            has_other_members = super().__subclasscheck__(kind)
+        except TypeError:
+            # typing rejects issubclass() for an interface with attributes, unless abc asks in the course of
+            # isinstance(). It looks for abc in the frame that this method now occupies.
+            if sys._getframe(1).f_globals.get("__name__") not in ("abc", "functools"):
+                raise
+            has_other_members = cls in kind.__mro__
+        return has_other_members and _has_renamed_methods(kind, cls)
 
     def __dir__(cls) -> list[str]:
         return [*super().__dir__(), *_RENAMED_METHODS.get(cls, ())]

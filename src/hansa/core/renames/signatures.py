@@ -12,17 +12,24 @@ Function: TypeAlias = Callable[..., Any]
 
 @final
 class _RenamedParameter(inspect.Parameter):
-    """A parameter that has its former name for programs, and prints its standard name for people."""
+    """A parameter that has its former name and default for programs, and prints its standard ones for people."""
 
-    standard: str
+    standard: inspect.Parameter
 
     def replace(self, **changes: Any) -> _RenamedParameter:
         changed = super().replace(**changes)
-        changed.standard = changes.get("name", self.standard)
+        changed.standard = self.standard.replace(**changes)
         return changed
 
     def __str__(self) -> str:
-        return str(inspect.Parameter(self.standard, self.kind, default=self.default, annotation=self.annotation))
+        return str(self.standard)
+
+
+def as_released(standard: inspect.Parameter, name: str, default: Any) -> inspect.Parameter:
+    """Return a parameter that has the ``name`` and ``default`` of an earlier release, and prints as ``standard``."""
+    parameter = _RenamedParameter(name, standard.kind, default=default, annotation=standard.annotation)
+    parameter.standard = standard
+    return parameter
 
 
 def with_former_names(signature: inspect.Signature, former_names: Mapping[str, str]) -> inspect.Signature:
@@ -35,11 +42,7 @@ def with_former_names(signature: inspect.Signature, former_names: Mapping[str, s
     parameters = []
     for standard, parameter in signature.parameters.items():
         if standard in former_names:
-            former = former_names[standard]
-            parameter = _RenamedParameter(
-                former, parameter.kind, default=parameter.default, annotation=parameter.annotation
-            )
-            parameter.standard = standard
+            parameter = as_released(parameter, former_names[standard], parameter.default)
         parameters.append(parameter)
     return signature.replace(parameters=parameters)
 

@@ -1,0 +1,162 @@
+"""No former spelling appears in what people read: the manual, examples, templates, help, and Hansa's own output."""
+
+import ast
+import inspect
+import pydoc
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+import hansa as hs
+from hansa.cli.plan_summary import explanation
+from hansa.config import registry, respell, spellings
+from hansa.config.settings import settings
+from hansa.plan import parse
+from tests.config.spelling_cases import ALIAS, PLANS, spelled
+
+ROOT = Path(__file__).parents[2]
+EXEMPT = {"docs/compatibility.md", "docs/wire.md"}
+"""The pages that describe former spellings, and the fields of messages."""
+
+ONLY_IN_CONTEXT = {
+    "align": r"name = \"align\"|protocols = .*\"align\"|protocols/align\b|list align\b",
+    "buffered": r"(name|correlation) = \"buffered\"",
+    "turns": r"sampling ?= ?[\"']turns",
+    "low_rank": r"low_rank\(|(name|broadcast|codec) = \"low_rank\"",
+    "least_rows": r"([Tt]rees|Boosting).*\bleast_rows\b",
+    "held_out": r"`held_out`|held_out ?= ?0",
+    "multiplication": r"[\"']multiplication[\"']",
+    "oblivious_transfer": r"method ?= ?[\"']oblivious_transfer",
+    "refuse": r"missing ?= ?[\"']?refuse",
+    "classes": r"task ?= ?[\"']?classes",
+    "real": r"task ?= ?[\"']?real\b",
+}
+"""The former spellings that are also words or current names, each with a pattern of its former use."""
+
+
+def compile_former_words():
+    """Return a pattern of the former spellings that can be recognised without knowing their table."""
+    words = {former for names in spellings.NAMES.values() for former in names.values()}
+    words |= {"ProvenSum", "GaussianEach", "LaplaceEach", "LowRank", "OneBit", "CorrelatedGaussian"}
+    words |= {"PublishIds", "SharedRegression", "SplitNetwork", "ColumnSelection", "loss_and_slope"}
+    for renames in spellings.COMPONENTS.values():
+        words |= {former for former in renames.settings.values() if "_" in former}
+
+    patterns = [rf"\b{word}\b" for word in words - ONLY_IN_CONTEXT.keys()]
+    return re.compile("|".join([*patterns, *ONLY_IN_CONTEXT.values(), r"--on\b(?!-)"]))
+
+
+def list_documents():
+    files = [ROOT / "README.md", ROOT / "SECURITY.md", *(ROOT / "src").rglob("*.toml")]
+    files += (ROOT / "src/hansa/cli").rglob("*.py")
+    for folder in ("docs", "examples", "bench", "packaging"):
+        files += [
+            path for path in (ROOT / folder).rglob("*") if path.suffix in (".md", ".py", ".toml", ".yml", ".yaml")
+        ]
+
+    names = {path.relative_to(ROOT).as_posix(): path for path in files if "node_modules" not in path.parts}
+    return {name: path.read_text(encoding="utf-8") for name, path in names.items() if name not in EXEMPT}
+
+
+def list_snippets(name, text, languages):
+    """Return the file's text if it is in one of the languages, or else its code blocks in them."""
+    if name.rpartition(".")[2] in languages:
+        return [text]
+    return re.findall(rf"^```(?:{'|'.join(languages)})\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+
+
+def find_former_keys(table, renames):
+    """Yield the former keys in a table of ``node.toml`` or ``hub.toml``, and in the tables within it."""
+    for key, value in table.items():
+        if renames.standard(key) != key:
+            yield key
+        for nested in value if isinstance(value, list) else [value]:
+            if isinstance(nested, dict):
+                yield from find_former_keys(nested, spellings.renames_in(renames.former(key)))
+
+
+def find_former_keywords(code):
+    """Yield the former keywords in the calls of Hansa's classes and stage functions."""
+    by_name = dict(spellings.COMPONENTS)
+    for group in ("protocols", "stages", "attacks"):
+        for name in registry.names(group):
+            kind = registry.find(group, name)
+            by_name[kind.__name__] = spellings.renames_of(kind)
+            if group == "stages":
+                by_name[name] = spellings.renames_of(kind)
+
+    for node in ast.walk(ast.parse(code)):
+        if isinstance(node, ast.Call):
+            callee = ast.unparse(node.func).rpartition(".")[2]
+            formers = by_name.get(callee, spellings.NONE).settings.values()
+            yield from (f"{callee}({keyword.arg}=)" for keyword in node.keywords if keyword.arg in formers)
+
+
+def test_the_searches_find_former_spellings():
+    pattern = compile_former_words()
+    assert pattern.search('name = "align"') and pattern.search("`row_noise`") and not pattern.search("align = {}")
+    assert list(find_former_keywords("hs.clip(bound=1) | hs.mean(weights='uniform')")) == ["clip(bound=)"]
+    node = {"log": "json", "policy": {"rules": [{"code": []}], "approval": "manual"}}
+    assert list(find_former_keys(node, spellings.renames_in("node.toml"))) == ["log", "code"]
+
+
+def test_no_document_has_a_former_word():
+    pattern = compile_former_words()
+    assert not [f"{name}: {match[0]}" for name, text in list_documents().items() for match in pattern.finditer(text)]
+
+
+def test_no_toml_in_a_document_has_a_former_key():
+    top_level = spellings.renames_in("hub.toml") | spellings.renames_in("node.toml")
+    checked = 0
+    for name, text in list_documents().items():
+        for snippet in list_snippets(name, text, ("toml",)):
+            try:
+                tables = tomllib.loads(snippet)
+            except tomllib.TOMLDecodeError:  # a fragment
+                continue
+            assert respell.to_standard(tables) == tables, name
+            assert not list(find_former_keys(tables, top_level)), name
+            checked += 1
+    assert checked
+
+
+def test_no_python_in_a_document_has_a_former_keyword():
+    snippets = [code for name, text in list_documents().items() for code in list_snippets(name, text, ("py", "python"))]
+    program = []
+    for code in snippets:
+        try:
+            program.append(ast.unparse(ast.parse(code)))
+        except SyntaxError:  # a fragment
+            continue
+    assert program and not list(find_former_keywords("\n".join(program)))
+
+
+@pytest.mark.parametrize("case", PLANS)
+def test_a_plan_is_shown_in_the_standard_spelling(case):
+    plan = parse(spelled(PLANS[case], standard=False), {})[0]
+    shown = "\n".join([plan.to_toml(spelling="standard"), explanation(plan).text()])
+    if plan.data is None and not plan.codebook:  # these hold plain data, which is kept in the canonical spelling
+        shown += repr(plan)
+
+    assert not compile_former_words().findall(shown)
+    for _, former in ALIAS.findall(PLANS[case]):
+        if former not in ("align", "weights"):  # they are also current keys
+            assert not re.search(rf"\b{former} ?=|= ?\[?[\"']{former}[\"']", shown), former
+
+
+@pytest.mark.parametrize("group", sorted(set(registry.GROUPS) - {"metrics"}))
+def test_help_shows_the_standard_spelling(group):
+    pattern = compile_former_words()
+    for name in registry.names(group):
+        entry = registry.find(group, name)
+        assert not pattern.findall(inspect.getdoc(entry) or ""), name
+
+        formers = set(spellings.renames_of(entry).settings.values())
+        assert not formers & {setting.name for setting in settings(entry)}, name
+        for documented in (entry, getattr(hs, name)) if group == "stages" else (entry,):
+            signature = str(inspect.signature(documented))
+            assert not formers & set(re.findall(r"(\w+): ", signature)), name
+            assert not re.search(r"missing: \S+ = 'refuse'", signature), name
+            assert signature in pydoc.render_doc(documented, renderer=pydoc.plaintext) or not formers
