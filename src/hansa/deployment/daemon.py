@@ -133,7 +133,8 @@ def _hub_text(overrides: Mapping[str, object]) -> str:
     """Return the ``hub.toml`` template with these addresses substituted."""
     text = template_hub()
     for name, value in overrides.items():
-        line = _ADDRESS_LINES[name]
+        # The line break keeps `listen` from matching the end of another key, such as `metrics_listen`.
+        line = "\n" + _ADDRESS_LINES[name]
         assert line in text
         key, _, _ = line.partition(" = ")
         text = text.replace(line, f'{key} = "{value}"', 1)

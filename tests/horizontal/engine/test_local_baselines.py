@@ -82,7 +82,7 @@ def test_local_baseline_handles_missing_last_class() -> None:
 
 def test_invalid_comparison_is_rejected() -> None:
     network = hs.learners.MLP((4,))
-    with pytest.raises(HansaError, match="no complete global model, so 'common' cannot be evaluated"):
+    with pytest.raises(HansaError, match="no complete global model, so 'global' cannot be evaluated"):
         run(PersonalizationBaselines(), hs.FedPer, network).raise_if_failed()
     assert (
         "party_local_accuracy"
