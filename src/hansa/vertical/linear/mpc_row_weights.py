@@ -13,7 +13,7 @@ The dealer makes the z sum to U sum_k V_k. All arithmetic is modulo 2^64.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import final
+from typing import NamedTuple, final
 
 import numpy as np
 
@@ -28,16 +28,31 @@ from hansa.crypto.mpc.beaver import (
 )
 
 
-def _expand(seed: bytes, step: int, rows: int) -> Array:
-    """Return a party's truncation pair, its mask and its z, shape (5, rows)."""
-    return expand_seed(seed, f"row weights/{step}", 5, rows)
+class _Tape(NamedTuple):
+    """One party's randomness for one batch; each array has one entry per row.
+
+    Args:
+        pair: truncates the residuals.
+        mask: U at the guest, V_k at a host.
+        product: its share z of the product of the masks.
+    """
+
+    pair: TruncationPair
+    mask: Array
+    product: Array
+
+
+def _expand(seed: bytes, step: int, rows: int) -> _Tape:
+    *pair, mask, product = expand_seed(seed, f"row weights/{step}", 5, rows)
+    return _Tape(TruncationPair(*pair), mask, product)
 
 
 def deal_row_weights(seeds: Sequence[bytes], step: int, rows: int, bits: int) -> Array:
     """Return the dealer's correction to the guest's randomness for one batch, shape (rows, 3). Its seed comes first."""
     tapes = [_expand(seed, step, rows) for seed in seeds]
-    pair = truncation_correction([TruncationPair(*tape[:3]) for tape in tapes], bits)
-    product = tapes[0][3] * sum_shares(tape[3] for tape in tapes[1:]) - sum_shares(tape[4] for tape in tapes)
+    guest, *hosts = tapes
+    pair = truncation_correction([tape.pair for tape in tapes], bits)
+    product = guest.mask * sum_shares(host.mask for host in hosts) - sum_shares(tape.product for tape in tapes)
     return np.column_stack([pair.upper, pair.top, product])
 
 
@@ -56,30 +71,37 @@ class RowWeighting:
     def __init__(
         self, seed: bytes, step: int, share: Array, bits: int, weights: Array | None, correction: Array | None
     ) -> None:
-        tape = _expand(seed, step, len(share)).copy()
+        pair, mask, product = _expand(seed, step, len(share))
         if correction is not None:
-            tape[[1, 2, 4]] += correction.T
+            upper_term, top_term, product_term = correction.T
+            pair = pair._replace(upper=pair.upper + upper_term, top=pair.top + top_term)
+            product = product + product_term
 
-        self._pair = TruncationPair(*tape[:3])
-        self._mask = tape[3]
-        self._product = tape[4]
+        self._pair = pair
+        self._mask = mask
+        self._product = product
         self._share = share
         self._bits = bits
+        self._is_guest = weights is not None
         self._weights = None if weights is None else np.rint(weights * 2.0**bits).astype(np.uint64)
 
     def start(self) -> Array:
         """Return the first round's message: the masked share, for truncation."""
-        return start_truncation(self._share, self._pair, self._weights is not None)
+        return start_truncation(self._share, self._pair, self._is_guest)
 
     def mask(self, others: Iterable[Array]) -> Array:
         """Truncate the residuals, and return the second round's message: F at the guest, E_k at a host."""
-        self._share = finish_truncation([self.start(), *others], self._bits, self._pair, self._weights is not None)
-        masked: Array = (self._share if self._weights is None else self._weights) - self._mask
+        self._share = finish_truncation([self.start(), *others], self._bits, self._pair, self._is_guest)
+        factor = self._share if self._weights is None else self._weights
+        masked: Array = factor - self._mask
         return masked
 
     def finish(self, others: Sequence[Array]) -> Array:
         """Return this party's share of the weighted residuals. At a host, the guest's message comes first."""
-        product: Array = (
-            others[0] * self._mask if self._weights is None else self._weights * sum_shares([self._share, *others])
-        )
+        product: Array
+        if self._weights is None:
+            masked_weights = others[0]
+            product = masked_weights * self._mask
+        else:
+            product = self._weights * sum_shares([self._share, *others])
         return product + self._product

@@ -131,9 +131,11 @@ class EpochParams:
 
     def __post_init__(self) -> None:
         # All batches of an accumulated step share one factor, so its rounding only lowers the learning rate.
-        if self._max_factor < (2 if self.accumulates else _MIN_FACTOR):
-            rows = max(batch.stop - batch.start for batch in self.batches)
-            raise ConfigError(f"a batch of {rows} rows could overflow the 64-bit ring; lower batch_size")
+        min_factor = 2 if self.accumulates else _MIN_FACTOR
+        if self._max_factor < min_factor:
+            raise ConfigError(
+                f"a batch of {max(self._batch_sizes)} rows could overflow the 64-bit ring; lower batch_size"
+            )
 
     @property
     def batches(self) -> Iterator[slice]:
@@ -141,9 +143,14 @@ class EpochParams:
         return (slice(start, end) for start, end in pairwise((0, *self.ends)))
 
     @property
+    def _batch_sizes(self) -> list[int]:
+        return [batch.stop - batch.start for batch in self.batches]
+
+    @property
     def intercept(self) -> int:
         """The index of the intercept's weight."""
-        return next(iter(self.columns.values())) - 1
+        guest_columns = next(iter(self.columns.values()))
+        return guest_columns - 1
 
     def step(self, batch: int) -> int:
         """Return a batch's global step number, from 1."""
@@ -152,14 +159,14 @@ class EpochParams:
     @property
     def _max_factor(self) -> float:
         """The largest integer by which any batch's gradient sum can be multiplied without overflow."""
-        rows: int = max(batch.stop - batch.start for batch in self.batches)
+        rows = max(self._batch_sizes)
         if self.accumulates:
-            bound = max(rows * _MAX_GRADIENT, 4 * self.ends[-1])
-            return TRUNCATION_BOUND / (bound * 2.0 ** (2 * FEATURE_BITS + WEIGHT_BITS))
-
-        return TRUNCATION_BOUND / (
-            rows * max(_MAX_GRADIENT, self._outlier_bound) * 2.0 ** (FEATURE_BITS + self._residual_bits)
-        )
+            sum_bound = max(rows * _MAX_GRADIENT, 4 * self.ends[-1])
+            sum_bits = 2 * FEATURE_BITS + WEIGHT_BITS
+        else:
+            sum_bound = rows * max(_MAX_GRADIENT, self._outlier_bound)
+            sum_bits = FEATURE_BITS + self._residual_bits
+        return TRUNCATION_BOUND / (sum_bound * 2.0**sum_bits)
 
     @property
     def _residual_bits(self) -> int:
@@ -173,7 +180,7 @@ class EpochParams:
         A single row can carry all the variance of a feature and of the targets, which scales its batch's gradient by
         the ratio of table size to batch size. The learning rate, at most 2 / L, gives a second bound.
         """
-        size_ratio: float = self.ends[-1] / min(batch.stop - batch.start for batch in self.batches)
+        size_ratio = self.ends[-1] / min(self._batch_sizes)
         if self.family == "poisson":  # bound on a residual times bound on a feature's RMS in a batch
             return MAX_EXP_RESULT * math.sqrt(size_ratio)
         spread = size_ratio if self.family == "linear" else 1.0
@@ -188,7 +195,8 @@ class EpochParams:
     def _rate(self, batch: slice) -> float:
         """Return the factor from a batch's gradient sum to the step. Logistic residuals are stored multiplied by 4."""
         rows: int = self.ends[-1] if self.accumulates else batch.stop - batch.start
-        return self.rate / rows / (4 if self.family == "logistic" else 1)
+        residual_scale = 4 if self.family == "logistic" else 1
+        return self.rate / rows / residual_scale
 
     @property
     def _excess_bits(self) -> int:
@@ -224,7 +232,8 @@ class EpochParams:
         """Return each weight's soft threshold, rate * l1, in fixed point, int64."""
         exact = min(self.rate * self.l1 * 2.0**WEIGHT_BITS, MAX_THRESHOLD - 1)
         # Dithered rounding is unbiased over the steps, including those of each one-vs-rest model.
-        thresholds = np.full(sum(self.columns.values()), math.floor(exact + self.step(batch) * _GOLDEN % 1))
+        dither = self.step(batch) * _GOLDEN % 1
+        thresholds = np.full(sum(self.columns.values()), math.floor(exact + dither))
         thresholds[self.intercept] = 0
         return thresholds
 
@@ -234,64 +243,80 @@ class EpochParams:
         Raises:
             DataError: a count is too large to encode.
         """
-        scaled = {"linear": y, "logistic": 4.0 * y - 2.0, "poisson": y / (mean or y.mean() or 1.0)}[self.family]
-        if self.family == "poisson" and scaled.max() > MAX_EXP_RESULT:
-            raise DataError(
-                f"a target is {scaled.max():,.0f} times the mean, but MPC regression supports at most "
-                f"{MAX_EXP_RESULT:,.0f}; check the value, or use 'vertical_regression'"
-            )
+        if self.family == "linear":
+            scaled = y
+        elif self.family == "logistic":
+            scaled = 4.0 * y - 2.0
+        else:
+            scaled = y / (mean or y.mean() or 1.0)
+            if scaled.max() > MAX_EXP_RESULT:
+                raise DataError(
+                    f"a target is {scaled.max():,.0f} times the mean, but MPC regression supports at most "
+                    f"{MAX_EXP_RESULT:,.0f}; check the value, or use 'vertical_regression'"
+                )
 
         return np.rint(scaled * 2.0**self._residual_bits).astype(np.int64).view(np.uint64)
 
     def deal(self, seeds: Mapping[str, bytes]) -> dict[str, Corrections]:
         """Compute each party's correction terms from the seeds that the dealer gave out."""
         tapes = {name: _Tape(self, name, seeds[name]) for name in self.columns}
-        corrections = dict[str, Corrections]()
-        for name, owner_tape in tapes.items():
-            others = [tape for other, tape in tapes.items() if other != name]
-            scores = np.empty(self.ends[-1], np.uint64)
-            gradients = []
-            for index, rows in enumerate(self.batches):
-                weights = [tape.weights[name][index] for tape in others]
-                scores[rows] = product_correction(
-                    owner_tape.matrix[rows], weights, [tape.scores[name][rows] for tape in others]
-                )
-                residuals = [tape.residuals[rows] for tape in others]
-                shares = [tape.gradients[name][index] for tape in others]
-                gradients.append(product_correction(owner_tape.matrix[rows].T, residuals, shares))
-
-            corrections[name] = Corrections(scores, np.stack(gradients))
+        corrections = {name: self._deal_products(name, tapes) for name in tapes}
 
         leader = next(iter(tapes))
-        truncation = truncation_correction([tape.cut for tape in tapes.values()], self.bits)
-        leader_terms = {"upper": truncation.upper, "top": truncation.top}
+        leader_terms = self._deal_leader_terms(list(seeds.values()), tapes)
+        corrections[leader] = corrections[leader]._replace(**leader_terms)
+        return corrections
+
+    def _deal_products(self, owner: str, tapes: Mapping[str, _Tape]) -> Corrections:
+        """Return the terms that complete the triples for the products with ``owner``'s features."""
+        peers = [tape for name, tape in tapes.items() if name != owner]
+        scores = np.empty(self.ends[-1], np.uint64)
+        gradients = []
+        for index, rows in enumerate(self.batches):
+            feature_mask = tapes[owner].matrix[rows]
+
+            weight_masks = [peer.weights[owner][index] for peer in peers]
+            score_shares = [peer.scores[owner][rows] for peer in peers]
+            scores[rows] = product_correction(feature_mask, weight_masks, score_shares)
+
+            residual_masks = [peer.residuals[rows] for peer in peers]
+            gradient_shares = [peer.gradients[owner][index] for peer in peers]
+            gradients.append(product_correction(feature_mask.T, residual_masks, gradient_shares))
+
+        return Corrections(scores, np.stack(gradients))
+
+    def _deal_leader_terms(self, seeds: Sequence[bytes], tapes: Mapping[str, _Tape]) -> dict[str, Array]:
+        """Return the fields of :class:`Corrections` that only the leader receives."""
+        truncation = truncation_correction([tape.truncation for tape in tapes.values()], self.bits)
+        terms = {"upper": truncation.upper, "top": truncation.top}
+
         steps = [self.step(batch) for batch in range(len(self.ends))]
-        keys = list(seeds.values())
         if self.l1:
-            shrinkage = deal_soft_threshold(keys, steps, sum(self.columns.values()))
-            leader_terms |= zip(("flips", "products", "sums"), shrinkage, strict=True)
+            flips, products, sums = deal_soft_threshold(seeds, steps, sum(self.columns.values()))
+            terms.update(flips=flips, products=products, sums=sums)
 
         if self.family == "poisson":
-            parts = (
-                exponential_correction(
-                    keys, _exponential_label(step), rows.stop - rows.start, FEATURE_BITS + WEIGHT_BITS
-                )
-                for step, rows in zip(steps, self.batches, strict=True)
-            )
-            leader_terms |= zip(("powers", "inside"), map(np.concatenate, zip(*parts, strict=True)), strict=True)
+            by_batch = [
+                exponential_correction(seeds, _exponential_label(step), size, FEATURE_BITS + WEIGHT_BITS)
+                for step, size in zip(steps, self._batch_sizes, strict=True)
+            ]
+            powers, inside = zip(*by_batch, strict=True)
+            terms.update(powers=np.concatenate(powers), inside=np.concatenate(inside))
 
         if self.is_weighted:
-            sizes = zip(steps, np.diff((0, *self.ends)).tolist(), strict=True)
-            terms = [deal_row_weights(keys, step, size, self.row_weight_bits) for step, size in sizes]
-            leader_terms["row_weights"] = np.concatenate(terms)
+            row_weights = [
+                deal_row_weights(seeds, step, size, self.row_weight_bits)
+                for step, size in zip(steps, self._batch_sizes, strict=True)
+            ]
+            terms["row_weights"] = np.concatenate(row_weights)
 
-        return {**corrections, leader: corrections[leader]._replace(**leader_terms)}
+        return terms
 
     def numbers(self, name: str, seed: bytes, dealt: Corrections) -> EpochRandomness:
         """Expand a party's seed and correction terms into its correlated randomness."""
         tape = _Tape(self, name, seed)
         is_leader = name == next(iter(self.columns))
-        pair = tape.cut
+        pair = tape.truncation
         if is_leader:
             pair = pair._replace(upper=pair.upper + dealt.upper, top=pair.top + dealt.top)
 
@@ -370,27 +395,39 @@ class EpochRandomness:
 
 @final
 class _Tape:
-    """One party's random tape for one epoch, expanded from the dealer's seed."""
+    """One party's random tape for one epoch, expanded from the dealer's seed.
+
+    Its attributes are those of :class:`EpochRandomness`, before the dealer's correction terms are added.
+    """
 
     def __init__(self, descent: EpochParams, name: str, seed: bytes) -> None:
         rows = descent.ends[-1]
         batches = len(descent.ends)
         label = f"{descent.epoch}/"
-        others = {other: count for other, count in descent.columns.items() if other != name}
         self.matrix = expand_seed(seed, label + "matrix", rows, descent.columns[name])
         self.residuals = expand_seed(seed, label + "residuals", rows)
-        self.weights = {other: expand_seed(seed, f"{label}weights/{other}", batches, n) for other, n in others.items()}
-        self.scores = {other: expand_seed(seed, f"{label}scores/{other}", rows) for other in others}
-        self.gradients = {
-            other: expand_seed(seed, f"{label}gradients/{other}", batches, n) for other, n in others.items()
-        }
-        size = batches, sum(descent.columns.values())
-        self.cut = TruncationPair(*(expand_seed(seed, f"{label}cut/{part}", *size) for part in TruncationPair._fields))
+
+        self.weights: dict[str, Array] = {}
+        self.scores: dict[str, Array] = {}
+        self.gradients: dict[str, Array] = {}
+        for peer, features in descent.columns.items():
+            if peer != name:
+                self.weights[peer] = expand_seed(seed, f"{label}weights/{peer}", batches, features)
+                self.scores[peer] = expand_seed(seed, f"{label}scores/{peer}", rows)
+                self.gradients[peer] = expand_seed(seed, f"{label}gradients/{peer}", batches, features)
+
+        all_features = sum(descent.columns.values())
+        parts = [expand_seed(seed, f"{label}cut/{part}", batches, all_features) for part in TruncationPair._fields]
+        self.truncation = TruncationPair(*parts)
 
 
 @final
 class SharedSGD:
     """One party's side of one epoch of SGD on shares.
+
+    The caller carries the messages. After :meth:`mask_features` and :meth:`receive`, it calls for each batch
+    :meth:`mask_weights`, :meth:`score`, :meth:`mask_residuals`, :meth:`mask_step` and :meth:`apply_step`. Poisson
+    regression adds :meth:`mask_scores` and :meth:`predict` after :meth:`score`.
 
     Args:
         descent: the epoch's public parameters.
@@ -417,23 +454,36 @@ class SharedSGD:
     ) -> None:
         self.weights = weights
         self.velocity = np.zeros_like(weights)
-        self._offsets = offsets
-
-        # Each batch applies an equal part of the penalty and the momentum, which keeps its step within the ring.
-        unit = 2.0**descent.bits / (len(descent.ends) if descent.accumulates else 1)
-        rate = descent.effective_rate if descent.accumulates else descent.rate
-        self._inertia = (self.velocity if velocity is None else velocity) * np.uint64(round(momentum * unit))
         self._descent = descent
         self._name = name
         self._randomness = numbers
         self._features = matrix.view(np.uint64)
         self._targets = targets
+        self._offsets = offsets
         self._batches = list(descent.batches)
+        self._masked_features: Mapping[str, Array] = {}
+
+        # `unit` is 1 in the fixed point of an untruncated step. With accumulation, each batch applies an equal part of
+        # the penalty and the momentum, which keeps its step within the ring.
+        unit = 2.0**descent.bits
+        rate = descent.rate
+        if descent.accumulates:
+            unit /= len(descent.ends)
+            rate = descent.effective_rate
+
+        previous_step = self.velocity if velocity is None else velocity
+        self._inertia = previous_step * np.uint64(round(momentum * unit))
         self._penalty = np.full(weights.size, round(rate * descent.l2 * unit), np.uint64)
         self._penalty[descent.intercept] = 0
-        self._masked_features: Mapping[str, Array] = {}
-        self._scores = self._residuals = self._step = self._sent = self._range_check = weights[:0]
-        self._exponential: ExpRandomness  # for the current batch
+
+        # This party's shares for the current batch, kept between its communication rounds.
+        empty = weights[:0]
+        self._scores = empty
+        self._residuals = empty
+        self._step = empty
+        self._range_check = empty  # It stays empty except in Poisson regression.
+        self._sent = empty  # The masked value that it broadcast last.
+        self._exponential: ExpRandomness
 
     def _by_party(self) -> dict[str, Array]:
         ends = np.cumsum(list(self._descent.columns.values()))[:-1]
@@ -456,16 +506,18 @@ class SharedSGD:
         """Compute this party's share of the scores from the others' masked shares of its weights."""
         rows = self._batches[batch]
         shares = self._by_party()
-        numbers = self._randomness
+        randomness = self._randomness
         masked = list(weights.values())
-        correction = numbers.own_scores[rows]
+        correction = randomness.own_scores[rows]
         score_share = multiply_as_owner(
-            self._features[rows], numbers.matrix[rows], shares[self._name], masked, correction
+            self._features[rows], randomness.matrix[rows], shares[self._name], masked, correction
         )
-        for other, matrix in self._masked_features.items():
-            score_share += multiply_as_peer(matrix[rows], shares[other], numbers.scores[other][rows])
+        for owner, matrix in self._masked_features.items():
+            score_share += multiply_as_peer(matrix[rows], shares[owner], randomness.scores[owner][rows])
 
-        self._scores = score_share if self._offsets is None else score_share + self._offsets[rows]
+        if self._offsets is not None:
+            score_share = score_share + self._offsets[rows]
+        self._scores = score_share
 
     def mask_scores(self, batch: int) -> Array:
         """Return the masked share of the scores, broadcast in Poisson regression."""
@@ -479,7 +531,8 @@ class SharedSGD:
                 powers=randomness.powers + dealt.powers[rows], inside=randomness.inside + dealt.inside[rows]
             )
 
-        self._exponential, self._sent = randomness, start_exponential(self._scores, randomness)
+        self._exponential = randomness
+        self._sent = start_exponential(self._scores, randomness)
         return self._sent
 
     def predict(self, scores: Mapping[str, Array]) -> None:
@@ -527,35 +580,44 @@ class SharedSGD:
         Raises:
             NonFinite: a Poisson prediction is out of range.
         """
-        rows = self._batches[batch]
-        share = self._residuals
-        numbers = self._randomness
-        parts = list[Array]()
-        if (
-            len(self._range_check)
-            and sum_shares([self._range_check, *(sent[len(share) :] for sent in residuals.values())]).any()
-        ):
+        self._check_range(residuals)
+
+        factor = np.uint64(self._descent.factor(self._batches[batch]))
+        step = self._compute_gradient(batch, residuals) * factor + self.weights * self._penalty
+        step += self._inertia
+
+        self._step = step
+        self._sent = self._randomness.cuts.start(batch, step)
+        return self._sent
+
+    def _check_range(self, residuals: Mapping[str, Array]) -> None:
+        """Open the range check that follows the masked residuals in Poisson regression, and raise unless it is 0."""
+        if not len(self._range_check):
+            return
+
+        peer_shares = [message[len(self._residuals) :] for message in residuals.values()]
+        if sum_shares([self._range_check, *peer_shares]).any():
             raise NonFinite(
                 f"the model predicts counts above e^{MAX_EXPONENT} or below e^{MIN_EXPONENT} times their mean",
                 remedy="lower the learning rate, check the features for outliers, or use 'vertical_regression'",
             )
 
-        for name in self._descent.columns:
-            if name == self._name:
-                masked = [sent[: len(share)] for sent in residuals.values()]
-                correction = numbers.own_gradients[batch]
-                parts.append(
-                    multiply_as_owner(self._features[rows].T, numbers.matrix[rows].T, share, masked, correction)
-                )
-            else:
-                parts.append(
-                    multiply_as_peer(self._masked_features[name][rows].T, share, numbers.gradients[name][batch])
-                )
+    def _compute_gradient(self, batch: int, residuals: Mapping[str, Array]) -> Array:
+        """Return this party's share of X^T d for the features of all parties, in party order."""
+        rows = self._batches[batch]
+        share = self._residuals
+        randomness = self._randomness
 
-        step = np.concatenate(parts) * np.uint64(self._descent.factor(rows)) + self.weights * self._penalty
-        step += self._inertia
-        self._step, self._sent = step, numbers.cuts.start(batch, step)
-        return self._sent
+        parts = []
+        for owner in self._descent.columns:
+            if owner == self._name:
+                masked = [message[: len(share)] for message in residuals.values()]
+                correction = randomness.own_gradients[batch]
+                part = multiply_as_owner(self._features[rows].T, randomness.matrix[rows].T, share, masked, correction)
+            else:
+                part = multiply_as_peer(self._masked_features[owner][rows].T, share, randomness.gradients[owner][batch])
+            parts.append(part)
+        return np.concatenate(parts)
 
     def apply_step(self, batch: int, steps: Mapping[str, Array]) -> None:
         """Truncate the step, given the others' masked shares of it, and subtract it from the weights."""

@@ -65,11 +65,17 @@ class SoftThreshold:
         self, seed: bytes, correction: Sequence[Array] | None, step: int, share: Array, threshold: Array
     ) -> None:
         randomness = expand_comparison(seed, _label(step), _COMPARISONS, len(share))
-        self._randomness = randomness if correction is None else apply_correction(randomness, *correction)
+        if correction is not None:
+            randomness = apply_correction(randomness, *correction)
+
+        self._randomness = randomness
         self._is_leader = correction is not None
         self._share = share
         self._thresholds = np.stack([threshold, -threshold])
-        self._opened = self._sums = share[:0]
+
+        # These are set by `compare`.
+        self._opened = share[:0]
+        self._sums = share[:0]
 
     def mask(self) -> Array:
         """Return the first round's message: the masked share of the weights."""
@@ -83,9 +89,13 @@ class SoftThreshold:
 
     def finish(self, others: Iterable[Array]) -> Array:
         """Return this party's share of the thresholded weights, given the others' shares of the comparison sums."""
-        sum_shares = [self._sums, *others]
-        above, below = finish_comparison(self._opened, self._thresholds, sum_shares, self._randomness, self._is_leader)
-        share: Array = self._share - above + below
+        all_sums = [self._sums, *others]
+
+        # The shares of min(w - t, 0) and min(w + t, 0). Only the leader subtracts the public term t.
+        upper_min, lower_min = finish_comparison(
+            self._opened, self._thresholds, all_sums, self._randomness, self._is_leader
+        )
+        share: Array = self._share - upper_min + lower_min
         if self._is_leader:
             share -= self._thresholds[0].view(np.uint64)
 

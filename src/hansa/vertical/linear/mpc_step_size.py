@@ -32,13 +32,20 @@ def choose_learning_rate(protocol: Settings, rate: float | None, eigenvalue: flo
         ConfigError: the plan's learning rate exceeds 2 / L, where L is the Lipschitz constant of the gradient.
     """
     # The top eigenvalue of the joined features is at most the sum of the parties' top eigenvalues.
-    lipschitz = eigenvalue / (4 if protocol.family == "logistic" else 1) + protocol.l2
+    # The second derivative of the logistic loss is at most 1/4.
+    if protocol.family == "logistic":
+        lipschitz = eigenvalue / 4 + protocol.l2
+    else:
+        lipschitz = eigenvalue + protocol.l2
     if uses_momentum and protocol.family != "poisson":
         # The heavy ball's optimal step is (1 + sqrt(beta))^2 / L, at the edge of stability.
         return 0.9 * (1 + math.sqrt(choose_momentum(protocol, 1))) ** 2 / lipschitz
-    if rate is None:
+
+    if rate is None and protocol.family == "poisson":
         # The curvature of the Poisson loss grows beyond its initial value as the predictions spread.
-        return 1 / lipschitz / (2 if protocol.family == "poisson" else 1)
+        return 1 / lipschitz / 2
+    if rate is None:
+        return 1 / lipschitz
     if rate * lipschitz > 2:
         raise ConfigError(
             f"with learning_rate = {rate:g} gradient descent could diverge undetected; lower it to"
@@ -55,21 +62,30 @@ def summarize_columns(
     is_poisson = protocol.family == "poisson"
 
     # A Poisson model predicts the most for rows far out in a tail, which therefore dominate its curvature.
-    tails = max(1.0, _estimate_kurtosis(matrix) / _GAUSSIAN_KURTOSIS) ** 0.5 if is_poisson and uses_momentum else 1.0
-    if response is None:
-        return OwnColumns(matrix.shape[1], tails * top_eigenvalue(matrix, batches))
+    tail_factor = 1.0
+    if is_poisson and uses_momentum:
+        tail_factor = max(1.0, _estimate_kurtosis(matrix) / _GAUSSIAN_KURTOSIS) ** 0.5
 
-    curvatures = np.exp(response.center_offset()) * (1.0 if response.weights is None else response.weights)
+    if response is None:  # This party is a host.
+        return OwnColumns(matrix.shape[1], tail_factor * top_eigenvalue(matrix, batches))
 
-    # The Poisson learning rate already has a margin for rows of high curvature.
-    bound = max(1.0, float(curvatures.max()) / (4 if is_poisson else 1))
-    eigenvalue = tails * top_eigenvalue(matrix * np.sqrt(curvatures)[:, None], batches)
-    return OwnColumns(matrix.shape[1], eigenvalue, response.weights is not None, math.ceil(bound * 4) / 4)
+    row_weights = 1.0 if response.weights is None else response.weights
+    curvatures = np.exp(response.center_offset()) * row_weights
+    eigenvalue = tail_factor * top_eigenvalue(matrix * np.sqrt(curvatures)[:, None], batches)
+
+    max_curvature = float(curvatures.max())
+    if is_poisson:
+        max_curvature /= 4  # The Poisson learning rate already has a margin for rows of high curvature.
+    curvature_bound = math.ceil(max(1.0, max_curvature) * 4) / 4  # rounded up to a multiple of 1/4
+
+    is_weighted = response.weights is not None
+    return OwnColumns(matrix.shape[1], eigenvalue, is_weighted, curvature_bound)
 
 
 def _estimate_kurtosis(matrix: Array) -> float:
     """Return about the largest kurtosis of any direction, from E[|z|^2 z z^T] = (d + 2) I for d Gaussian features."""
     z = matrix / 2.0**FEATURE_BITS
     squares = np.square(z).sum(axis=1)
-    moment = float(np.linalg.eigvalsh((z.T * squares) @ z / len(z))[-1])
-    return moment / (top_eigenvalue(matrix, [slice(None)]) or 1.0) - float(squares.mean()) + 1
+    fourth_moment = float(np.linalg.eigvalsh((z.T * squares) @ z / len(z))[-1])
+    second_moment = top_eigenvalue(matrix, [slice(None)]) or 1.0
+    return fourth_moment / second_moment - float(squares.mean()) + 1

@@ -12,6 +12,7 @@ Reference: Chen, Wang and Zhou, "Large-scale L-BFGS using MapReduce", NeurIPS 20
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, final
 
@@ -23,6 +24,8 @@ _GRADIENT_TOLERANCE: Final = 1e-6
 """The norm of a preconditioned gradient at which the solver stops; fixed-point rounding is 30 times smaller."""
 _MIN_RADIUS: Final = 0.5
 """A non-quadratic step is at most this long, or as long as the current point's norm."""
+_MIN_BACKTRACK: Final = 0.3
+"""A step that has overshot is shortened to no less than this fraction."""
 
 
 @final
@@ -57,47 +60,68 @@ def find_next_point(gram: Array, points: Array, rate: float, *, is_quadratic: bo
     def norm(a: Array) -> float:
         return math.sqrt(max(dot(a, a), 0.0))
 
-    units = np.eye(len(gram))
-    pairs = list[tuple[Array, Array]]()
+    # The solver keeps no state, so it replays all earlier steps to find its current point and its curvature pairs.
+    # In the basis of the gradients, gradient i is the i-th unit vector.
+    gradients = np.eye(len(gram))
     point = points[0]
-
-    gradient = units[0]
-    last_step = 0.0
-    shortened = None
-    for trial, trial_gradient in zip(points[1:], units[1:], strict=True):
+    gradient = gradients[0]
+    pairs: list[tuple[Array, Array]] = []
+    last_step_norm = 0.0
+    shortened_step = None
+    for trial, trial_gradient in zip(points[1:], gradients[1:], strict=True):
         s = trial - point
         y = trial_gradient - gradient
         descent = -dot(gradient, s)
         curvature = dot(s, y)
-        shortened = None
+        shortened_step = None
         if curvature <= 0:  # the step is below the fixed-point resolution
             continue
 
-        if not is_quadratic and curvature > 2 * descent:
-            shortened = s * max(descent / curvature, 0.3)
+        has_overshot = not is_quadratic and curvature > 2 * descent
+        if has_overshot:
+            shortened_step = s * max(descent / curvature, _MIN_BACKTRACK)
             continue
 
         length = descent / curvature if is_quadratic else 1.0
         pairs.append((s, y))
         point = point + length * s
         gradient = gradient + length * y
-        last_step = abs(length) * norm(s)
+        last_step_norm = abs(length) * norm(s)
 
     if rate * norm(gradient) <= _GRADIENT_TOLERANCE:
-        return Iterate(point, True, 0.0)
+        return Iterate(point, is_optimal=True, change=0.0)
 
-    step = -gradient
+    step = _apply_inverse_hessian(-gradient, pairs, rate, dot)
+    change = max(norm(step), last_step_norm)
+    if shortened_step is not None:
+        step = shortened_step
+    elif not is_quadratic:
+        radius = max(_MIN_RADIUS, norm(point))
+        step = step * min(1.0, radius / norm(step))
+
+    next_point = point + step
+    return Iterate(next_point, is_optimal=False, change=change / norm(next_point))
+
+
+def _apply_inverse_hessian(
+    vector: Array, pairs: Sequence[tuple[Array, Array]], rate: float, dot: Callable[[Array, Array], float]
+) -> Array:
+    """Multiply a vector by BFGS's inverse Hessian, with the two-loop recursion.
+
+    Args:
+        vector: its coefficients in the basis of the gradients.
+        pairs: each accepted step s with the change y of the gradient over it, oldest first.
+        rate: the initial inverse Hessian is ``rate * I``.
+        dot: the inner product of two vectors that are given by their coefficients.
+    """
     alphas = []
     for s, y in reversed(pairs):
-        alphas.append(dot(s, step) / dot(s, y))
-        step = step - alphas[-1] * y
+        alpha = dot(s, vector) / dot(s, y)
+        alphas.append(alpha)
+        vector = vector - alpha * y
 
-    step = step * rate
+    vector = vector * rate
     for (s, y), alpha in zip(pairs, reversed(alphas), strict=True):
-        step = step + (alpha - dot(y, step) / dot(s, y)) * s
-
-    change = max(norm(step), last_step)
-    if not is_quadratic:
-        step = step * min(1.0, max(_MIN_RADIUS, norm(point)) / norm(step)) if shortened is None else shortened
-
-    return Iterate(point + step, False, change / norm(point + step))
+        beta = dot(y, vector) / dot(s, y)
+        vector = vector + (alpha - beta) * s
+    return vector

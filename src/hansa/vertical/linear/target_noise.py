@@ -46,7 +46,8 @@ def calibrate_noise(targets: Array, rows: int, features: int) -> Array:
         rows: the number of rows behind one gradient or weight.
         features: the number of features of all hosts together, since they may collude.
     """
-    frequencies = np.unique(targets, axis=0, return_counts=True)[1] / len(targets)
+    _, counts = np.unique(targets, axis=0, return_counts=True)
+    frequencies = counts / len(targets)
     entropy = float(-frequencies @ np.log2(frequencies))
     equations = features * targets[0].size
 
@@ -66,7 +67,8 @@ async def draw_target_noise(me: Party, targets: Array, rows: int, features: int,
     from hansa.crypto.primitives.prg import subkey
     from hansa.privacy.secure_sampling import normal
 
-    key = subkey(await derive_noise_key(me, targets), f"target noise/{epoch}" if epoch else "target noise")
+    label = f"target noise/{epoch}" if epoch else "target noise"
+    key = subkey(await derive_noise_key(me, targets), label)
     noise: Array = normal(key, targets.size).reshape(targets.shape) * calibrate_noise(targets, rows, features)
 
     # Hosts' features are centered, so a mean would hide nothing and only shift the intercept.

@@ -80,7 +80,8 @@ async def randomize_aligned_labels(me: Party, rows: Aligned, epsilon: float | No
     table = rows.own
     labels = np.zeros_like(rows.own.y)
     labels[rows.rows] = rows.y  # classes that occur only outside the intersection do not count
-    labels = await compute_on_start(me, randomize_labels, labels, epsilon, await derive_noise_key(me, table.y), classes)
+    key = await derive_noise_key(me, table.y)
+    labels = await compute_on_start(me, randomize_labels, labels, epsilon, key, classes)
 
     return Aligned(rows.alignment, Examples(table.x, labels, ids=table.ids, weights=table.weights), rows.part)
 
@@ -127,25 +128,12 @@ async def common_rows(
         QuorumNotReached: a party timed out, or the intersection is too small.
     """
     examples = me.data.train
-    guest = me.roster["guest"][0]
     selected = get_selection(me)
-    if labelled and "model" in me.inputs:
-        raise ConfigError("[inputs] model: vertical training has no warm start, and would ignore the model; remove it")
-    if labelled and examples.labelled != (me.name == guest):
-        raise DataError(
-            f"the guest '{me.name}' has no labels; name their column, as in target=default"
-            if me.name == guest
-            else f"'{me.name}' has labels, but only the guest '{guest}' may; remove target="
-        )
-    if labelled and me.name != guest and examples.weights is not None:
-        raise DataError(f"'{me.name}' has row weights, but only the guest's apply; move weight= to the guest's source")
-    if me.name != guest and 0 in examples.x.shape[1:]:
-        raise DataError(f"the table of '{me.name}' has ids but no features; remove '{me.name}' from the run")
+    _check_table(me, examples, labelled)
 
     if selected is not None:
         y = examples.y if examples.labelled else None
-        weights = examples.weights
-        examples = Examples(selected.read.chosen(me, examples.x), y, ids=examples.ids, weights=weights)
+        examples = Examples(selected.read.chosen(me, examples.x), y, ids=examples.ids, weights=examples.weights)
 
     if not missing and examples.x.dtype.kind == "f" and np.isnan(examples.x).any():
         raise DataError(
@@ -153,23 +141,52 @@ async def common_rows(
         )
 
     if known is not None:
-        trained_on = getattr(getattr(me.saved, "own", me.saved), "trained_on", None)
+        # A protocol saves either the party's own state, or a record that holds it as `own`.
+        party_state = getattr(me.saved, "own", me.saved)
+        trained_on = getattr(party_state, "trained_on", None)
         if trained_on is not None:
             trained_on.check_resumable(me)
         return Aligned(known, examples)
 
-    earlier = me.inputs.get("alignment")
-    alignment = earlier if isinstance(earlier, Alignment) else await align(me, how)
+    earlier_alignment = me.inputs.get("alignment")
+    alignment = earlier_alignment if isinstance(earlier_alignment, Alignment) else await align(me, how)
     check_intersection_size(me, how, alignment.common)  # the earlier run may have had a lower minimum
+    await _confirm_same_order(me, alignment, how.deadline)
+    return Aligned(alignment, examples)
+
+
+def _check_table(me: Party, examples: Examples, labelled: bool) -> None:
+    """Check that this party's table fits its role; ``labelled`` is as in :func:`common_rows`."""
+    guest = me.roster["guest"][0]
+    is_guest = me.name == guest
+    if labelled:
+        if "model" in me.inputs:
+            raise ConfigError(
+                "[inputs] model: vertical training has no warm start, and would ignore the model; remove it"
+            )
+        if is_guest and not examples.labelled:
+            raise DataError(f"the guest '{me.name}' has no labels; name their column, as in target=default")
+        if not is_guest and examples.labelled:
+            raise DataError(f"'{me.name}' has labels, but only the guest '{guest}' may; remove target=")
+        if not is_guest and examples.weights is not None:
+            raise DataError(
+                f"'{me.name}' has row weights, but only the guest's apply; move weight= to the guest's source"
+            )
+
+    if not is_guest and 0 in examples.x.shape[1:]:
+        raise DataError(f"the table of '{me.name}' has ids but no features; remove '{me.name}' from the run")
+
+
+async def _confirm_same_order(me: Party, alignment: Alignment, deadline: float) -> None:
+    """Exchange digests of the aligned ids between the guest and each host, and raise if they differ."""
+    guest = me.roster["guest"][0]
     peers = me.roster["host"] if me.name == guest else [guest]
     await broadcast(me, peers, SameRows(alignment.order))
 
     for peer in peers:
-        _, message = await expect(me, SameRows, [peer], how.deadline)
+        _, message = await expect(me, SameRows, [peer], deadline)
         if message.order != alignment.order:
             raise DataError(
                 f"alignment mismatch between '{me.name}' and '{peer}': use the same earlier run for both, "
                 "or find out which of them ran PSI on different rows"
             )
-
-    return Aligned(alignment, examples)

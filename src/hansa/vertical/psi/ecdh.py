@@ -30,7 +30,9 @@ def split_batches(values: Array) -> list[Array]:
 def hash_and_blind(id_digests: Array, salt: bytes, secret: bytes) -> Array:
     """Return k H(x) for each id digest x."""
     group = _import_group()
-    return group.multiply(group.derive_scalar(secret), group.map_to_points(hash_with_salt(id_digests, salt)))
+    scalar = group.derive_scalar(secret)
+    points = group.map_to_points(hash_with_salt(id_digests, salt))
+    return group.multiply(scalar, points)
 
 
 def blind(points: Array, secret: bytes, last: bool) -> Array:
@@ -43,7 +45,8 @@ def blind(points: Array, secret: bytes, last: bool) -> Array:
 def hash_and_blind_x25519(id_digests: Array, salt: bytes, secret: bytes) -> Array:
     """Like :func:`hash_and_blind`, but return Curve25519 u-coordinates."""
     group = _import_group()
-    return blind_x25519(group.to_montgomery(group.map_to_points(hash_with_salt(id_digests, salt))), secret, False)
+    points = group.map_to_points(hash_with_salt(id_digests, salt))
+    return blind_x25519(group.to_montgomery(points), secret, last=False)
 
 
 def blind_x25519(points: Array, secret: bytes, last: bool) -> Array:
@@ -66,7 +69,8 @@ def hash_to_tags(id_digests: Array, salt: bytes, secret: bytes) -> Array:
 def unblind_to_tags(points: Array, secret: bytes) -> Array:
     """Remove the blinding scalar: return the tag of k^-1 P for each point P."""
     group = _import_group()
-    return to_tags(group.multiply(group.invert_scalar(group.derive_scalar(secret)), points))
+    inverse = group.invert_scalar(group.derive_scalar(secret))
+    return to_tags(group.multiply(inverse, points))
 
 
 def to_tags(points: Array) -> Array:

@@ -30,7 +30,9 @@ _SCIENTIFIC: Final = re.compile(r"-?\d(?:[.,](\d+))?([eE])\+(\d{1,3})", re.ASCII
 _EXCEL_DIGITS: Final = 15
 _PRINTF_DIGITS: Final = 6
 _SAMPLE: Final = 10_000
+"""About how many ids of a column are examined for truncation."""
 _FALSE_ALARM: Final = 1e-6
+"""A warning is given only if undamaged ids would show its symptom with a lower probability than this."""
 
 
 def restore_id(text: str, row: int) -> str:
@@ -43,16 +45,21 @@ def restore_id(text: str, row: int) -> str:
         DataError: the id has lost digits.
     """
     plain = text.strip()
-    match = _WHOLE_FLOAT.fullmatch(plain)
-    if match:
-        if len(match[1]) < 20 and abs(int(match[1])) < 2**53:
-            return match[1]
+    if match := _WHOLE_FLOAT.fullmatch(plain):
+        integer = match[1]
+        # A float holds every integer below 2^53 exactly. The test of the length spares parsing a huge number.
+        if len(integer) < 20 and abs(int(integer)) < 2**53:
+            return integer
     elif match := _SCIENTIFIC.fullmatch(plain):
         number = Decimal(plain.replace(",", "."))
+        is_small_integer = number == number.to_integral() and abs(number) < 10**_EXCEL_DIGITS
+
         digits = 1 + len(match[1] or "")
+        exponent = int(match[3])
+        has_all_digits = digits > exponent
         # R prints 15 digits, and uses an exponent only where that is shorter; printf and Excel round to 6.
-        is_from_r = match[2] == "e" and digits < _PRINTF_DIGITS and len(plain) <= int(match[3])
-        if number == number.to_integral() and abs(number) < 10**_EXCEL_DIGITS and (digits > int(match[3]) or is_from_r):
+        is_from_r = match[2] == "e" and digits < _PRINTF_DIGITS and len(plain) <= exponent
+        if is_small_integer and (has_all_digits or is_from_r):
             return str(int(number))
     else:
         return text
@@ -65,9 +72,13 @@ def restore_id(text: str, row: int) -> str:
 
 def warn_if_truncated(column: Array) -> None:
     """Warn if all long ids have only zeros after their 15th digit."""
-    texts = map(str, column[:: max(1, len(column) // _SAMPLE)].tolist())
-    tails = [text[_EXCEL_DIGITS:] for text in texts if len(text) > _EXCEL_DIGITS and text.isdecimal()]
-    if not "".join(tails).strip("0") and 0.1 ** sum(map(len, tails)) < _FALSE_ALARM:
+    stride = max(1, len(column) // _SAMPLE)
+    texts = map(str, column[::stride].tolist())
+    late_digits = "".join(text[_EXCEL_DIGITS:] for text in texts if len(text) > _EXCEL_DIGITS and text.isdecimal())
+
+    are_all_zero = not late_digits.strip("0")
+    probability_by_chance = 0.1 ** len(late_digits)
+    if are_all_zero and probability_by_chance < _FALSE_ALARM:
         warnings.warn(
             "all long ids have only zeros after their 15th digit, as when a spreadsheet such as Excel has saved them as"
             " numbers; if so, they match the wrong rows or none, so export the id column again as text",
@@ -82,16 +93,19 @@ def warn_if_zeros_unmatched(ids: Array, matched: Array) -> None:
         ids: the party's ids, shape (n,) or (n, k).
         matched: the indices of its rows in the intersection.
     """
-    if ids.dtype.kind not in "TU" or not len(matched):
+    are_strings = ids.dtype.kind in "TU"
+    if not are_strings or not len(matched):
         return
+
     for column in ids.reshape(len(ids), -1).T:
         padded = np.strings.startswith(column, "0") & (np.strings.str_len(column) > 1) & np.strings.isdecimal(column)
         count = int(padded.sum())
-        if (
-            count
-            and not padded[matched].any()
-            and len(matched) * math.log1p(-count / len(ids)) < math.log(_FALSE_ALARM)
-        ):
+        if count == 0 or padded[matched].any():
+            continue
+
+        # The probability that as many ids drawn at random would include none with a leading zero.
+        log_probability = len(matched) * math.log1p(-count / len(ids))
+        if log_probability < math.log(_FALSE_ALARM):
             warnings.warn(
                 f"none of this party's {count} ids with a leading zero is in the intersection; if another party has saved"
                 " its ids as numbers, set the key to 'number'",

@@ -19,7 +19,6 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -48,7 +47,10 @@ def _normalize_digits(text: str) -> str:
 def _normalize_text(text: str) -> str:
     if text.isascii():  # ASCII is already in NFKC
         return " ".join(text.lower().split())
-    return " ".join(unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", text).casefold()).split())
+
+    # Case folding can undo the normalization, which is therefore repeated.
+    folded = unicodedata.normalize("NFKC", text).casefold()
+    return " ".join(unicodedata.normalize("NFKC", folded).split())
 
 
 RULES: Final[Mapping[str, Callable[[str], str]]] = {
@@ -95,7 +97,8 @@ def normalize_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Itera
             f"({', '.join(key)}); list as many columns in ids="
         )
 
-    return map(b"".join, zip(*map(partial(_normalize_column, restore=restore), columns, key), strict=True))
+    encoded_columns = [_normalize_column(column, rule, restore) for column, rule in zip(columns, key, strict=True)]
+    return map(b"".join, zip(*encoded_columns, strict=True))
 
 
 def _normalize_column(column: Array, rule: str, restore: bool) -> Iterator[bytes]:
@@ -104,7 +107,7 @@ def _normalize_column(column: Array, rule: str, restore: bool) -> Iterator[bytes
 
     for start in range(0, len(column), _CHUNK):
         texts = list(map(str, column[start : start + _CHUNK].tolist()))
-        if restore and any(map("".join(texts).__contains__, ".,+")):
+        if restore and _may_hold_floats(texts):
             texts = [restore_id(text, row) for row, text in enumerate(texts, start)]
 
         for row, text in enumerate(texts, start):
@@ -119,6 +122,12 @@ def _normalize_column(column: Array, rule: str, restore: bool) -> Iterator[bytes
                 )
 
             yield b"%d:%b" % (len(encoded), encoded)
+
+
+def _may_hold_floats(texts: Sequence[str]) -> bool:
+    """Return whether any id has a decimal mark or an exponent's sign. This is much faster than testing each id."""
+    joined = "".join(texts)
+    return any(character in joined for character in ".,+")
 
 
 def hash_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Array:
@@ -148,6 +157,7 @@ def deduplicate(id_digests: Array, duplicates: str) -> Array:
     Raises:
         DataError: an id is duplicated and ``duplicates`` is ``"refuse"``.
     """
+    # Distinct prefixes prove distinct ids, and sorting them is much faster than comparing whole digests.
     if not _has_ties(np.sort(_prefix_as_uint64(id_digests))):
         return np.arange(len(id_digests))
 
@@ -172,7 +182,9 @@ def argsort_bytes(values: Array) -> Array:
     """Return the lexicographic argsort of byte rows, int64 of shape (n,). A sorted list hides the original order."""
     prefixes = _prefix_as_uint64(values)
     order = np.argsort(prefixes)
-    return np.argsort(as_byte_strings(values)) if _has_ties(prefixes[order]) else order
+    if _has_ties(prefixes[order]):
+        return np.argsort(as_byte_strings(values))
+    return order
 
 
 def _prefix_as_uint64(values: Array) -> Array:

@@ -36,6 +36,8 @@ from hansa.vertical.psi.ids import argsort_bytes, derive_permutation, match_rows
 
 _MAX_IDS: Final = 1 << 30
 """The bound on the guest's set size; more ids would need wider bin indices."""
+_HASH_FUNCTIONS: Final = 3
+"""The number of candidate bins of an id, and thus of the host's OPRF outputs for it."""
 
 
 class Offer(Message, frozen=True):
@@ -107,44 +109,64 @@ async def run_kkrt_receiver(me: Party, host: str, ids: Array, deadline: float) -
     steps = _import_steps()
     secret = me.secret("align/offer")
     salt = me.agreement
-    await me.send(host, Offer(len(ids), await me.compute(steps.offer, secret)))
-    points = (await expect(me, Choices, {host}, deadline))[1].points.array
+
+    # The base OTs.
+    offer_point = await me.compute(steps.offer, secret)
+    await me.send(host, Offer(len(ids), offer_point))
+    _, choices = await expect(me, Choices, {host}, deadline)
+    points = choices.points.array
     if points.dtype != np.uint8 or points.shape != (steps.TRANSFERS, 32):
         raise MalformedMessage(f"invalid base OT message from '{host}': expected {steps.TRANSFERS} points")
+    key_pairs = await me.compute(steps.both_keys, secret, points, salt)
 
-    pairs = await me.compute(steps.both_keys, secret, points, salt)
+    # The OT extension yields the OPRF output of the id in each occupied bin. An empty bin holds -1.
     table = await me.compute(steps.build_cuckoo_table, ids, salt)
     batch_outputs = []
     for part, start in enumerate(range(0, len(table), steps.BATCH)):
         bins = table[start : start + steps.BATCH]
-        matrix, values = await me.compute(steps.query_oprf, pairs, part, bins, ids[bins[bins >= 0]], salt)
+        matrix, values = await me.compute(steps.query_oprf, key_pairs, part, bins, ids[bins[bins >= 0]], salt)
         await me.send(host, Asked(part, Tensor(matrix)))
         batch_outputs.append(values)
 
     outputs = np.concatenate(batch_outputs)
     order = await me.compute(argsort_bytes, outputs)
     outputs = outputs[order]
-
     indices = table[table >= 0][order]
+    return await _match_host_outputs(me, host, outputs, indices, deadline)
+
+
+async def _match_host_outputs(
+    me: Party, host: str, outputs: Array, indices: Array, deadline: float
+) -> tuple[Array, Array]:
+    """Receive the host's OPRF outputs and find the guest's among them; the result is as in :func:`run_kkrt_receiver`.
+
+    Args:
+        me, host, deadline: as in :func:`run_kkrt_receiver`.
+        outputs: the guest's OPRF outputs, sorted.
+        indices: for each output, the index of its id.
+    """
+    steps = _import_steps()
+    id_shape = (_HASH_FUNCTIONS, steps.OUTPUT_BYTES)
     matched: dict[int, Array] = {}
-    parts = 1
+    parts = 1  # The first message gives the true number.
     while len(matched) < parts:
         _, message = await expect(me, Values, {host}, deadline)
         values = message.values.array
         parts = message.parts
-        if not 0 <= message.part < parts or values.dtype != np.uint8 or values.shape[1:] != (3, steps.OUTPUT_BYTES):
+        if not 0 <= message.part < parts or values.dtype != np.uint8 or values.shape[1:] != id_shape:
             raise MalformedMessage(
                 f"malformed OPRF outputs from '{host}': batch {message.part} of {parts}, "
                 f"{values.dtype} of shape {values.shape}"
             )
 
         if message.part not in matched:
-            hits = await me.compute(match_rows, outputs, values.reshape(-1, steps.OUTPUT_BYTES))
-            matched[message.part] = np.stack([indices[hits[0]], hits[1] // 3 + message.part * steps.BATCH])
+            guest_hits, host_hits = await me.compute(match_rows, outputs, values.reshape(-1, steps.OUTPUT_BYTES))
+            positions = host_hits // _HASH_FUNCTIONS + message.part * steps.BATCH
+            matched[message.part] = np.stack([indices[guest_hits], positions])
 
-    common = np.concatenate([matched[part] for part in sorted(matched)], axis=1)
-    steps.check_unique(common[0])
-    return common[0], common[1]
+    common_indices, host_positions = np.concatenate([matched[part] for part in sorted(matched)], axis=1)
+    steps.check_unique(common_indices)
+    return common_indices, host_positions
 
 
 async def run_kkrt_sender(me: Party, guest: str, ids: Array, deadline: float) -> Array:
@@ -164,38 +186,45 @@ async def run_kkrt_sender(me: Party, guest: str, ids: Array, deadline: float) ->
     if not 0 <= offer.ids < _MAX_IDS:
         raise MalformedMessage(f"invalid set size from '{guest}': {offer.ids} ids")
 
+    # The base OTs.
     choice_bits = steps.derive_choice_bits(me.secret("align/choices"))
     points, keys = await me.compute(steps.choose, me.secret("align/transfers"), choice_bits, offer.point, salt)
     await me.send(guest, Choices(Tensor(points)))
-    size = steps.table_size(offer.ids)
+
+    # The ids are shuffled, so that the position of a match reveals nothing about the host's table.
+    table_size = steps.table_size(offer.ids)
     permutation = await me.compute(derive_permutation, me.secret("align/order"), len(ids))
     ids = ids[permutation]
-    bins, slots = await me.compute(steps.hash_to_sorted_bins, ids, salt, size)
 
-    ends = np.searchsorted(bins, np.arange(0, size + steps.BATCH, steps.BATCH))
-    values = np.zeros((3 * len(ids), steps.OUTPUT_BYTES), np.uint8)
-    pending = set(range(len(ends) - 1))
+    # The evaluations are sorted by bin, so those for one message of the guest are the slice between two bounds.
+    bins, slots = await me.compute(steps.hash_to_sorted_bins, ids, salt, table_size)
+    bounds = np.searchsorted(bins, np.arange(0, table_size + steps.BATCH, steps.BATCH))
+    n_parts = len(bounds) - 1
+
+    values = np.zeros((_HASH_FUNCTIONS * len(ids), steps.OUTPUT_BYTES), np.uint8)
+    pending = set(range(n_parts))
     while pending:
         _, message = await expect(me, Asked, {guest}, deadline)
         part = message.part
         bits = message.bits.array
-        width = min(steps.BATCH, size - part * steps.BATCH) // 8
-        if not 0 <= part < len(ends) - 1 or bits.dtype != np.uint8 or bits.shape != (steps.TRANSFERS, width):
+        width = min(steps.BATCH, table_size - part * steps.BATCH) // 8
+        if not 0 <= part < n_parts or bits.dtype != np.uint8 or bits.shape != (steps.TRANSFERS, width):
             raise MalformedMessage(
                 f"malformed OT extension matrix from '{guest}': batch {part}, {bits.dtype} of shape {bits.shape}"
             )
 
         if part in pending:
             pending.remove(part)
-            span = slice(ends[part], ends[part + 1])
+            span = slice(bounds[part], bounds[part + 1])
+            part_ids = ids[slots[span] // _HASH_FUNCTIONS]
             values[slots[span]] = await me.compute(
-                steps.evaluate_oprf, keys, choice_bits, part, bits, bins[span], ids[slots[span] // 3], salt
+                steps.evaluate_oprf, keys, choice_bits, part, bits, bins[span], part_ids, salt
             )
 
-    starts = range(0, max(len(ids), 1), steps.BATCH)
+    values_by_id = values.reshape(-1, _HASH_FUNCTIONS, steps.OUTPUT_BYTES)
+    starts = range(0, max(len(ids), 1), steps.BATCH)  # A host without ids sends one empty batch.
     for part, start in enumerate(starts):
-        span = slice(3 * start, 3 * (start + steps.BATCH))
-        await me.send(guest, Values(part, len(starts), Tensor(values[span].reshape(-1, 3, steps.OUTPUT_BYTES))))
+        await me.send(guest, Values(part, len(starts), Tensor(values_by_id[start : start + steps.BATCH])))
 
     return permutation
 

@@ -92,8 +92,10 @@ def evaluate_oprf(
         ids: the id digest of each evaluation, uint8 of shape (n, 16).
         salt: the run's salt.
     """
+    # F_j(y) = H(j, q_j xor (C(y) and s)), with q_j the extension matrix's row for bin j and C the pseudorandom code.
     rows = kkrt_oprf.extend_as_sender(keys, choice_bits, part, matrix)[bins - part * BATCH]
-    return kkrt_oprf.hash_rows(bins, rows ^ (hash_with_salt(ids, salt) & np.packbits(choice_bits, bitorder="little")))
+    masked_codes = hash_with_salt(ids, salt) & np.packbits(choice_bits, bitorder="little")
+    return kkrt_oprf.hash_rows(bins, rows ^ masked_codes)
 
 
 def check_unique(rows: Array) -> None:

@@ -252,14 +252,18 @@ async def align(me: Party, settings: PSI) -> Alignment:
         count, matched, id_digests = await _intersect_unbalanced(me, settings)
     else:
         id_digests, distinct_rows = await _hash_distinct_ids(me, settings)
-        intersect = _intersect_kkrt if await _should_use_kkrt(me, settings, len(distinct_rows)) else _intersect_ecdh
-        count, matched = await intersect(me, settings, id_digests, distinct_rows)
+        if await _should_use_kkrt(me, settings, len(distinct_rows)):
+            count, matched = await _intersect_kkrt(me, settings, id_digests, distinct_rows)
+        else:
+            count, matched = await _intersect_ecdh(me, settings, id_digests, distinct_rows)
         id_digests = id_digests[matched]
 
     rows, order = sort_by_digest(id_digests, matched)
     if me.name in me.roster["guest"]:
         await me.send(OBSERVER, Progress(0, {"common": float(count)}))
-    if settings.key.count("number") < len(settings.key):
+
+    # The rule "number" ignores leading zeros, so only the other rules can miss ids that have lost them.
+    if any(rule != "number" for rule in settings.key):
         warn_if_zeros_unmatched(me.data.train.ids, rows)
 
     return Alignment(count, Tensor(rows), order, fingerprint_ids(me.data.train.ids))
@@ -278,7 +282,8 @@ async def _should_use_kkrt(me: Party, settings: PSI, n_ids: int) -> bool:
 
     peer = hosts[0] if me.name == guest else guest
     await me.send(peer, ListSize(n_ids))
-    return n_ids + (await expect(me, ListSize, {peer}, settings.deadline))[1].ids > KKRT_THRESHOLD
+    _, peer_size = await expect(me, ListSize, {peer}, settings.deadline)
+    return n_ids + peer_size.ids > KKRT_THRESHOLD
 
 
 async def _intersect_ecdh(me: Party, settings: PSI, id_digests: Array, distinct_rows: Array) -> tuple[int, Array]:
@@ -287,16 +292,17 @@ async def _intersect_ecdh(me: Party, settings: PSI, id_digests: Array, distinct_
     Args:
         id_digests, distinct_rows: the result of :func:`_hash_distinct_ids`.
     """
-    state = _ECDHState(me, settings, _Ring((*me.roster["guest"], *me.roster["host"])), {})
+    ring = _Ring((*me.roster["guest"], *me.roster["host"]))
+    state = _ECDHState(me, settings, ring, permutations={})
     lists = await _exchange_lists(state, id_digests, distinct_rows)
-    guest = state.ring.names[0]
-    if me.name == guest:
-        all_positions = await me.compute(intersect_tags, {name: lists[name] for name in state.ring.names})
+
+    if me.name == ring.guest:
+        all_positions = await me.compute(intersect_tags, {name: lists[name] for name in ring.names})
         count = len(all_positions[0])
         await _send_size(me, settings, count)
-        for name, positions in zip(state.ring.names, all_positions, strict=True):
-            if name in state.output_parties:
-                await me.send(state.ring.predecessor(name, guest), Places(name, Tensor(positions)))
+        for owner, positions in zip(ring.names, all_positions, strict=True):
+            if owner in state.output_parties:
+                await me.send(ring.predecessor(owner, ring.guest), Places(owner, Tensor(positions)))
     else:
         count = await _receive_size(me, settings)
 
@@ -310,13 +316,11 @@ async def _intersect_kkrt(me: Party, settings: PSI, id_digests: Array, distinct_
     if len(hosts) != 1:
         raise ConfigError(f"method='kkrt' supports one host, but the run has {len(hosts)}; remove PSI.method")
 
-    unique_digests = (
-        id_digests if len(distinct_rows) == len(id_digests) else id_digests[distinct_rows]
-    )  # avoid copying millions of ids
+    # Without duplicates, this avoids copying millions of ids.
+    unique_digests = id_digests if len(distinct_rows) == len(id_digests) else id_digests[distinct_rows]
     if me.name != guest:
-        return await _receive_output(
-            me, settings, distinct_rows[await run_kkrt_sender(me, guest, unique_digests, settings.deadline)]
-        )
+        list_order = await run_kkrt_sender(me, guest, unique_digests, settings.deadline)
+        return await _receive_output(me, settings, distinct_rows[list_order])
 
     indices, positions = await run_kkrt_receiver(me, hosts[0], unique_digests, settings.deadline)
     await _send_output(me, settings, {hosts[0]: positions})
@@ -336,15 +340,22 @@ async def _intersect_unbalanced(me: Party, settings: PSI) -> tuple[int, Array, A
         raise ConfigError(f"the PSI setup used key = {list(setup.key)}, but PSI.key is {list(settings.key)}")
 
     if isinstance(setup, IdKey):
-        count, rows = await _receive_output(me, settings, await answer_lookup(me, setup, settings.deadline))
+        list_rows = await answer_lookup(me, setup, settings.deadline)
+        count, rows = await _receive_output(me, settings, list_rows)
         return count, rows, await me.compute(hash_ids, me.data.train.ids[rows], settings.key)
 
     id_digests, distinct_rows = await _hash_distinct_ids(me, settings)
-    queried = id_digests if setup.restored else await me.compute(hash_ids, me.data.train.ids, settings.key, False)
+    queried = id_digests
+    if not setup.restored:
+        # The lists of 0.2.0 hold an id such as 17.0 as it was written, so the query must not restore it either.
+        restore = False
+        queried = await me.compute(hash_ids, me.data.train.ids, settings.key, restore)
+
     indices, positions = await look_up(me, setup, queried[distinct_rows], settings.deadline)
     await _send_output(me, settings, positions)
 
-    return len(indices), distinct_rows[indices], id_digests[distinct_rows[indices]]
+    rows = distinct_rows[indices]
+    return len(indices), rows, id_digests[rows]
 
 
 async def _hash_distinct_ids(me: Party, settings: PSI) -> tuple[Array, Array]:
@@ -355,7 +366,8 @@ async def _hash_distinct_ids(me: Party, settings: PSI) -> tuple[Array, Array]:
 
 async def _send_output(me: Party, settings: PSI, positions_by_host: Mapping[str, Array]) -> None:
     """Send the hosts the intersection size and, if the plan outputs it to them, its positions in each host's list."""
-    await _send_size(me, settings, len(next(iter(positions_by_host.values()))))
+    any_positions = next(iter(positions_by_host.values()))
+    await _send_size(me, settings, len(any_positions))
     if settings.output == "all":
         for host, positions in positions_by_host.items():
             # Sort the positions, so that they do not reveal the guest's row order.
@@ -367,8 +379,10 @@ async def _receive_output(me: Party, settings: PSI, list_rows: Array) -> tuple[i
     count = await _receive_size(me, settings)
     if settings.output != "all":
         return count, list_rows[:0]
-    positions = (await expect(me, Places, me.roster["guest"], settings.deadline))[1].places.array
-    return count, list_rows[_validate_positions(positions, me.name, count, len(list_rows))]
+
+    _, message = await expect(me, Places, me.roster["guest"], settings.deadline)
+    positions = _validate_positions(message.places.array, me.name, count, len(list_rows))
+    return count, list_rows[positions]
 
 
 async def _send_size(me: Party, settings: PSI, count: int) -> None:
@@ -413,6 +427,11 @@ class _Ring:
 
     names: tuple[str, ...]
 
+    @property
+    def guest(self) -> str:
+        """The party at which every route ends."""
+        return self.names[0]
+
     def route(self, owner: str) -> tuple[str, ...]:
         """Return the parties that handle ``owner``'s list, in order."""
         guest, *hosts = self.names
@@ -429,11 +448,15 @@ class _Ring:
     def predecessor(self, owner: str, name: str) -> str:
         """Return the party from which ``name`` receives ``owner``'s list."""
         route = self.route(owner)
+        # The search skips the first stop, because the guest's list both starts and ends at the guest.
         return route[route.index(name, 1) - 1]
 
     def last_blinder(self, owner: str) -> str:
         """Return the last party to multiply ``owner``'s list."""
-        return self.route(owner)[-2 if owner == self.names[0] else -1]
+        route = self.route(owner)
+        if owner == self.guest:
+            return route[-2]  # The guest multiplied its own list before sending it.
+        return route[-1]
 
 
 @dataclass(frozen=True)
@@ -448,12 +471,17 @@ class _ECDHState:
     @property
     def output_parties(self) -> Sequence[str]:
         """The parties that learn the intersection."""
-        return {"all": self.ring.names, "guest": self.ring.names[:1], "count": ()}[self.settings.output]
+        if self.settings.output == "all":
+            return self.ring.names
+        if self.settings.output == "guest":
+            return (self.ring.guest,)
+        return ()
 
     async def shuffle(self, owner: str, rows: Array) -> Array:
         """Shuffle ``rows`` with a secret permutation, and record the result for ``owner``'s list."""
         secret = self.me.secret("align/order", self.ring.names.index(owner))
-        self.permutations[owner] = order = rows[await self.me.compute(derive_permutation, secret, len(rows))]
+        order = rows[await self.me.compute(derive_permutation, secret, len(rows))]
+        self.permutations[owner] = order
         return order
 
 
@@ -472,7 +500,8 @@ async def _negotiate_x25519(state: _ECDHState, n_ids: int) -> tuple[bool, tuple[
         return False, None
 
     if me.name != guest:
-        await me.send(guest, Blinded("", 0, 0, Tensor(np.zeros((0, POINT_BYTES), np.uint8))))
+        no_points = Tensor(np.zeros((0, POINT_BYTES), np.uint8))
+        await me.send(guest, Blinded(owner="", part=0, parts=0, points=no_points))
         senders = {state.ring.predecessor(owner, me.name) for owner in state.ring.names if owner != me.name}
         sender, message = await expect(me, Blinded, senders, deadline)
         return isinstance(message, BlindedX25519), (sender, message)
@@ -492,34 +521,40 @@ async def _exchange_lists(state: _ECDHState, id_digests: Array, distinct_rows: A
     me = state.me
     ring = state.ring
     scalar_seed = state.me.secret("align/number")
-    is_guest = me.name == ring.names[0]
-    parts = split_batches(id_digests[await state.shuffle(me.name, distinct_rows)])
-    use_x25519, early = await _negotiate_x25519(state, len(distinct_rows))
+    is_guest = me.name == ring.guest
+    own_batches = split_batches(id_digests[await state.shuffle(me.name, distinct_rows)])
+
+    use_x25519, early_batch = await _negotiate_x25519(state, len(distinct_rows))
     kind = BlindedX25519 if use_x25519 else Blinded
     hash_and_blind = ecdh.hash_and_blind_x25519 if use_x25519 else ecdh.hash_and_blind
     blind = ecdh.blind_x25519 if use_x25519 else ecdh.blind
-    for part, batch in enumerate(parts):
-        points = await me.compute(hash_and_blind, batch, me.agreement, scalar_seed)
-        await me.send(ring.successor(me.name, me.name), kind(me.name, part, len(parts), Tensor(points)))
 
+    for part, batch in enumerate(own_batches):
+        points = await me.compute(hash_and_blind, batch, me.agreement, scalar_seed)
+        await me.send(ring.successor(me.name, me.name), kind(me.name, part, len(own_batches), Tensor(points)))
+
+    # For each list that has yet to pass this party, the batches received so far. Only the guest gets its own back.
     pending: dict[str, dict[int, Array]] = {owner: {} for owner in ring.names if is_guest or owner != me.name}
     lists: dict[str, Array] = {}
     while pending:
         senders = {ring.predecessor(owner, me.name) for owner in pending}
-        sender, message = early or await expect(me, Blinded, senders, state.settings.deadline)
-        early = None
+        sender, message = early_batch or await expect(me, Blinded, senders, state.settings.deadline)
+        early_batch = None
+
         owner = message.owner
-        received = pending.get(message.owner)
+        received = pending.get(owner)
         if received is None or message.part in received:
             continue  # a duplicate delivery, or an offer of X25519
         if type(message) is not kind:
             raise MalformedMessage(f"'{sender}' sent {type(message).__name__}, but the parties use {kind.__name__}")
 
-        points = _validate_batch(
-            message, sender == ring.predecessor(owner, me.name), TAG_BYTES if owner == me.name else POINT_BYTES
-        )
+        # The guest's own list returns multiplied by every party, and therefore already truncated to tags.
+        is_expected_sender = sender == ring.predecessor(owner, me.name)
+        width = TAG_BYTES if owner == me.name else POINT_BYTES
+        points = _validate_batch(message, is_expected_sender, width)
         if owner != me.name:
-            points = await me.compute(blind, points, scalar_seed, ring.last_blinder(owner) == me.name)
+            is_last = ring.last_blinder(owner) == me.name
+            points = await me.compute(blind, points, scalar_seed, is_last)
 
         received[message.part] = points
         if len(received) < message.parts:
@@ -527,26 +562,35 @@ async def _exchange_lists(state: _ECDHState, id_digests: Array, distinct_rows: A
 
         lists[owner] = np.concatenate([received[part] for part in sorted(received)])
         del pending[owner]
-
         if not is_guest:
-            outgoing = lists.pop(owner)
-            parts = split_batches(outgoing[await state.shuffle(owner, np.arange(len(outgoing)))])
-            for part, batch in enumerate(parts):
-                await me.send(ring.successor(owner, me.name), kind(owner, part, len(parts), Tensor(batch)))
+            await _forward_list(state, kind, owner, lists.pop(owner))
 
     return lists
+
+
+async def _forward_list(state: _ECDHState, kind: type[Blinded], owner: str, points: Array) -> None:
+    """Shuffle ``owner``'s complete list, and send it on to the next party of its route."""
+    order = await state.shuffle(owner, np.arange(len(points)))
+    batches = split_batches(points[order])
+    successor = state.ring.successor(owner, state.me.name)
+    for part, batch in enumerate(batches):
+        await state.me.send(successor, kind(owner, part, len(batches), Tensor(batch)))
 
 
 async def _resolve_positions(state: _ECDHState, count: int) -> Array:
     """Undo this party's shuffles: pass other owners' positions back along the ring, and return its own rows, unordered."""
     me = state.me
     ring = state.ring
-    pending = {me.name} & set(state.output_parties) if me.name == ring.names[0] else set(state.output_parties)
+
+    # The guest has already sent the hosts' positions on their way, so it waits only for its own.
+    pending = set(state.output_parties)
+    if me.name == ring.guest:
+        pending &= {me.name}
+
     rows = np.zeros(0, np.int64)
     while pending:
-        _, message = await expect(
-            me, Places, {ring.successor(owner, me.name) for owner in pending}, state.settings.deadline
-        )
+        senders = {ring.successor(owner, me.name) for owner in pending}
+        _, message = await expect(me, Places, senders, state.settings.deadline)
         owner = message.owner
         positions = message.places.array
         if owner not in pending:
@@ -580,8 +624,10 @@ def _validate_batch(message: Blinded, expected_sender: bool, width: int) -> Arra
 
 def _validate_positions(positions: Array, owner: str, count: int, size: int) -> Array:
     """Return ``positions`` after checking that they are ``count`` distinct indices below ``size``."""
-    valid = positions.dtype == np.int64 and positions.shape == (count,) and len(np.unique(positions)) == count
-    if not valid or (count and not 0 <= positions.min() <= positions.max() < size):
+    is_valid = positions.dtype == np.int64 and positions.shape == (count,) and len(np.unique(positions)) == count
+    if is_valid and count:
+        is_valid = 0 <= positions.min() <= positions.max() < size
+    if not is_valid:
         raise MalformedMessage(
             f"invalid positions in the list of '{owner}': expected {count} distinct indices below {size}"
         )

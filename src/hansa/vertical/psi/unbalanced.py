@@ -204,14 +204,18 @@ class UnbalancedPSI(Protocol):
 
 
 async def _publish_list(me: Party, settings: UnbalancedPSI) -> IdKey:
+    """Run a host's side of the setup: send the guest the sorted tags of its ids."""
     ids = me.data.train.ids
     secret = me.secret("ids/number")
     salt = me.agreement
+
     id_digests = await me.compute(hash_ids, ids, settings.key)
     rows = await me.compute(deduplicate, id_digests, settings.duplicates)
+
     tags = [await me.compute(ecdh.hash_to_tags, batch, salt, secret) for batch in split_batches(id_digests[rows])]
     all_tags = np.concatenate(tags)
     order = await me.compute(argsort_bytes, all_tags)
+
     parts = split_batches(all_tags[order])
     for part, batch in enumerate(parts):
         await me.send(me.roster["guest"][0], ListedIds(part, len(parts), Tensor(batch)))
@@ -227,6 +231,7 @@ async def _publish_list(me: Party, settings: UnbalancedPSI) -> IdKey:
 
 
 async def _receive_lists(me: Party, settings: UnbalancedPSI) -> IdLists:
+    """Run the guest's side of the setup: receive and check each host's list."""
     received: dict[str, dict[int, Array]] = {host: {} for host in me.roster["host"]}
     pending = set(received)
     while pending:
@@ -248,7 +253,8 @@ async def _receive_lists(me: Party, settings: UnbalancedPSI) -> IdLists:
         if not (values[:-1] < values[1:]).all():
             raise MalformedMessage(f"malformed id list from '{host}': it is unsorted or has a duplicate")
 
-    return IdLists({host: Tensor(tags) for host, tags in lists.items()}, me.agreement, settings.key, True)
+    tensors = {host: Tensor(tags) for host, tags in lists.items()}
+    return IdLists(lists=tensors, salt=me.agreement, key=settings.key, restored=True)
 
 
 async def look_up(me: Party, state: IdLists, id_digests: Array, deadline: float) -> tuple[Array, dict[str, Array]]:
@@ -266,38 +272,43 @@ async def look_up(me: Party, state: IdLists, id_digests: Array, deadline: float)
     Raises:
         ConfigError: a host of this run has no list.
     """
-    common = np.arange(len(id_digests))
-    positions = {}
     missing = sorted(set(me.roster["host"]) - set(state.lists))
     if missing:
         raise ConfigError(
             f"the run in [inputs] ids has no list of {', '.join(missing)}; repeat unbalanced_psi with every host"
         )
 
+    common = np.arange(len(id_digests))
+    positions = {}
     for index, host in enumerate(me.roster["host"]):
         secret = me.secret("ids/mask", index)
-        parts = split_batches(id_digests)
-        for part, batch in enumerate(parts):
-            points = await me.compute(ecdh.hash_and_blind, batch, state.salt, secret)
-            await me.send(host, AskedIds(part, len(parts), Tensor(points)))
+        tags = await _query_tags(me, host, id_digests, state.salt, secret, deadline)
+        list_positions, id_indices = await me.compute(match_rows, state.lists[host].array, tags)
 
-        tags: dict[int, Array] = {}
-        while len(tags) < len(parts):
-            _, message = await expect(me, AskedIds, {host}, deadline)
-            if not 0 <= message.part < len(parts) or not _has_valid_points(message, len(parts[message.part])):
-                raise MalformedMessage(
-                    f"malformed PSI response from '{host}': batch {message.part} does not match the query"
-                )
-            tags[message.part] = await me.compute(ecdh.unblind_to_tags, message.points.array, secret)
-
-        hits = await me.compute(
-            match_rows, state.lists[host].array, np.concatenate([tags[part] for part in sorted(tags)])
-        )
-        positions[host] = np.full(len(id_digests), -1)
-        positions[host][hits[1]] = hits[0]
+        positions[host] = np.full(len(id_digests), -1)  # -1 marks an id that this host lacks.
+        positions[host][id_indices] = list_positions
         common = common[positions[host][common] >= 0]
 
     return common, {host: positions[host][common] for host in positions}
+
+
+async def _query_tags(me: Party, host: str, id_digests: Array, salt: bytes, secret: bytes, deadline: float) -> Array:
+    """Return the tag of k H(x) under a host's scalar k for each id x. ``secret`` blinds the ids towards the host."""
+    batches = split_batches(id_digests)
+    for part, batch in enumerate(batches):
+        points = await me.compute(ecdh.hash_and_blind, batch, salt, secret)
+        await me.send(host, AskedIds(part, len(batches), Tensor(points)))
+
+    tags: dict[int, Array] = {}
+    while len(tags) < len(batches):
+        _, message = await expect(me, AskedIds, {host}, deadline)
+        if not 0 <= message.part < len(batches) or not _has_valid_points(message, len(batches[message.part])):
+            raise MalformedMessage(
+                f"malformed PSI response from '{host}': batch {message.part} does not match the query"
+            )
+        tags[message.part] = await me.compute(ecdh.unblind_to_tags, message.points.array, secret)
+
+    return np.concatenate([tags[part] for part in sorted(tags)])
 
 
 async def answer_lookup(me: Party, state: IdKey, deadline: float) -> Array:
@@ -311,7 +322,7 @@ async def answer_lookup(me: Party, state: IdKey, deadline: float) -> Array:
 
     answered: set[int] = set()
     n_queried = 0
-    parts = 1
+    parts = 1  # The first message gives the true number.
     while len(answered) < parts:
         guest, message = await expect(me, AskedIds, set(me.roster["guest"]), deadline)
         parts = message.parts
@@ -327,12 +338,18 @@ async def answer_lookup(me: Party, state: IdKey, deadline: float) -> Array:
                 f"'{guest}' queries more than the {state.most} ids that UnbalancedPSI.max_queries allows in one run"
             )
 
-        points = await me.compute(ecdh.blind, message.points.array, state.secret, False)
+        is_last = False  # The guest needs whole points, not tags, to remove its own scalar.
+        points = await me.compute(ecdh.blind, message.points.array, state.secret, is_last)
         await me.send(guest, AskedIds(message.part, parts, Tensor(points)))
 
     return state.rows.array
 
 
 def _has_valid_points(message: AskedIds, count: int | None) -> bool:
+    """Return whether a message holds ``count`` encoded points, or any number of them if it is None."""
     points = message.points.array
-    return points.dtype == np.uint8 and points.shape == (len(points) if count is None else count, POINT_BYTES)
+    if points.dtype != np.uint8:
+        return False
+
+    expected_count = len(points) if count is None else count
+    return points.shape == (expected_count, POINT_BYTES)

@@ -14,6 +14,8 @@ Reference: Tian, Zhang, Hou, Liu and Ren, "FederBoost: Private federated learnin
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 
 from hansa.core.tensor import Array
@@ -28,9 +30,14 @@ def randomize_bins(codes: Array, probability: float, key: bytes) -> Array:
         probability: in [0, 1).
         key: 32 secret bytes that are used for no other noise.
     """
-    coins, donors = (
-        np.frombuffer(keystream(subkey(key, label), 8 * codes.size), "<u8").reshape(codes.shape)
-        for label in ("replace", "donor")
-    )
-    donated = np.take_along_axis(codes, (donors % np.uint64(codes.shape[1])).astype(np.intp), axis=1)
-    return np.where(coins / 2.0**64 < probability, donated, codes)
+    coins = _draw_uint64(subkey(key, "replace"), codes.shape)
+    is_replaced = coins / 2.0**64 < probability
+
+    n_rows = np.uint64(codes.shape[1])
+    donor_rows = (_draw_uint64(subkey(key, "donor"), codes.shape) % n_rows).astype(np.intp)
+    donated = np.take_along_axis(codes, donor_rows, axis=1)
+    return np.where(is_replaced, donated, codes)
+
+
+def _draw_uint64(key: bytes, shape: tuple[int, ...]) -> Array:
+    return np.frombuffer(keystream(key, 8 * math.prod(shape)), "<u8").reshape(shape)

@@ -49,6 +49,7 @@ class HEGuest:
         me = self.me
         (sampled,) = growth.pending()
         self._rows = len(sampled)
+
         secret = me.secret("key")
         coins = me.secret("derivatives", tree)
         step = quantization_step(growth.grad_hess)
@@ -56,6 +57,7 @@ class HEGuest:
             _encrypt_gradients, self._cipher, secret, coins, growth.grad_hess[sampled], step
         )
         await broadcast(me, self.hosts, Derivatives(sequence, key, Tensor(sampled), Tensor(ciphertexts)))
+
         if tree + 1 < self.trees:  # Every tree samples the same number of rows.
             await me.compute(_precompute_zeros, self._cipher, secret, me.secret("derivatives", tree + 1))
 
@@ -93,10 +95,10 @@ class HEHost:
 
     async def receive_gradients(self, gradients: Derivatives) -> None:
         """Store the encrypted gradients and Hessians of a tree."""
-        if len(gradients.values.array) != len(gradients.rows.array):
-            raise MessageError(
-                f"gradient count mismatch: {len(gradients.values.array)} ciphertexts for {len(gradients.rows.array)} rows"
-            )
+        n_ciphertexts = len(gradients.values.array)
+        n_rows = len(gradients.rows.array)
+        if n_ciphertexts != n_rows:
+            raise MessageError(f"gradient count mismatch: {n_ciphertexts} ciphertexts for {n_rows} rows")
         self._gradients = gradients
 
     async def build_histograms(self, leaves: Sequence[Array], sequence: int) -> BinSums:

@@ -12,6 +12,7 @@ feature, which the guest recovers by subtraction from the leaf's total.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import final
@@ -78,22 +79,30 @@ class HistogramCipher:
             coins: 32 secret bytes with which the sums are rerandomized.
         """
         public = public_key(self.scheme, tuple(key), self.level)
-        counts = np.stack([[np.bincount(column, minlength=self.bins) for column in codes[:, rows]] for rows in leaves])
-        sent = select_sent_bins(counts)
-        rows = np.concatenate(leaves)
+        n_columns = len(codes)
+        columns = np.arange(n_columns)[:, None]
 
-        # One pass serves all leaves: in each feature, the sent bins of all leaves are numbered consecutively.
-        by_column = sent.swapaxes(0, 1).reshape(len(codes), -1)
-        buckets = np.where(by_column, by_column.cumsum(axis=1, dtype=np.int32) - 1, -1).reshape(
-            len(codes), len(leaves), -1
-        )
-        row_leaves = np.repeat(np.arange(len(leaves)), [len(leaf_rows) for leaf_rows in leaves])
-        row_buckets = buckets[np.arange(len(codes))[:, None], row_leaves, codes[:, rows]]
+        leaf_counts = []
+        for leaf_rows in leaves:
+            leaf_counts.append([np.bincount(column, minlength=self.bins) for column in codes[:, leaf_rows]])
+        counts = np.stack(leaf_counts)
+        sent = select_sent_bins(counts)  # shape (leaves, columns, bins)
+
+        # One pass serves all leaves: in each feature, the sent bins of all leaves are numbered consecutively as
+        # buckets. A bin that is not sent gets the bucket -1.
+        sent_by_column = sent.swapaxes(0, 1).reshape(n_columns, -1)
+        buckets = np.where(sent_by_column, sent_by_column.cumsum(axis=1, dtype=np.int32) - 1, -1)
+        buckets = buckets.reshape(n_columns, len(leaves), -1)
         n_buckets = max(1, int(buckets.max()) + 1)
-        sums = public.bucket_sums(ciphertexts[rows], row_buckets.T, n_buckets)
-        order = (buckets.swapaxes(0, 1) + n_buckets * np.arange(len(codes))[:, None])[sent]
-        packed = public.pack(sums[order], self.lanes.total, self._sums_per_ciphertext(public))
 
+        rows = np.concatenate(leaves)
+        row_leaves = np.repeat(np.arange(len(leaves)), [len(leaf_rows) for leaf_rows in leaves])
+        row_buckets = buckets[columns, row_leaves, codes[:, rows]]
+        sums = public.bucket_sums(ciphertexts[rows], row_buckets.T, n_buckets)
+
+        # The sums are ordered by column and bucket, but the guest reads them by leaf, column and bin.
+        order = (buckets.swapaxes(0, 1) + n_buckets * columns)[sent]
+        packed = public.pack(sums[order], self.lanes.total, self._sums_per_ciphertext(public))
         return counts.astype(np.int32), public.hide(packed, coins)
 
     def decrypt_histograms(self, secret: bytes, counts: Array, packed: Array, totals: Array, step: Array) -> Array:
@@ -115,19 +124,21 @@ class HistogramCipher:
 
         sent = select_sent_bins(counts)
         n_sums = int(sent.sum())
-        if len(packed) != -(-n_sums // per_ciphertext):
-            raise MessageError(
-                f"ciphertext count mismatch: {n_sums} sums need {-(-n_sums // per_ciphertext)}, got {len(packed)}"
-            )
+        n_ciphertexts = math.ceil(n_sums / per_ciphertext)
+        if len(packed) != n_ciphertexts:
+            raise MessageError(f"ciphertext count mismatch: {n_sums} sums need {n_ciphertexts}, got {len(packed)}")
 
         plaintexts = key.decrypt(packed, self.lanes.total * per_ciphertext)
-        lanes = Packing(self.lanes.bits, 2 * per_ciphertext)
+        slots = Packing(self.lanes.bits, 2 * per_ciphertext)
         histograms = np.zeros((*counts.shape, 3))
         histograms[..., 2] = counts
-        histograms[sent, :2] = lanes.split(plaintexts).reshape(-1, 2)[:n_sums] * step
+        histograms[sent, :2] = slots.split(plaintexts).reshape(-1, 2)[:n_sums] * step
+
+        # The fullest bin of each feature was not sent. It holds what the other bins lack of the leaf's total.
         fullest = counts.argmax(axis=2)[:, :, None, None]
         remainder = totals[:, None, :2] - histograms[..., :2].sum(axis=2)
         np.put_along_axis(histograms[..., :2], fullest, remainder[:, :, None], axis=2)
+
         if histograms[..., 1].min(initial=0.0) < 0:
             raise MessageError("inconsistent histogram: a bin has a negative Hessian sum")
 
