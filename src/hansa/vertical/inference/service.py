@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, final
+from typing import Any, ClassVar, Final, NamedTuple, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -35,14 +35,14 @@ from hansa.core.protocol import (
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DataError, DeadlineExpired, MessageError, QuorumNotReached
-from hansa.vertical.engine import masked_scores as joint
+from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.aligned_rows import Alignment
 from hansa.vertical.engine.receive import expect, expect_from_each, needed
 from hansa.vertical.inference.batch import BATCH, ModelPart, missing_model_error
 from hansa.vertical.inference.new_rows import NewRows
 from hansa.vertical.inference.online import combine_partials, predict_partial
 from hansa.vertical.linear.model import RegressionPart
-from hansa.vertical.psi import common_rows as opening
+from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.ids import hash_ids
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.model import GuestTrees, OwnSplits
@@ -195,13 +195,13 @@ class PredictionService(Protocol):
             await _run_host(self, me)
 
         to_guest = sent_by("host", kinds=(ModelPart, ServedRows, Withdraw)) | sent_by(OWNER, kinds=(PredictionRequest,))
-        to_host = sent_by("guest", kinds=(ServiceQuestion, ServiceClosed)) | joint.HOST
+        to_host = sent_by("guest", kinds=(ServiceQuestion, ServiceClosed)) | masked_scores.HOST
 
         return {
-            "guest": Role(guest, opening.GUEST | to_guest, starts=True, owns_data=True, saves=ServiceState),
+            "guest": Role(guest, alignment_messages.GUEST | to_guest, starts=True, owns_data=True, saves=ServiceState),
             "host": Role(
                 needed(host),
-                opening.HOST | to_host,
+                alignment_messages.HOST | to_host,
                 starts=True,
                 multi_party=True,
                 owns_data=True,
@@ -211,17 +211,39 @@ class PredictionService(Protocol):
         }
 
 
-async def _start_service(protocol: PredictionService, me: Party, part: Any) -> tuple[Array, Array, ServiceState, bool]:
-    """Return the aligned rows' features and ids, the initial state, and whether this is a new attempt, not a recovery."""
-    trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
-    table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees | OwnSplits))
-    saved = me.saved if isinstance(me.saved, ServiceState) else None
-    recovered = saved if saved is not None and saved.agreement == me.agreement else None
-    rows = await table.align(protocol.align, None if recovered is None else recovered.alignment)
+class _Start(NamedTuple):
+    """What a party serves from.
 
-    # A new attempt uses fresh keys: an interrupted one may have used its own for queries after the last checkpoint.
-    state = recovered or ServiceState(me.agreement, rows.alignment, 0, served=[] if saved is None else saved.served)
-    return table.encode(rows.rows), table.ids[rows.rows], state, recovered is None
+    Args:
+        x, ids: the features and ids of the aligned rows.
+        state: the initial state.
+        is_new: whether this is a new attempt, not the recovery of a running one.
+    """
+
+    x: Array
+    ids: Array
+    state: ServiceState
+    is_new: bool
+
+
+async def _start_service(
+    protocol: PredictionService, me: Party, part: GuestTrees | OwnSplits | RegressionPart
+) -> _Start:
+    """Align and encode the party's rows, or recover the alignment from its checkpoint."""
+    trained_on = part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
+    table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees | OwnSplits))
+
+    saved = me.saved if isinstance(me.saved, ServiceState) else None
+    if saved is not None and saved.agreement == me.agreement:
+        rows = await table.align(protocol.align, saved.alignment)
+        state = saved
+    else:
+        # A new attempt uses fresh keys: an interrupted one may have used its own for queries after the last checkpoint.
+        rows = await table.align(protocol.align)
+        served = [] if saved is None else saved.served
+        state = ServiceState(me.agreement, rows.alignment, round=0, served=served)
+
+    return _Start(x=table.encode(rows.rows), ids=table.ids[rows.rows], state=state, is_new=state is not saved)
 
 
 async def _run_host(protocol: PredictionService, me: Party) -> None:
@@ -235,7 +257,8 @@ async def _run_host(protocol: PredictionService, me: Party) -> None:
     if is_new:
         await me.send(guest, ModelPart(part.whole))
         if isinstance(part, RegressionPart):
-            state = replace(state, keys=list(await joint.agree_on_mask_keys(me, 1, protocol.align.deadline)))
+            keys = await masked_scores.agree_on_mask_keys(me, 1, protocol.align.deadline)
+            state = replace(state, keys=list(keys))
         await me.save(state)
 
     while True:
@@ -250,20 +273,17 @@ async def _run_host(protocol: PredictionService, me: Party) -> None:
             continue
 
         queried = query.rows.array
-        if (
-            queried.dtype != np.int64
-            or queried.ndim != 1
-            or not len(queried) <= BATCH
-            or not _in_range(queried, len(x))
-        ):
+        if queried.dtype != np.int64 or queried.ndim != 1 or len(queried) > BATCH or not _in_range(queried, len(x)):
             raise MessageError(f"malformed query: expected up to {BATCH} int64 indices into the {len(x)} aligned rows")
 
-        served, remaining = charge_quota(state.served, int(me.now() // 3600), len(queried), protocol.max_rows_per_day)
+        hour = int(me.now() // 3600)
+        served, remaining = charge_quota(state.served, hour, len(queried), protocol.max_rows_per_day)
         state = replace(state, round=query.round, served=served)
-        response = ServedRows(query.round, Tensor(np.zeros(0, np.uint8)), remaining + len(queried), 0)
         if remaining >= 0:
             values = predict_partial(part, x[queried], _derive_query_keys(state.keys, query))
-            response = ServedRows(query.round, Tensor(values), remaining, len(queried))
+            response = ServedRows(query.round, Tensor(values), left=remaining, answered=len(queried))
+        else:
+            response = ServedRows(query.round, Tensor(np.zeros(0, np.uint8)), left=remaining + len(queried), answered=0)
 
         await me.send(guest, response)
         if query.round % _CHECKPOINT_INTERVAL == 0:
@@ -315,7 +335,7 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
         raise missing_model_error(me)
 
     x, ids, state, is_new = await _start_service(protocol, me, part)
-    trained_on = (part.own if isinstance(part, GuestTrees) else part).trained_on
+    trained_on = part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
     if is_new:
         for host in trained_on.hosts:
             _, host_part = await expect(me, ModelPart, [host], protocol.align.deadline)
@@ -336,15 +356,14 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
         state = replace(state, round=state.round + 1)
         try:
             indices, problem = _resolve_ids(request.ids, key, row_by_digest)
+            is_known = indices >= 0
             values = np.zeros(0)
-            if (indices >= 0).any():
-                queried = indices[indices >= 0]
-                predicted = await _predict_rows(
-                    protocol, me, part, x[queried], ServiceQuestion(state.round, Tensor(queried))
-                )
+            if is_known.any():
+                queried = indices[is_known]
+                query = ServiceQuestion(state.round, Tensor(queried))
+                predicted = await _predict_rows(protocol, me, part, x[queried], query)
                 values = np.full((len(indices), *predicted.shape[1:]), np.nan)
-                values[indices >= 0] = predicted
-
+                values[is_known] = predicted
             answer = PredictionAnswer(request.round, Tensor(values), problem)
         except (DataError, QuorumNotReached) as error:
             answer = PredictionAnswer(request.round, Tensor(np.zeros(0)), str(error))
@@ -366,12 +385,9 @@ def _resolve_ids(
         raise DataError(f"a request needs 1 to {BATCH} ids, each with {len(key)} components")
 
     id_array = np.array(ids, dtype=str)
-    rows = np.array(
-        [
-            row_by_digest.get(id_parts.tobytes(), -1)
-            for id_parts in hash_ids(id_array[:, 0] if len(key) == 1 else id_array, key)
-        ]
-    )
+    if len(key) == 1:
+        id_array = id_array[:, 0]
+    rows = np.array([row_by_digest.get(digest.tobytes(), -1) for digest in hash_ids(id_array, key)])
     unknown = [" ".join(id_parts) for id_parts, row in zip(ids, rows.tolist(), strict=True) if row < 0]
     if not unknown:
         return rows, ""

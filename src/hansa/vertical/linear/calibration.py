@@ -40,30 +40,47 @@ def fit_calibration(
         sample: u, y, h and the weight of each test row, shape (rows, 4).
         l1, l2: the penalties of the uncalibrated weights.
     """
-    design = np.column_stack([u, y, np.ones(len(u))])
-    gram = (design.T * weights) @ design / len(u)
-    norms = np.sqrt(np.where(gram.diagonal() > 0, gram.diagonal(), 1.0))
+    c, residual_std = _regress_host_score(u, y, weights, host_moments)
+    test_residuals = sample[:, 2] - sample[:, :2] @ c[:2]
+    errors, error_masses = _estimate_shape(test_residuals, weights=sample[:, 3])
 
-    # Without features, the guest's score is constant.
-    c = np.linalg.lstsq(gram / np.outer(norms, norms), host_moments[:3] / norms, rcond=1e-6)[0] / norms
-    spread = np.sqrt(max(host_moments[3] - c @ host_moments[:3], 0.0))
-
-    errors, error_masses = _estimate_shape(sample[:, 2] - sample[:, :2] @ c[:2], sample[:, 3])
-    expected = u + design @ c
+    # Approximate the distribution of (v, y) by cells: each bin of the expected score, plus each value of the error e.
+    expected = u + _make_design(u, y) @ c
     cells = []
     for label in (0, 1):
         centers, masses = _bin(expected[y == label], weights[y == label] / len(u))
-        scores = np.add.outer(centers, spread * errors).ravel()
-        cells.append(np.stack([scores, np.full(len(scores), label), np.outer(masses, error_masses).ravel()]))
-
+        scores = np.add.outer(centers, residual_std * errors).ravel()
+        cell_masses = np.outer(masses, error_masses).ravel()
+        cells.append(np.stack([scores, np.full(len(scores), label), cell_masses]))
     v, labels, masses = np.concatenate(cells, axis=1)
+
+    # Fit on the standardized score, and convert the result back.
     center = masses @ v
     scale = np.sqrt(masses @ np.square(v - center)) or 1.0
-    slope, shift = _minimize_log_loss((v - center) / scale, labels, masses, l1 / scale, l2 / scale**2 + _RIDGE)
+    slope, shift = _minimize_log_loss((v - center) / scale, labels, masses, l1=l1 / scale, l2=l2 / scale**2 + _RIDGE)
 
     # Hosts receive the slope, and all its digits would be an exact equation in the labels.
     rounded = float(f"{slope / scale:.3g}")
     return rounded, float(shift - rounded * center)
+
+
+def _make_design(u: Array, y: Array) -> Array:
+    """Return the regressors u, y and 1 of the hosts' score, shape (rows, 3)."""
+    return np.column_stack([u, y, np.ones(len(u))])
+
+
+def _regress_host_score(u: Array, y: Array, weights: Array, host_moments: Array) -> tuple[Array, float]:
+    """Regress h on u, y and 1 by the normal equations; return the coefficients and the standard deviation of e."""
+    cross_moments = host_moments[:3]
+    second_moment = host_moments[3]
+    design = _make_design(u, y)
+    gram = (design.T * weights) @ design / len(u)
+
+    # The system is scaled to a unit diagonal. It may be singular: without features, the guest's score is constant.
+    norms = np.sqrt(np.where(gram.diagonal() > 0, gram.diagonal(), 1.0))
+    scaled_solution, *_ = np.linalg.lstsq(gram / np.outer(norms, norms), cross_moments / norms, rcond=1e-6)
+    coefficients = scaled_solution / norms
+    return coefficients, np.sqrt(max(second_moment - coefficients @ cross_moments, 0.0))
 
 
 def _bin(values: Array, masses: Array) -> tuple[Array, Array]:
@@ -71,7 +88,8 @@ def _bin(values: Array, masses: Array) -> tuple[Array, Array]:
     bins = ((values - values.min()) / (np.ptp(values) or 1.0) * _BINS).astype(np.intp)
     totals = np.bincount(bins, masses)
     sums = np.bincount(bins, masses * values)
-    return sums[totals > 0] / totals[totals > 0], totals[totals > 0]
+    is_filled = totals > 0
+    return sums[is_filled] / totals[is_filled], totals[is_filled]
 
 
 def _estimate_shape(residuals: Array, weights: Array) -> tuple[Array, Array]:
@@ -80,7 +98,8 @@ def _estimate_shape(residuals: Array, weights: Array) -> tuple[Array, Array]:
         points, masses = _bin(residuals, weights / weights.sum())
     else:
         points = np.linspace(-5.0, 5.0, 101)
-        masses = np.exp(-(points**2) / 2) / np.exp(-(points**2) / 2).sum()
+        density = np.exp(-(points**2) / 2)
+        masses = density / density.sum()
 
     points = points - masses @ points
     return points / np.sqrt(masses @ points**2), masses
@@ -89,20 +108,24 @@ def _estimate_shape(residuals: Array, weights: Array) -> tuple[Array, Array]:
 def _minimize_log_loss(v: Array, y: Array, masses: Array, l1: float, l2: float) -> tuple[float, float]:
     """Return the slope, at least 0, and the shift, by Newton's method with step halving."""
     design = np.stack([v, np.ones(len(v))])
-    rate = masses @ y
+    frequency = masses @ y
 
     def compute_loss(theta: Array) -> float:
         logits = theta @ design
-        return float(masses @ (np.logaddexp(0.0, logits) - y * logits) + l1 * theta[0] + l2 * theta[0] ** 2 / 2)
+        slope = theta[0]
+        return float(masses @ (np.logaddexp(0.0, logits) - y * logits) + l1 * slope + l2 * slope**2 / 2)
 
-    theta = np.array([0.0, np.log(rate / (1 - rate))])
+    # theta is (slope, shift). The start is the best fit without a slope, and stays so if l1 outweighs the gradient.
+    theta = np.array([0.0, np.log(frequency / (1 - frequency))])
     if masses @ (v * y) <= l1:
         return 0.0, float(theta[1])
 
     for _ in range(50):
-        p = 0.5 + 0.5 * np.tanh(theta @ design / 2)
+        p = 0.5 + 0.5 * np.tanh(theta @ design / 2)  # the sigmoid, without overflow
         gradient = design @ (masses * (p - y)) + np.array([l1 + l2 * theta[0], 0.0])
-        step = np.linalg.solve((design * (masses * p * (1 - p))) @ design.T + np.diag([l2, 1e-12]), gradient)
+        hessian = (design * (masses * p * (1 - p))) @ design.T + np.diag([l2, 1e-12])
+        step = np.linalg.solve(hessian, gradient)
+
         loss = compute_loss(theta)
         while compute_loss(theta - step) > loss:
             step /= 2

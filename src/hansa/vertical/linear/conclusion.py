@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import msgspec
 import numpy as np
@@ -97,6 +97,23 @@ class Outcome:
     noise: float = 0.0
 
 
+class _WeightSums(NamedTuple):
+    """The five columns of a :class:`WeightSummary`, each of shape (models,). Sums over the parties have them too.
+
+    Args:
+        l1_norm, squared_norm: of the weights, without the intercept.
+        squared_drift: the squared norm of :attr:`Outcome.drift`.
+        centering: what centering the features subtracts from the intercept.
+        host_moment: in logistic regression, the mean of a host's score times the hosts' summed score; else 0.
+    """
+
+    l1_norm: Array
+    squared_norm: Array
+    squared_drift: Array
+    centering: Array
+    host_moment: Array
+
+
 def find_anchor_epoch(epochs: int) -> int:
     """Return the number of epochs after which the weights are saved, to measure their drift until the end."""
     return epochs * 3 // 4
@@ -109,7 +126,9 @@ def make_probes(part: RegressionPart, x: Array, response: Response | None) -> tu
     (models, rows, columns) and a root mean square of 1, which suits fixed point; the factors have (models, columns).
     """
     scores = np.atleast_2d(part.scores(x).T)
-    columns = [scores] if response is None else [scores, np.atleast_2d(response.y.T), np.ones_like(scores)]
+    columns = [scores]
+    if response is not None:
+        columns += [np.atleast_2d(response.y.T), np.ones_like(scores)]
     probes = np.stack(columns, axis=2)
     norms = np.sqrt(np.square(probes).mean(axis=1))
     return probes / np.where(norms > 0, norms, 1.0)[:, None], norms
@@ -125,14 +144,18 @@ async def evaluate(me: Party, part: RegressionPart, train: Aligned, test: Aligne
         # The score estimates the probability linearly; expand the logit around the class frequency.
         response = Response.of(part, train)
         p = response.average(response.y)
-        excess = score / 4 + 0.5 - p if part.basis is None else score * np.sqrt(p * (1 - p))
+        if part.basis is None:
+            excess = score / 4 + 0.5 - p
+        else:  # the default solvers train on standardized labels
+            excess = score * np.sqrt(p * (1 - p))
         score = np.log(p / (1 - p)) + excess / (p * (1 - p))
 
     return _measure(part, test, score)
 
 
 def _measure(part: RegressionPart, test: Aligned, score: Array) -> dict[str, float]:
-    predicted = inverse_link(part.family, score * part.target[1] + part.target[0])
+    center, scale = part.target
+    predicted = inverse_link(part.family, score * scale + center)
     return compute_metrics(part.predicts, test.y, predicted, test.weights)
 
 
@@ -145,67 +168,98 @@ async def conclude(
         MessageError: a summary or the report is malformed.
     """
     (guest,) = me.roster["guest"]
-    hosts = me.roster["host"]
-    seconds = settings.deadline
     sums = _summarize_weights(part, outcome, is_host=me.name != guest)
-    score = await aggregate_scores(me, part.scores(test.x), part.epoch, seconds) if len(test) else None
+    score = None
+    if len(test):
+        score = await aggregate_scores(me, part.scores(test.x), part.epoch, settings.deadline)
+
     if me.name != guest:
-        await me.send(guest, WeightSummary(Tensor(sums)))
-        _, report = await expect(me, FitReport, [guest], seconds)
-        if len(report.slope) != len(sums) or not np.isfinite([*report.slope, report.unit]).all():
-            raise MessageError(f"malformed report from '{guest}': expected {len(sums)} finite slopes")
+        fit = await _request_fit(me, sums, settings.deadline)
+        return _finish_part(part, fit), None
 
-        fit = Fit(
-            converged=report.converged,
-            notes=report.notes,
-            slope=report.slope,
-            shift=[0.0] * len(sums),
-            unit=report.unit,
-            intercept=[],
-        )
-        return msgspec.structs.replace(part, fit=fit, slots=[], basis=None, anchor=None, velocity=None), None
+    sums = await _add_host_sums(me, sums, settings.deadline)
+    totals = _WeightSums(*sums.T)
+    if outcome.moments is None:
+        slope = np.ones(len(sums))
+        shift = np.zeros(len(sums))
+    else:
+        slope, shift = await me.compute(_calibrate, settings, part, train, test, score, outcome.moments, totals)
 
-    for host in hosts:
+    # The intercept is the prediction where all features are 0 in the data's units.
+    target_center, target_scale = part.target
+    score_at_zero = slope * (np.atleast_2d(part.weights.array)[:, -1] - totals.centering) + shift
+    intercept = score_at_zero * target_scale + target_center
+
+    norm = max(math.sqrt(totals.squared_norm.sum()), _MIN_NORM)
+    change = max(outcome.change, math.sqrt(totals.squared_drift.sum()) / norm)
+    fit = Fit(
+        converged=change <= _TOLERANCE,
+        notes=_write_notes(settings, outcome, change, len(train), is_public=False),
+        slope=slope.tolist(),
+        shift=shift.tolist(),
+        unit=target_scale,
+        intercept=intercept.tolist(),
+    )
+
+    public_notes = _write_notes(settings, outcome, change, len(train), is_public=True)
+    await broadcast(me, me.roster["host"], FitReport(fit.converged, public_notes, fit.slope, fit.unit))
+
+    metrics = {} if score is None else _measure(part, test, score * slope + shift)
+    note = "; ".join(f"fit: {note}" for note in public_notes)
+    return _finish_part(part, fit), Progress(part.epoch, metrics, note=note)
+
+
+async def _request_fit(me: Party, sums: Array, seconds: float) -> Fit:
+    """At a host, send the sums of its weights to the guest, and return the fit that the guest reports."""
+    (guest,) = me.roster["guest"]
+    await me.send(guest, WeightSummary(Tensor(sums)))
+
+    _, report = await expect(me, FitReport, [guest], seconds)
+    if len(report.slope) != len(sums) or not np.isfinite([*report.slope, report.unit]).all():
+        raise MessageError(f"malformed report from '{guest}': expected {len(sums)} finite slopes")
+
+    return Fit(
+        converged=report.converged,
+        notes=report.notes,
+        slope=report.slope,
+        shift=[0.0] * len(sums),
+        unit=report.unit,
+        intercept=[],
+    )
+
+
+async def _add_host_sums(me: Party, sums: Array, seconds: float) -> Array:
+    """At the guest, return its own sums plus those of every host."""
+    for host in me.roster["host"]:
         _, summary = await expect(me, WeightSummary, [host], seconds)
         if summary.sums.shape != sums.shape or not np.isfinite(summary.sums.array).all():
             raise MessageError(f"malformed summary from '{host}': expected finite values of shape {sums.shape}")
         sums = sums + summary.sums.array
 
-    _, squares, drifts, centers, _ = sums.T
-    slope = np.ones(len(sums))
-    shift = np.zeros(len(sums))
-    if outcome.moments is not None:
-        slope, shift = await me.compute(_calibrate, settings, part, train, test, score, outcome.moments, sums)
+    return sums
 
-    score_at_zero = slope * (np.atleast_2d(part.weights.array)[:, -1] - centers) + shift
-    change = max(outcome.change, math.sqrt(drifts.sum()) / max(math.sqrt(squares.sum()), _MIN_NORM))
-    converged = change <= _TOLERANCE
-    notes, public = (_write_notes(settings, outcome, change, len(train), is_public=flag) for flag in (False, True))
-    intercept = score_at_zero * part.target[1] + part.target[0]
-    fit = Fit(
-        converged=converged,
-        notes=notes,
-        slope=slope.tolist(),
-        shift=shift.tolist(),
-        unit=part.target[1],
-        intercept=intercept.tolist(),
-    )
-    await broadcast(me, hosts, FitReport(converged, public, fit.slope, fit.unit))
-    metrics = {} if score is None else _measure(part, test, score * slope + shift)
-    finished = msgspec.structs.replace(part, fit=fit, slots=[], basis=None, anchor=None, velocity=None)
 
-    return finished, Progress(part.epoch, metrics, note="; ".join(f"fit: {note}" for note in public))
+def _finish_part(part: RegressionPart, fit: Fit) -> RegressionPart:
+    """Return the part with its fit, and without the solver's state."""
+    return msgspec.structs.replace(part, fit=fit, slots=[], basis=None, anchor=None, velocity=None)
 
 
 def _summarize_weights(part: RegressionPart, outcome: Outcome, *, is_host: bool) -> Array:
     """Return this party's terms of :class:`WeightSummary`."""
     center, scale = part.unscale_moments()
     weights = np.atleast_2d(part.weights.array)[:, : len(center)]
-    moment = outcome.moments[:, 0] if is_host and outcome.moments is not None else np.zeros(len(weights))
-    drift = np.square(np.atleast_2d(outcome.drift)).sum(axis=1)
-    norms = np.abs(weights).sum(axis=1), np.square(weights).sum(axis=1)
+    host_moment = np.zeros(len(weights))
+    if is_host and outcome.moments is not None:
+        host_moment = outcome.moments[:, 0]
 
-    return np.column_stack([*norms, drift, weights @ (center / scale), moment])
+    sums = _WeightSums(
+        l1_norm=np.abs(weights).sum(axis=1),
+        squared_norm=np.square(weights).sum(axis=1),
+        squared_drift=np.square(np.atleast_2d(outcome.drift)).sum(axis=1),
+        centering=weights @ (center / scale),
+        host_moment=host_moment,
+    )
+    return np.column_stack(sums)
 
 
 def _calibrate(
@@ -215,7 +269,7 @@ def _calibrate(
     test: Aligned,
     score: Array | None,
     moments: Array,
-    sums: Array,
+    totals: _WeightSums,
 ) -> Array:
     """Return the slopes and the shifts of the one-vs-rest models, shape (2, models)."""
     response = Response.of(part, train)
@@ -225,27 +279,28 @@ def _calibrate(
     test_u = np.atleast_2d(part.scores(test.x).T)
 
     test_weights = np.ones(len(test)) if test.weights is None else test.weights
-    test_h = test_u if score is None else np.atleast_2d(score.T) - test_u
+    test_h = test_u if score is None else np.atleast_2d(score.T) - test_u  # both are empty without test rows
+
+    models = len(totals.l1_norm)
     fits = []
-    for k, (norm, square, *_, host_square) in enumerate(sums):
-        sample = np.column_stack([test_u[k], test.y == (1 if len(sums) == 1 else k), test_h[k], test_weights])
-        host_moments = np.append(moments[k], host_square)
-        fits.append(
-            fit_calibration(
-                u=u[k],
-                y=y[k],
-                weights=weights,
-                host_moments=host_moments,
-                sample=sample,
-                l1=settings.l1 * norm,
-                l2=settings.l2 * square,
-            )
+    for k in range(models):
+        positive_class = 1 if models == 1 else k
+        slope_and_shift = fit_calibration(
+            u=u[k],
+            y=y[k],
+            weights=weights,
+            host_moments=np.append(moments[k], totals.host_moment[k]),
+            sample=np.column_stack([test_u[k], test.y == positive_class, test_h[k], test_weights]),
+            l1=settings.l1 * totals.l1_norm[k],
+            l2=settings.l2 * totals.squared_norm[k],
         )
+        fits.append(slope_and_shift)
 
     return np.array(fits).T
 
 
 def _write_notes(settings: Settings, outcome: Outcome, change: float, rows: int, *, is_public: bool) -> list[str]:
+    """Return the notes on convergence, approximations and noise. Public ones go to the hosts and the observer."""
     notes = []
     if change > _TOLERANCE:
         notes.append(f"not converged after {settings.epochs} epochs, the weights were still changing: {outcome.remedy}")

@@ -68,7 +68,9 @@ class Response:
     @staticmethod
     def of(part: RegressionPart, train: Aligned) -> Response:
         """Read the guest's training rows."""
-        offset = np.zeros(len(train)) if part.offset is None or part.family == "linear" else part.offset.read(train.x)
+        offset = np.zeros(len(train))
+        if part.offset is not None and part.family != "linear":  # a linear model's targets include it
+            offset = part.offset.read(train.x)
         return Response(part.targets(train), normalize_weights(train, is_guest=True), offset)
 
     def average(self, values: Array) -> Array:
@@ -97,7 +99,8 @@ class Response:
 
     def log_mean_exposure(self) -> float:
         """Return the logarithm of the weighted mean of exp(offset)."""
-        return float(self.offset.max() + np.log(self.average(np.exp(self.offset - self.offset.max()))))
+        largest = self.offset.max()  # subtracted first, so that no exponential overflows
+        return float(largest + np.log(self.average(np.exp(self.offset - largest))))
 
 
 def check_offset_settings(name: str, settings: Settings) -> None:
@@ -130,20 +133,25 @@ def init_part(settings: Settings, me: Party, train: Aligned) -> RegressionPart:
     trained_on = TrainedOn.of(me)
     center, scale = compute_moments(train.x, row_weights)
     scaling = _find_scaling(me, trained_on)
-    target = (0.0, 1.0)
-    weights = np.zeros((settings.classes, train.x.shape[1] + train.labelled))
-    offset = None
-    if settings.classes == 2:
-        weights = weights[0]
 
+    n_features = train.x.shape[1]
+    n_weights = n_features + 1 if train.labelled else n_features  # the guest has the intercept
+    weights = np.zeros(n_weights if settings.classes == 2 else (settings.classes, n_weights))
+
+    target = (0.0, 1.0)
+    offset = None
+    labels = None
     if train.labelled:
-        offset = _find_offset(settings, trained_on, scaling, train.x.shape[1])
+        offset = _find_offset(settings, trained_on, scaling, n_features)
+        offsets = np.zeros(len(train))
         if offset is not None:
             offset.read(train.own.x[train.alignment.rows.array])  # an invalid test row must not fail after training
-        offsets = np.zeros(len(train)) if offset is None else offset.read(train.x)
-        target, weights[..., -1] = _init_target(settings, Response(train.y, row_weights, offsets))
+            offsets = offset.read(train.x)
 
-    labels = Tensor(train.y) if train.labelled and settings.label_epsilon is not None else None
+        target, intercept = _init_target(settings, Response(train.y, row_weights, offsets))
+        weights[..., -1] = intercept
+        if settings.label_epsilon is not None:
+            labels = Tensor(train.y)
     return RegressionPart(
         family=settings.family,
         epoch=0,
@@ -170,7 +178,10 @@ def _find_scaling(me: Party, trained_on: TrainedOn) -> Array | None:
 
 
 def _find_offset(settings: Settings, trained_on: TrainedOn, scaling: Array | None, features: int) -> Offset | None:
-    setting, name = ("offset", settings.offset) if settings.exposure is None else ("exposure", settings.exposure)
+    """Return the guest's column that the plan names as exposure or offset, if any."""
+    is_exposure = settings.exposure is not None
+    setting = "exposure" if is_exposure else "offset"
+    name = settings.exposure if is_exposure else settings.offset
     if name is None:
         return None
 
@@ -185,8 +196,11 @@ def _find_offset(settings: Settings, trained_on: TrainedOn, scaling: Array | Non
         )
 
     column = names.index(name)
-    center, scale = (0.0, 1.0) if scaling is None else scaling[:, column].tolist()
-    return Offset(column, setting == "exposure", center, scale)
+    if scaling is None:
+        return Offset(column, is_exposure, center=0.0, scale=1.0)
+
+    center, scale = scaling[:, column].tolist()
+    return Offset(column, is_exposure, center, scale)
 
 
 def _init_target(settings: Settings, response: Response) -> tuple[tuple[float, float], float]:
@@ -198,11 +212,13 @@ def _init_target(settings: Settings, response: Response) -> tuple[tuple[float, f
         raise DataError(f"vertical regression needs one target per row, got shape {y.shape[1:]}")
 
     counted = y if response.weights is None else y[response.weights > 0]
-    if TARGETS[family] == "classes" and (distinct := np.unique(counted)).tolist() != list(range(classes)):
-        raise DataError(
-            f"with classes = {classes} the targets must be 0 to {classes - 1}, and each must occur in the aligned"
-            f" training rows, which have {len(distinct)} distinct targets; set classes, or family = 'linear' for real targets"
-        )
+    if TARGETS[family] == "classes":
+        distinct = np.unique(counted).tolist()
+        if distinct != list(range(classes)):
+            raise DataError(
+                f"with classes = {classes} the targets must be 0 to {classes - 1}, and each must occur in the aligned"
+                f" training rows, which have {len(distinct)} distinct targets; set classes, or family = 'linear' for real targets"
+            )
     if family == "poisson" and not ((y >= 0).all() and counted.any()):
         raise DataError("Poisson regression needs counts as targets: non-negative and not all 0")
 
@@ -211,8 +227,11 @@ def _init_target(settings: Settings, response: Response) -> tuple[tuple[float, f
         return (float(center), float(scale)), 0.0
 
     if family == "poisson":
-        return (0.0, 1.0), float(np.log(response.average(y.astype(np.float64)))) - response.log_mean_exposure()
-    return (0.0, 1.0), -float(response.average(response.offset))
+        log_mean_count = float(np.log(response.average(y.astype(np.float64))))
+        intercept = log_mean_count - response.log_mean_exposure()
+    else:
+        intercept = -float(response.average(response.offset))
+    return (0.0, 1.0), intercept
 
 
 def _standardize_features(part: RegressionPart, x: Array) -> Array:
@@ -220,7 +239,9 @@ def _standardize_features(part: RegressionPart, x: Array) -> Array:
     columns = (x - part.center.array) / part.scale.array
     if part.offset is not None:
         columns[:, part.offset.column] = 0.0
-    return np.concatenate([columns, np.ones((len(x), part.weights.shape[-1] - x.shape[1]))], axis=1)
+
+    n_intercepts = part.weights.shape[-1] - x.shape[1]
+    return np.concatenate([columns, np.ones((len(x), n_intercepts))], axis=1)
 
 
 def compute_basis(part: RegressionPart, train: Aligned, ridge: float = 0.0) -> Array:
@@ -231,18 +252,22 @@ def compute_basis(part: RegressionPart, train: Aligned, ridge: float = 0.0) -> A
     features = train.x.shape[1]
     weights = normalize_weights(train, is_guest=train.labelled)
     x = _standardize_features(part, train.x)[:, :features]
-    eigenvalues, eigenvectors = np.linalg.eigh((x.T if weights is None else x.T * weights) @ x / len(x))
-    factors = np.where(eigenvalues > _COLLINEAR, 1 / np.sqrt(np.maximum(eigenvalues, _COLLINEAR) + ridge), 0.0)
+    weighted_transpose = x.T if weights is None else x.T * weights
+    eigenvalues, eigenvectors = np.linalg.eigh(weighted_transpose @ x / len(x))
+
+    inverse_roots = 1 / np.sqrt(np.maximum(eigenvalues, _COLLINEAR) + ridge)
+    factors = np.where(eigenvalues > _COLLINEAR, inverse_roots, 0.0)
     basis = np.eye(part.weights.shape[-1])
     basis[:features, :features] = eigenvectors * factors
-
     return basis
 
 
 def encode_features(part: RegressionPart, x: Array, frac_bits: int = FEATURE_FRAC_BITS) -> Array:
     """Return the design matrix in fixed point, int64: the standardized features, whitened if the part has a basis."""
     columns = _standardize_features(part, x)
-    return np.rint((columns if part.basis is None else columns @ part.basis.array) * 2**frac_bits).astype(np.int64)
+    if part.basis is not None:
+        columns = columns @ part.basis.array
+    return np.rint(columns * 2**frac_bits).astype(np.int64)
 
 
 def split_batches(rows: int, size: int | None, columns: int) -> list[slice]:
@@ -272,7 +297,7 @@ def check_weighted_rows(response: Response, batches: list[slice], host_features:
         return
 
     counts = [int(np.count_nonzero(response.weights[batch])) for batch in batches]
-    rows = min(filter(None, counts))
+    rows = min(count for count in counts if count)
     if rows <= host_features:
         raise DataError(
             f"too few weighted rows: with {host_features} host features and {rows} rows of positive weight in a batch,"

@@ -52,10 +52,16 @@ def residual_term(family: Family, u: Array) -> Array:
     Raises:
         NonFinite: the model has diverged.
     """
-    if family == "exponential":
-        u = np.concatenate([u, -u]) / 2
+    term: Array
     with np.errstate(over="ignore"):
-        term: Array = np.exp(u) if family in ("exponential", "poisson") else u / (4 if family == "logistic" else 1)
+        if family == "exponential":
+            term = np.exp(np.concatenate([u, -u]) / 2)
+        elif family == "poisson":
+            term = np.exp(u)
+        else:
+            divisor = 4 if family == "logistic" else 1
+            term = u / divisor
+
     return check_terms(term)
 
 
@@ -85,7 +91,11 @@ def inverse_link(family: Family, v: Array) -> Array:
     if family == "linear":
         return v
 
-    mean: Array = np.exp(v) if family == "poisson" else 0.5 * (1.0 + np.tanh(0.5 * v))
+    mean: Array
+    if family == "poisson":
+        mean = np.exp(v)
+    else:
+        mean = 0.5 * (1.0 + np.tanh(0.5 * v))  # the sigmoid, without overflow
     if v.ndim == 2:
         mean = np.maximum(mean, np.finfo(np.float64).tiny)
         mean /= mean.sum(axis=1, keepdims=True)

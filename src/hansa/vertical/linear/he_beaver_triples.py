@@ -35,7 +35,10 @@ _SLOT_BYTES: Final = 27
 
 
 class TripleCiphertexts(NamedTuple):
-    """The ciphertexts of a request or response: for the weight products, the residual products and the truncations."""
+    """The ciphertexts of a request or response: for the weight products, the residual products and the truncations.
+
+    The field names are PRG labels: renaming one changes the randomness that a seed expands to.
+    """
 
     weights: Array
     residuals: Array
@@ -120,23 +123,28 @@ class TripleGenerator:
         columns = descent.columns
 
         return TripleCiphertexts(
-            self._expand("weights", batches, columns[self._other]),
-            self._expand("residuals", descent.ends[-1]),
-            self._expand("cuts", batches, sum(columns.values())),
+            weights=self._expand("weights", batches, columns[self._other]),
+            residuals=self._expand("residuals", descent.ends[-1]),
+            cuts=self._expand("cuts", batches, sum(columns.values())),
         )
 
     def request(self) -> tuple[list[bytes], TripleCiphertexts]:
         """Return the public key and the encrypted masks, to be sent to the other party."""
         key = secret_key(self.scheme, self.key, self.level)
         masks = self._input_masks
-        weights, residuals = (_pack(vectors.reshape(len(vectors), -1)) for vectors in masks[:2])
-        cuts = [] if self._is_leader else masks.cuts.ravel().tolist()  # one product serves both parties
-        ciphertexts = (
-            key.encrypt(plaintexts, subkey(self.secret, f"coins/{label}"))
-            for label, plaintexts in zip(TripleCiphertexts._fields, (weights, residuals, cuts), strict=True)
-        )
+        epochs = len(self.descents)
 
-        return list(key.public.numbers), TripleCiphertexts(*ciphertexts)
+        def encrypt(label: str, plaintexts: list[int]) -> Array:
+            return key.encrypt(plaintexts, subkey(self.secret, f"coins/{label}"))
+
+        # One product serves both parties in a truncation, so the leader requests none.
+        truncation_masks = [] if self._is_leader else masks.cuts.ravel().tolist()
+        ciphertexts = TripleCiphertexts(
+            weights=encrypt("weights", _pack(masks.weights.reshape(epochs, -1))),
+            residuals=encrypt("residuals", _pack(masks.residuals.reshape(epochs, -1))),
+            cuts=encrypt("cuts", truncation_masks),
+        )
+        return list(key.public.numbers), ciphertexts
 
     def respond(self, key: Sequence[bytes], vectors: TripleCiphertexts) -> TripleCiphertexts:
         """Multiply the other party's encrypted vectors by this party's randomness, and mask the products.
@@ -149,29 +157,33 @@ class TripleGenerator:
         batches = len(descent.ends)
         n_local = descent.columns[self.name]
         n_truncations = self._input_masks.cuts.size if self._is_leader else 0
-        if list(map(len, vectors)) != [batches * n_local, descent.ends[-1], n_truncations]:
-            raise MessageError(
-                f"triple request length mismatch: '{self._other}' sent {[*map(len, vectors)]} ciphertexts"
-            )
+        lengths = [len(vector) for vector in vectors]
+        if lengths != [batches * n_local, descent.ends[-1], n_truncations]:
+            raise MessageError(f"triple request length mismatch: '{self._other}' sent {lengths} ciphertexts")
 
         matrix = self._matrix_mask
-        scores = list[Array]()
-        gradients = list[Array]()
+        scores = []
+        gradients = []
         for weights, rows in zip(np.split(vectors.weights, batches), descent.batches, strict=True):
             scores.append(_encrypted_matvec(public, matrix[rows], weights))
             gradients.append(_encrypted_matvec(public, matrix[rows].T, vectors.residuals[rows]))
 
-        products = np.concatenate(scores), np.concatenate(gradients), vectors.cuts
+        msb_products = vectors.cuts
         if n_truncations:
-            products = *products[:2], public.scale(vectors.cuts, self._input_masks.cuts.ravel().tolist())
+            msb_products = public.scale(vectors.cuts, self._input_masks.cuts.ravel().tolist())
 
-        response = []
-        for label, part in zip(TripleCiphertexts._fields, products, strict=True):
-            masks = _pack_slots(self._masks(label, len(part), 1 if label == "cuts" else len(self.descents)))
-            masked = public.add(part, public.encrypt(masks, subkey(self.secret, f"answer/{label}")))
-            response.append(public.hide(masked, subkey(self.secret, f"hidden/{label}")))
+        epochs = len(self.descents)
+        return TripleCiphertexts(
+            weights=self._mask_products(public, "weights", np.concatenate(scores), epochs),
+            residuals=self._mask_products(public, "residuals", np.concatenate(gradients), epochs),
+            cuts=self._mask_products(public, "cuts", msb_products, slots=1),
+        )
 
-        return TripleCiphertexts(*response)
+    def _mask_products(self, public: PublicKey, label: str, products: Array, slots: int) -> Array:
+        """Add a mask r to each slot of the encrypted products, and rerandomize them."""
+        masks = _pack_slots(self._masks(label, len(products), slots))
+        masked = public.add(products, public.encrypt(masks, subkey(self.secret, f"answer/{label}")))
+        return public.hide(masked, subkey(self.secret, f"hidden/{label}"))
 
     def numbers(self, response: TripleCiphertexts) -> list[EpochRandomness]:
         """Decrypt the other party's response and return this party's correlated randomness for each epoch.
@@ -187,6 +199,7 @@ class TripleGenerator:
         n_local = columns[self.name]
         n_remote = columns[self._other]
         masks = self._input_masks
+
         scores = self._decrypt(response.weights, rows, epochs)
         gradients = self._decrypt(response.residuals, batches * n_remote, epochs).reshape(epochs, batches, n_remote)
 
@@ -259,5 +272,10 @@ def _reduce_slots(slots: Array) -> Array:
 
 def _encrypted_matvec(public: PublicKey, matrix: Array, ciphertexts: Array) -> Array:
     """Return Enc(matrix @ v) from Enc(v). The ``uint64`` entries are split into 32-bit halves to fit int64."""
-    halves = np.concatenate([matrix & np.uint64(2**32 - 1), matrix >> np.uint64(32)], axis=1).astype(np.int64)
-    return public.products(halves, np.concatenate([ciphertexts, public.scale(ciphertexts, [2**32] * len(ciphertexts))]))
+    low_halves = matrix & np.uint64(2**32 - 1)
+    high_halves = matrix >> np.uint64(32)
+    halves = np.concatenate([low_halves, high_halves], axis=1).astype(np.int64)
+
+    # matrix @ v = low_halves @ v + high_halves @ (2^32 v)
+    shifted = public.scale(ciphertexts, [2**32] * len(ciphertexts))
+    return public.products(halves, np.concatenate([ciphertexts, shifted]))

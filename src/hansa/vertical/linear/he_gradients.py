@@ -12,6 +12,7 @@ Plaintexts are in fixed point: residual terms have :data:`TERM_FRAC_BITS` fracti
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, final
@@ -88,8 +89,9 @@ class EncryptedGLM:
     @property
     def width(self) -> int:
         """Bytes per coordinate of a masked gradient."""
-        residual = self.factors * (TERM_FRAC_BITS + TERM_INT_BITS) + 2 * self.weight_bits
-        return -(-(residual + _HEADROOM_BITS + _STATISTICAL_BITS) // 8) + 1
+        residual_bits = self.factors * (TERM_FRAC_BITS + TERM_INT_BITS) + 2 * self.weight_bits
+        mask_bytes = math.ceil((residual_bits + _HEADROOM_BITS + _STATISTICAL_BITS) / 8)
+        return mask_bytes + 1  # for the carry and the sign
 
     def accumulate(self, accumulated: Array | None, term: Array, coins: bytes) -> Array:
         """Combine this party's term with the encrypted terms of the preceding hosts (None at the first host)."""
@@ -110,24 +112,28 @@ class EncryptedGLM:
             NonFinite: a weighted term is out of range.
         """
         noisy = y + noise
-        factors = np.ones(len(y)) if weights is None else weights
+        row_factors = np.ones(len(y)) if weights is None else weights
+
         if self.family == "exponential":
+            # The terms for the label 0 come first, and then those for the label 1.
             selected = np.arange(len(y)) + np.where(y > 0, len(y), 0)
-            scales = encode_fixed_point(check_terms(factors * (0.5 - noisy) * term[selected]))
+            scales = encode_fixed_point(check_terms(row_factors * (0.5 - noisy) * term[selected]))
             return self.key.refresh(self.key.scale(host_terms[selected], scales), coins)
 
         if self.family == "poisson":
+            # A prediction is a product of fixed-point numbers, so the targets need the fractional bits of all of them.
             shift = TERM_FRAC_BITS * (self.factors - 1)
-            targets = [-(number << shift) for number in encode_fixed_point(check_terms(factors * noisy))]
-            predictions = self.key.scale(host_terms, encode_fixed_point(check_terms(factors * term)))
-            return self.key.add(predictions, self.key.encrypt(targets, coins))
+            negated_targets = [-(number << shift) for number in encode_fixed_point(check_terms(row_factors * noisy))]
+            predictions = self.key.scale(host_terms, encode_fixed_point(check_terms(row_factors * term)))
+            return self.key.add(predictions, self.key.encrypt(negated_targets, coins))
 
-        local = term + (0.5 if self.family == "logistic" else 0.0) - noisy
+        constant = 0.5 if self.family == "logistic" else 0.0
+        guest_residuals = term + constant - noisy
         if weights is not None:
-            factors = np.rint(weights * 2.0**ROW_WEIGHT_BITS)
-            host_terms = self.key.scale(host_terms, [int(factor) for factor in factors.tolist()])
+            row_factors = np.rint(weights * 2.0**ROW_WEIGHT_BITS)
+            host_terms = self.key.scale(host_terms, [int(factor) for factor in row_factors.tolist()])
 
-        return self.key.add(host_terms, self.key.encrypt(encode_fixed_point(local * factors), coins))
+        return self.key.add(host_terms, self.key.encrypt(encode_fixed_point(guest_residuals * row_factors), coins))
 
     def masked_gradient(self, columns: Array, residuals: Array, mask: bytes, coins: bytes) -> Array:
         """Return Enc(``columns.T @ residuals`` + r). If multiclass, the classes are concatenated."""
@@ -159,10 +165,12 @@ class EncryptedGLM:
             )
 
         plaintexts = [int.from_bytes(row.tobytes(), "little", signed=True) for row in masked]
-        unit = rows << (TERM_FRAC_BITS * self.factors + FEATURE_FRAC_BITS)
-        return np.array([(n - m) / unit for n, m in zip(plaintexts, self._masks(mask, len(plaintexts)), strict=True)])
+        masks = self._masks(mask, len(plaintexts))
+        divisor = rows << (TERM_FRAC_BITS * self.factors + FEATURE_FRAC_BITS)
+        return np.array([(plaintext - r) / divisor for plaintext, r in zip(plaintexts, masks, strict=True)])
 
     def _masks(self, secret: bytes, count: int) -> list[int]:
+        """Expand a seed into ``count`` masks, each one byte shorter than :attr:`width`."""
         size = self.width - 1
         stream = keystream(secret, size * count)
         return [int.from_bytes(stream[offset : offset + size], "little") for offset in range(0, size * count, size)]

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, final
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -42,8 +42,7 @@ from hansa.core.terms import Terms
 from hansa.errors import ConfigError, MessageError, MissingExtra
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import SGD, Adam, Optimizer, learning_rate
-from hansa.vertical.engine import checkpoint as resumption
-from hansa.vertical.engine import masked_scores as joint
+from hansa.vertical.engine import checkpoint, masked_scores
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
@@ -74,7 +73,7 @@ from hansa.vertical.linear.he_messages import (
 from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.linear.quasi_newton import Iterate, find_next_point
 from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
-from hansa.vertical.psi import common_rows as opening
+from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows, decode_integer_targets, randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 
@@ -113,8 +112,9 @@ class VerticalRegression(Protocol):
 
     *Guarantees*: with the default ``optimizer`` and ``batch_size``, the parties run BFGS on locally whitened features
     until they reach the fit of the joined table. With other values the weights equal those of that optimizer on the
-    joined table; for ``family="exponential"`` the default is Adam with a decaying rate. Both hold up to fixed-point rounding (12 fractional bits for features, 24
-    for encrypted values) and to the noise of :mod:`~hansa.vertical.linear.target_noise`, which is negligible from about
+    joined table; for ``family="exponential"`` the default is Adam with a decaying rate. Both hold up to fixed-point
+    rounding (12 fractional bits for features, 24 for encrypted values) and to the noise of
+    :mod:`~hansa.vertical.linear.target_noise`, which is negligible from about
     20 rows per batch and host feature (and per epoch, with ``family="exponential"``). ``family="logistic"`` minimizes
     the Taylor approximation of the log loss, and then calibrates the probabilities
     (:mod:`~hansa.vertical.linear.calibration`). The result states these approximations, and whether it has converged.
@@ -180,17 +180,16 @@ class VerticalRegression(Protocol):
     @property
     def supported_options(self) -> tuple[str, ...]:
         """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
-        return (*ALIGNMENT_OPTIONS, "weight", *([] if self.test else ["split_by"]))
+        if self.test:
+            return (*ALIGNMENT_OPTIONS, "weight")
+        return (*ALIGNMENT_OPTIONS, "weight", "split_by")
 
     def __post_init__(self) -> None:
         coerce_fields(self)
         name = type(self).__name__
-        for setting, choices in (
-            ("family", tuple(TARGETS)),
-            ("scheme", ("paillier", "textbook-paillier", "okamoto-uchiyama")),
-            ("security_level", ("112-bit", "128-bit", "toy")),
-        ):
-            validation.choice(f"{name}.{setting}", getattr(self, setting), choices)
+        validation.choice(f"{name}.family", self.family, tuple(TARGETS))
+        validation.choice(f"{name}.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
+        validation.choice(f"{name}.security_level", self.security_level, ("112-bit", "128-bit", "toy"))
 
         validation.count(f"{name}.classes", self.classes, least=2)
         if self.classes > 2 and TARGETS[self.family] != "classes":
@@ -238,26 +237,33 @@ class VerticalRegression(Protocol):
         async def coordinator(me: Party) -> None:
             await _coordinate(self, me)
 
-        responses = (CoordinatorKey, OpenedGradient)
-        guest = resumption.GUEST | opening.GUEST | joint.GUEST | sent_by("host", kinds=(FeatureCount, EncryptedParts))
-        guest |= conclusion.GUEST | sent_by("host", kinds=(GradientProducts,))
-        guest |= sent_by("host", "coordinator", kinds=(Withdraw,))
-        host = resumption.HOST | opening.HOST | joint.HOST | sent_by("host", kinds=(EncryptedParts,))
-        host |= conclusion.HOST | sent_by("guest", kinds=(EncryptedResiduals, NextPoint))
+        from_coordinator = sent_by("coordinator", kinds=(CoordinatorKey, OpenedGradient))
+        to_guest = (
+            checkpoint.GUEST
+            | alignment_messages.GUEST
+            | masked_scores.GUEST
+            | sent_by("host", kinds=(FeatureCount, EncryptedParts))
+            | conclusion.GUEST
+            | sent_by("host", kinds=(GradientProducts,))
+            | sent_by("host", "coordinator", kinds=(Withdraw,))
+            | from_coordinator
+        )
+        to_host = (
+            checkpoint.HOST
+            | alignment_messages.HOST
+            | masked_scores.HOST
+            | sent_by("host", kinds=(EncryptedParts,))
+            | conclusion.HOST
+            | sent_by("guest", kinds=(EncryptedResiduals, NextPoint))
+            | from_coordinator
+        )
         requests: dict[type[Message], tuple[str, ...]] = {Begin: ("guest",), MaskedGradient: ("guest", "host")}
 
         return {
-            "guest": Role(
-                owner,
-                guest | sent_by("coordinator", kinds=responses),
-                starts=True,
-                owns_data=True,
-                saves=RegressionPart,
-                result=RegressionPart,
-            ),
+            "guest": Role(owner, to_guest, starts=True, owns_data=True, saves=RegressionPart, result=RegressionPart),
             "host": Role(
                 needed(owner),
-                host | sent_by("coordinator", kinds=responses),
+                to_host,
                 starts=True,
                 multi_party=True,
                 owns_data=True,
@@ -295,73 +301,91 @@ def _import_he_gradients() -> Any:
 
 
 def _make_encrypted_glm(protocol: VerticalRegression, me: Party, key: Sequence[bytes]) -> EncryptedGLM:
-    parties = len(me.roster["host"]) + 1
-    settings = protocol.scheme, protocol.security_level, protocol.family
-    return _import_he_gradients().EncryptedGLM(tuple(key), *settings, parties, takes_weights=True)
+    return _import_he_gradients().EncryptedGLM(
+        numbers=tuple(key),
+        scheme=protocol.scheme,
+        level=protocol.security_level,
+        family=protocol.family,
+        parties=len(me.roster["host"]) + 1,
+        takes_weights=True,
+    )
 
 
 async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
     """Run the program of the guest or of a host."""
     part = await resume_checkpoint(me, RegressionPart, protocol.deadline)
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
-    rows = rows if TARGETS[protocol.family] == "classes" else decode_integer_targets(me, rows)
+    if TARGETS[protocol.family] != "classes":
+        rows = decode_integer_targets(me, rows)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, protocol.classes)
     train, test = rows.divided(protocol.test)
-    part = await _fetch_key(protocol, me, _init_solver(protocol, me, train) if part is None else part, train)
-    side = _GradientExchange(me, protocol, _make_encrypted_glm(protocol, me, part.key))
+
+    if part is None:
+        part = _init_solver(protocol, me, train)
+    part = await _fetch_key(protocol, me, part, train)
+    exchange = _GradientExchange(me, protocol, _make_encrypted_glm(protocol, me, part.key))
     columns = encode_features(part, train.x)
     batches = split_batches(len(train), protocol.batch_size, columns.shape[1])
-    response = Response.of(part, train) if train.labelled else None
+
+    # Only the guest has a response, and noise on its targets.
+    response = None
     noise = np.zeros(0)
-    if response is not None:
+    if train.labelled:
+        response = Response.of(part, train)
         check_weighted_rows(response, batches, part.host_features)
         noise = await draw_target_noise(me, response.y, response.count_effective_rows(batches), part.host_features)
 
     while part.fit is None and part.epoch < protocol.epochs:
         previous = part
         epoch = part.epoch + 1
-        is_optimal = False
-        change = 0.0
         if response is not None and protocol.family == "exponential":
-            sizes = response.count_effective_rows(batches), part.host_features * protocol.epochs
-            noise = await draw_target_noise(me, response.y, *sizes, epoch=epoch)
-
-        if part.basis is not None:
-            part, iterate = await _run_bfgs_epoch(side, part, columns, response, noise)
-            is_optimal = iterate.is_optimal
-            change = iterate.change
-        else:
-            if part.anchor is None and part.epoch >= find_anchor_epoch(protocol.epochs):
-                part = replace(part, anchor=part.weights)
-            for index, batch in enumerate(batches):
-                step = part.epoch * len(batches) + index + 1
-                scores = _score(columns[batch], part.weights.array)
-                inputs = None if response is None else _select_rows(response, batch)
-                gradient = await side.gradient(columns[batch], scores, inputs, noise[batch], step)
-                part = apply_step(protocol, part, gradient, epoch, step)
-
-        part = replace(part, epoch=epoch)
-        every = protocol.evaluate_every
-        if is_optimal or epoch == protocol.epochs:
-            moments = await side.probe(part, train, response, epoch * len(batches) + 1)
-            drift = part.weights.array - (part.weights if part.anchor is None else part.anchor).array
-            remedy = "raise epochs" + ", or unset optimizer and batch_size" * (
-                part.basis is None and protocol.family != "exponential"
+            # With this family, every epoch gives the hosts as many new equations.
+            equations = part.host_features * protocol.epochs
+            noise = await draw_target_noise(
+                me, response.y, response.count_effective_rows(batches), equations, epoch=epoch
             )
+
+        iterate = None
+        if part.basis is None:
+            part = await _run_optimizer_epoch(exchange, part, columns, batches, response, noise)
+        else:
+            part, iterate = await _run_bfgs_epoch(exchange, part, columns, response, noise)
+        part = replace(part, epoch=epoch)
+
+        if epoch == protocol.epochs or (iterate is not None and iterate.is_optimal):
+            moments = await exchange.probe(part, train, response, step=epoch * len(batches) + 1)
             outcome = Outcome(
-                drift, moments, remedy, change, 0.0 if response is None else measure_noise(response.y, noise)
+                drift=_measure_drift(part),
+                moments=moments,
+                remedy=_suggest_remedy(part),
+                change=0.0 if iterate is None else iterate.change,
+                noise=0.0 if response is None else measure_noise(response.y, noise),
             )
             part, progress = await conclude(protocol, me, part, train, test, outcome)
+        elif len(test) and protocol.evaluate_every and epoch % protocol.evaluate_every == 0:
+            progress = Progress(epoch, await evaluate(me, part, train, test, protocol.deadline))
         else:
-            is_due = len(test) and every and epoch % every == 0
-            progress = Progress(epoch, await evaluate(me, part, train, test, protocol.deadline) if is_due else {})
+            progress = Progress(epoch, {})
 
         if progress is not None and response is not None:
             await me.send(OBSERVER, progress)
-
         part = await save_checkpoint(me, part, previous)
 
     return await finalize_part(me, part, protocol.deadline)
+
+
+def _measure_drift(part: RegressionPart) -> Array:
+    """Return the change of the weights since the anchor; 0 with BFGS, which saves none."""
+    anchor = part.weights if part.anchor is None else part.anchor
+    return part.weights.array - anchor.array
+
+
+def _suggest_remedy(part: RegressionPart) -> str:
+    """Return what to do if the training has not converged."""
+    could_use_bfgs = part.basis is None and part.family != "exponential"
+    if could_use_bfgs:
+        return "raise epochs, or unset optimizer and batch_size"
+    return "raise epochs"
 
 
 def _init_solver(protocol: VerticalRegression, me: Party, train: Aligned) -> RegressionPart:
@@ -371,7 +395,8 @@ def _init_solver(protocol: VerticalRegression, me: Party, train: Aligned) -> Reg
 
     # The exponential family draws fresh noise in each epoch, which would invalidate the curvature pairs of BFGS.
     if is_default and protocol.batch_size is None and protocol.family != "exponential":
-        ridge = protocol.l2 * (4 if protocol.family == "logistic" else 1)
+        inverse_curvature = 4 if protocol.family == "logistic" else 1
+        ridge = protocol.l2 * inverse_curvature
         return replace(part, basis=Tensor(compute_basis(part, train, ridge)))
 
     weights = part.weights.array.copy()
@@ -409,54 +434,99 @@ def _score(columns: Array, weights: Array) -> Array:
 
 
 def _select_rows(response: Response, rows: slice) -> Response:
-    return Response(
-        response.y[rows], None if response.weights is None else response.weights[rows], response.offset[rows]
-    )
+    weights = None if response.weights is None else response.weights[rows]
+    return Response(response.y[rows], weights, response.offset[rows])
+
+
+async def _run_optimizer_epoch(
+    exchange: _GradientExchange,
+    part: RegressionPart,
+    columns: Array,
+    batches: Sequence[slice],
+    response: Response | None,
+    noise: Array,
+) -> RegressionPart:
+    """Take one step of the plan's optimizer for each batch."""
+    protocol = exchange.protocol
+    if part.anchor is None and part.epoch >= find_anchor_epoch(protocol.epochs):
+        part = replace(part, anchor=part.weights)
+
+    epoch = part.epoch + 1
+    for index, batch in enumerate(batches):
+        step = part.epoch * len(batches) + index + 1
+        scores = _score(columns[batch], part.weights.array)
+        batch_response = None if response is None else _select_rows(response, batch)
+        gradient = await exchange.gradient(columns[batch], scores, batch_response, noise[batch], step)
+        part = apply_step(protocol, part, gradient, epoch, step)
+
+    return part
+
+
+class _BfgsResponse(NamedTuple):
+    """The guest's targets and their noise as BFGS trains on them, and the loss's curvature at the start."""
+
+    response: Response | None
+    noise: Array
+    curvature: float
+
+
+def _rescale_for_bfgs(protocol: VerticalRegression, response: Response | None, noise: Array) -> _BfgsResponse:
+    """Rescale the guest's targets, so that they suit fixed point whatever the class frequency or the mean count."""
+    curvature = 0.25 if protocol.family == "logistic" else 1.0
+    if response is None or protocol.family == "linear":
+        return _BfgsResponse(response, noise, curvature)
+
+    if protocol.family == "logistic":
+        labels = response.standardize_labels(response.y + noise)
+        return _BfgsResponse(Response(labels, response.weights, response.offset), np.zeros_like(noise), curvature)
+
+    # Dividing by the mean count keeps the terms in range. Only a penalty needs the loss at its own scale.
+    mean = float(response.average(response.y))
+    weights = response.weights
+    if protocol.l2:
+        curvature = mean
+        weights = mean * (np.ones(len(response.y)) if weights is None else weights)
+    return _BfgsResponse(Response(response.y / mean, weights, response.center_offset()), noise / mean, curvature)
 
 
 async def _run_bfgs_epoch(
-    side: _GradientExchange, part: RegressionPart, columns: Array, response: Response | None, noise: Array
+    exchange: _GradientExchange, part: RegressionPart, columns: Array, response: Response | None, noise: Array
 ) -> tuple[RegressionPart, Iterate]:
     """Evaluate the gradient of the whitened weights theta, and move to the next point.
 
-    The slots hold theta, which is relative to the initial weights, and all gradients so far. The guest adds the Gram
-    matrix and the points of :func:`~hansa.vertical.linear.quasi_newton.find_next_point`.
+    The slots hold theta, which is relative to the initial weights, and all gradients so far. The guest adds its history:
+    the Gram matrix and the points of :func:`~hansa.vertical.linear.quasi_newton.find_next_point`.
     """
     assert part.basis is not None
-    protocol = side.protocol
+    protocol = exchange.protocol
     basis = part.basis.array
     shape = part.weights.shape
     step = part.epoch + 1
-    initial = [np.zeros(shape), np.zeros((0, part.weights.array.size)), np.zeros((0, 0)), np.zeros((1, 0))]
-    theta, gradients, *history = [slot.array for slot in part.slots] or initial
+
+    if part.slots:
+        theta, gradients, *history = [slot.array for slot in part.slots]
+    else:
+        theta = np.zeros(shape)
+        gradients = np.zeros((0, part.weights.array.size))
+        history = [np.zeros((0, 0)), np.zeros((1, 0))]
 
     scores = _score(columns, theta)
-    curvature = 0.25 if protocol.family == "logistic" else 1.0
-    if response is not None and protocol.family == "logistic":
-        response = Response(response.standardize_labels(response.y + noise), response.weights, response.offset)
-        noise = np.zeros_like(noise)
-    elif response is not None and protocol.family == "poisson":
-        # Dividing by the mean count keeps the terms in range. Only a penalty needs the loss at its own scale.
-        mean = float(response.average(response.y))
-        weights = response.weights
-        if protocol.l2:
-            curvature = mean
-            weights = mean * (np.ones(len(scores)) if weights is None else weights)
-        response = Response(response.y / mean, weights, response.center_offset())
-        noise = noise / mean
-
     if protocol.family == "poisson":
         scores = np.minimum(scores, _MAX_EXPONENT)
 
-    gradient = await side.gradient(columns, scores, response, noise, step)
+    rescaled = _rescale_for_bfgs(protocol, response, noise)
+    gradient = await exchange.gradient(columns, scores, rescaled.response, rescaled.noise, step)
     penalized = basis[: part.center.array.size]  # all but the intercept
     gradient = gradient.reshape(shape) + protocol.l2 * theta @ penalized.T @ penalized
     gradients = np.vstack([gradients, gradient.ravel()])
-    iterate, history = await side.agree_on_point(gradients @ gradients[-1], history, curvature, step)
-    moved = (iterate.coefficients @ gradients).reshape(shape)
-    weights = part.weights.array + (moved - theta) @ basis.T
 
-    return replace(part, weights=Tensor(weights), slots=list(map(Tensor, (moved, gradients, *history)))), iterate
+    # The next point is a linear combination of the gradients, whose coefficients the guest computes.
+    iterate, history = await exchange.agree_on_point(gradients @ gradients[-1], history, rescaled.curvature, step)
+    next_theta = (iterate.coefficients @ gradients).reshape(shape)
+    weights = part.weights.array + (next_theta - theta) @ basis.T
+
+    slots = [Tensor(array) for array in (next_theta, gradients, *history)]
+    return replace(part, weights=Tensor(weights), slots=slots), iterate
 
 
 async def _count_host_features(me: Party, seconds: float) -> int:
@@ -486,47 +556,79 @@ class _GradientExchange:
 
         ``scores`` are this party's partial scores. ``response`` and the ``noise`` on its targets are the guest's.
         """
-        me = self.me
-        encryption = self.encryption
-        coordinator = self.me.roster["coordinator"]
-        classes = scores.size // len(scores)
-        term = residual_term(
-            self.protocol.family, (scores.T if response is None else scores.T + response.offset).ravel()
-        )
-        (guest,) = me.roster["guest"]
-        hosts = me.roster["host"]
-        position = len(hosts) if response is not None else hosts.index(me.name)
-        accumulated = None
-        coins = me.secret("part", step)
-        if position:
-            accumulated = (await self._receive(EncryptedParts, hosts[position - 1], len(term), step)).values.array
-
-        if accumulated is not None and response is not None:
-            weights = None if response.weights is None else np.tile(response.weights, classes)
-            y = response.y.T.ravel()
-            noise = noise.T.ravel()
-            residuals = await me.compute(encryption.residuals, accumulated, term, y, noise, coins, weights)
-            message = EncryptedResiduals(step, Tensor(residuals), 0 if weights is None else encryption.weight_bits)
-            await broadcast(me, hosts, message)
+        if response is None:
+            residuals = await self._contribute_terms(scores, step)
         else:
-            terms = await me.compute(encryption.accumulate, accumulated, term, coins)
-            await me.send([*hosts, guest][position + 1], EncryptedParts(step, Tensor(terms)))
-            message = await self._receive(EncryptedResiduals, guest, scores.size, step)
-            if message.weight_bits not in (0, encryption.weight_bits):
-                raise MessageError(f"invalid scale of the residuals from '{guest}': {message.weight_bits} bits")
+            residuals = await self._complete_residuals(scores, response, noise, step)
 
-        mask = me.secret("mask", step)
-        coins = me.secret("gradient", step)
-        masked = await me.compute(encryption.masked_gradient, columns, message.values.array, mask, coins)
-        await me.send(coordinator[0], MaskedGradient(step, Tensor(masked)))
-        _, decrypted = await expect(me, OpenedGradient, coordinator, self.protocol.deadline, step)
-        gradient = encryption.gradient(decrypted.values.array, mask, len(columns) << message.weight_bits)
+        gradient = await self._open_gradient(columns, residuals, step)
+        classes = scores.size // len(scores)
         if gradient.size != classes * columns.shape[1]:
             raise MessageError(
                 f"gradient size mismatch: expected {classes * columns.shape[1]} values, got {gradient.size}"
             )
 
         return gradient
+
+    async def _contribute_terms(self, scores: Array, step: int) -> EncryptedResiduals:
+        """At a host, add its terms to those of the hosts before it, pass them on, and return the guest's residuals."""
+        me = self.me
+        (guest,) = me.roster["guest"]
+        chain = [*me.roster["host"], guest]
+        position = chain.index(me.name)
+        term = residual_term(self.protocol.family, scores.T.ravel())
+        coins = me.secret("part", step)
+
+        accumulated = None
+        if position > 0:
+            earlier = await self._receive(EncryptedParts, chain[position - 1], len(term), step)
+            accumulated = earlier.values.array
+        terms = await me.compute(self.encryption.accumulate, accumulated, term, coins)
+        await me.send(chain[position + 1], EncryptedParts(step, Tensor(terms)))
+
+        residuals = await self._receive(EncryptedResiduals, guest, scores.size, step)
+        if residuals.weight_bits not in (0, self.encryption.weight_bits):
+            raise MessageError(f"invalid scale of the residuals from '{guest}': {residuals.weight_bits} bits")
+        return residuals
+
+    async def _complete_residuals(
+        self, scores: Array, response: Response, noise: Array, step: int
+    ) -> EncryptedResiduals:
+        """At the guest, combine the hosts' terms with its own and the targets, and broadcast the residuals."""
+        me = self.me
+        hosts = me.roster["host"]
+        term = residual_term(self.protocol.family, (scores.T + response.offset).ravel())
+        coins = me.secret("part", step)
+        host_terms = await self._receive(EncryptedParts, hosts[-1], len(term), step)
+
+        weights = None
+        weight_bits = 0
+        if response.weights is not None:
+            classes = scores.size // len(scores)
+            weights = np.tile(response.weights, classes)
+            weight_bits = self.encryption.weight_bits
+
+        y = response.y.T.ravel()
+        values = await me.compute(
+            self.encryption.residuals, host_terms.values.array, term, y, noise.T.ravel(), coins, weights
+        )
+        residuals = EncryptedResiduals(step, Tensor(values), weight_bits)
+        await broadcast(me, hosts, residuals)
+        return residuals
+
+    async def _open_gradient(self, columns: Array, residuals: EncryptedResiduals, step: int) -> Array:
+        """Compute this party's encrypted gradient, and have the coordinator decrypt it under a mask."""
+        me = self.me
+        coordinator = me.roster["coordinator"]
+        mask = me.secret("mask", step)
+        coins = me.secret("gradient", step)
+
+        masked = await me.compute(self.encryption.masked_gradient, columns, residuals.values.array, mask, coins)
+        await me.send(coordinator[0], MaskedGradient(step, Tensor(masked)))
+        _, decrypted = await expect(me, OpenedGradient, coordinator, self.protocol.deadline, step)
+
+        # Dividing by more rows also removes the fractional bits of the row weights.
+        return self.encryption.gradient(decrypted.values.array, mask, rows=len(columns) << residuals.weight_bits)
 
     async def probe(self, part: RegressionPart, train: Aligned, response: Response | None, step: int) -> Array | None:
         """Return :attr:`Outcome.moments`, as the gradient of the probe columns for the residual h / 4."""
@@ -538,13 +640,14 @@ class _GradientExchange:
 
         scores = part.scores(train.x)
         if response is not None:
-            scores, response = (
-                np.zeros_like(scores),
-                Response(np.full_like(scores, 0.5), response.weights, response.offset),
-            )
+            # With a score of 0 and targets of 1/2, the guest adds nothing to the residual v / 4 + 1 / 2 - y.
+            response = Response(np.full_like(scores, 0.5), response.weights, response.offset)
+            scores = np.zeros_like(scores)
 
+        # The gradient has the products of each model's residual with every model's probes. Keep those with its own.
         products = await self.gradient(columns, scores, response, np.zeros_like(scores), step)
-        moments: Array = 4 * norms * np.einsum("kkc->kc", products.reshape(len(norms), *norms.shape))
+        by_model_pair = products.reshape(len(norms), *norms.shape)
+        moments: Array = 4 * norms * np.einsum("kkc->kc", by_model_pair)
         return moments
 
     async def agree_on_point(
@@ -553,19 +656,24 @@ class _GradientExchange:
         """Return the next point of BFGS and the guest's updated history, from this party's inner products."""
         me = self.me
         seconds = self.protocol.deadline
-        (guest,) = self.me.roster["guest"]
-        hosts = self.me.roster["host"]
+        (guest,) = me.roster["guest"]
+        hosts = me.roster["host"]
         if me.name != guest:
             await me.send(guest, GradientProducts(step, Tensor(products)))
             _, point = await expect(me, NextPoint, [guest], seconds, step)
-            return Iterate(_validate_vector(point.coefficients, step, guest), point.is_optimal, 0.0), []
+            coefficients = _validate_vector(point.coefficients, step, guest)
+            return Iterate(coefficients, is_optimal=point.is_optimal, change=0.0), []
 
-        for host, message in (await expect_from_each(me, GradientProducts, hosts, seconds, step)).items():
+        host_products = await expect_from_each(me, GradientProducts, hosts, seconds, step)
+        for host, message in host_products.items():
             products = products + _validate_vector(message.values, step, host)
 
-        gram = np.pad(history[0], (0, 1))
-        points = np.pad(history[1], ((0, 0), (0, 1)))
-        gram[-1] = gram[:, -1] = products
+        # The new gradient adds a row and a column to the Gram matrix, and a coefficient of 0 to each earlier point.
+        earlier_gram, earlier_points = history
+        gram = np.pad(earlier_gram, (0, 1))
+        gram[-1] = products
+        gram[:, -1] = products
+        points = np.pad(earlier_points, ((0, 0), (0, 1)))
         iterate = find_next_point(gram, points, 1 / curvature, is_quadratic=self.protocol.family != "poisson")
         await broadcast(me, hosts, NextPoint(step, Tensor(iterate.coefficients), iterate.is_optimal))
 
@@ -594,19 +702,18 @@ def apply_step(
     penalized = slice(part.center.array.size)  # all but the intercept
     gradient = gradient.reshape(weights.shape)
     gradient[..., penalized] += protocol.l2 * weights[..., penalized]
-    rate = learning_rate(protocol.optimizer, LocalWork(round=epoch), epoch - 1, step - 1)
-    optimizer = protocol.optimizer
-    models = (np.atleast_2d(weights), np.atleast_2d(gradient))
 
+    optimizer = protocol.optimizer
+    rate = learning_rate(optimizer, LocalWork(round=epoch), epoch - 1, step - 1)
     if protocol.family == "exponential" and optimizer == VerticalRegression().optimizer:
         # Less momentum ends the oscillation within the default epochs, and the decay averages each epoch's noise.
         optimizer = Adam(betas=(0.65, 0.8))
         rate = 1.5 * rate * (1 - (epoch - 1) / protocol.epochs) ** 1.2
 
-    optimizer_step.step(optimizer, *models, tuple(slots), rate, step - 1)
+    # This updates ``weights`` and ``slots`` in place.
+    optimizer_step.step(optimizer, np.atleast_2d(weights), np.atleast_2d(gradient), tuple(slots), rate, step - 1)
 
     # Soft thresholding, the proximal operator of the L1 penalty.
-    weights[..., penalized] = np.sign(weights[..., penalized]) * np.maximum(
-        np.abs(weights[..., penalized]) - rate * protocol.l1, 0.0
-    )
+    magnitudes = np.maximum(np.abs(weights[..., penalized]) - rate * protocol.l1, 0.0)
+    weights[..., penalized] = np.sign(weights[..., penalized]) * magnitudes
     return replace(part, weights=Tensor(weights), slots=[Tensor(slot) for slot in slots])

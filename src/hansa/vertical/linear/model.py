@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import final
 
 import msgspec
@@ -131,19 +132,23 @@ class RegressionPart(Resumable, frozen=True):
         if weights.ndim == 2:
             return (y[:, None] == np.arange(len(weights))).astype(np.float64)
 
+        center, scale = self.target
         offset = self.offset.read(train.x) if self.offset is not None and self.family == "linear" else 0.0
-        encoded: Array = (y.astype(np.float64) - offset - self.target[0]) / self.target[1]
+        encoded: Array = (y.astype(np.float64) - offset - center) / scale
         return encoded
 
     def scores(self, x: Array) -> Array:
         """Return this party's partial scores, shape (n,), or (n, classes) if multiclass."""
         columns = (x - self.center.array) / self.scale.array
         weights = self._calibrate_weights()
-        scores: Array = columns @ weights[..., : columns.shape[1]].T + weights[..., columns.shape[1] :].sum(axis=-1)
+        n_features = columns.shape[1]
+        intercept = weights[..., n_features:].sum(axis=-1)  # 0 at a host, which has none
+        scores: Array = columns @ weights[..., :n_features].T + intercept
         if self.offset is None:
             return scores
 
-        return scores + self.offset.read(x) / self.target[1]
+        _, target_scale = self.target
+        return scores + self.offset.read(x) / target_scale
 
     def table(self) -> dict[str, Array]:
         """Return the coefficient table. The guest's last row is the intercept.
@@ -153,44 +158,56 @@ class RegressionPart(Resumable, frozen=True):
         as the source encodes it adds ``weight * (value - center) / scale`` to the score, which for a linear model is the
         standardized target. ``converged`` and the first row's ``note`` describe the fit.
         """
-        center = self.center.array
-        scale = self.scale.array
         weights = np.atleast_2d(self._calibrate_weights())
-        names = self.trained_on.names or [str(number) for number in range(len(center))]
-        extra = weights.shape[1] - len(center)
-        labels = [*names, *["(intercept)"] * extra]
+        n_features = len(self.center.array)
+        n_intercepts = weights.shape[1] - n_features
+
+        labels = list(self.trained_on.names) or [str(number) for number in range(n_features)]
+        if n_intercepts:
+            labels.append("(intercept)")
         if self.offset is not None and self.offset.is_exposure:
             labels[self.offset.column] = f"log({labels[self.offset.column]})"
 
         table = {
             "column": np.array(labels),
-            "center": np.append(center, np.zeros(extra)),
-            "scale": np.append(scale, np.ones(extra)),
-        } | {"weight" if len(weights) == 1 else f"weight_{k}": row for k, row in enumerate(weights)}
+            "center": np.append(self.center.array, np.zeros(n_intercepts)),
+            "scale": np.append(self.scale.array, np.ones(n_intercepts)),
+        }
+        table |= _name_models("weight", weights, range(len(weights)))
         if self.fit is None:
             return table
 
-        coefficients = weights * self.fit.unit / np.append(self.unscale_moments()[1], np.ones(extra))
-        if extra:
+        _, source_scale = self.unscale_moments()
+        coefficients = weights * self.fit.unit / np.append(source_scale, np.ones(n_intercepts))
+        if n_intercepts:
             coefficients[:, -1] = self.fit.intercept
         if self.offset is not None:
             coefficients[:, self.offset.column] = 1.0
 
         classes = self.trained_on.classes if len(self.trained_on.classes) == len(weights) else range(len(weights))
-        headers = ["coefficient"] if len(weights) == 1 else [f"coefficient_{name}" for name in classes]
-        notes = np.array(["; ".join(self.fit.notes), *[""] * (len(labels) - 1)], object)
-        table |= zip(headers, coefficients, strict=True)
+        table |= _name_models("coefficient", coefficients, classes)
 
-        return table | {"converged": np.full(len(labels), self.fit.converged), "note": notes}
+        notes = ["; ".join(self.fit.notes)] + [""] * (len(labels) - 1)
+        table["converged"] = np.full(len(labels), self.fit.converged)
+        table["note"] = np.array(notes, object)
+        return table
 
     def unscale_moments(self) -> tuple[Array, Array]:
         """Return :attr:`center` and :attr:`scale` in the units of the source table."""
-        center, scale = (0.0, 1.0) if self.scaling is None else self.scaling.array
-        return self.center.array * scale + center, self.scale.array * scale
+        source_center, source_scale = (0.0, 1.0) if self.scaling is None else self.scaling.array
+        return self.center.array * source_scale + source_center, self.scale.array * source_scale
 
     def _calibrate_weights(self) -> Array:
+        """Return the weights times the calibration's slope, with its shift added to the intercept."""
         if self.fit is None:
             return self.weights.array
         weights = np.atleast_2d(self.weights.array) * np.array(self.fit.slope)[:, None]
         weights[:, self.center.array.size :] += np.array(self.fit.shift)[:, None]
         return weights.reshape(self.weights.shape)
+
+
+def _name_models(prefix: str, rows: Array, classes: Iterable[object]) -> dict[str, Array]:
+    """Return one table column per one-vs-rest model. A single model's column has no class in its name."""
+    if len(rows) == 1:
+        return {prefix: rows[0]}
+    return {f"{prefix}_{name}": row for name, row in zip(classes, rows, strict=True)}

@@ -197,9 +197,8 @@ class Exchange:
 
         incoming: dict[str, Array] = {}
         while len(incoming) < len(outgoing):
-            sender, message = await expect(
-                self.me, kind, set(outgoing) - set(incoming), self.deadline, step, exact=True
-            )
+            waiting = set(outgoing) - set(incoming)
+            sender, message = await expect(self.me, kind, waiting, self.deadline, step, exact=True)
             received = message.values
             if received.dtype != outgoing[sender].dtype or received.shape != shapes[sender]:
                 raise MessageError(
@@ -225,21 +224,23 @@ class Exchange:
         self, sgd: SharedSGD, descent: EpochParams, others: Sequence[str], row_weights: Array | None
     ) -> None:
         """Run the steps of one epoch. At a host, ``others`` begins with the guest, and ``row_weights`` is None."""
+        # The masked features serve all batches of the epoch.
         rows = descent.ends[-1]
-        n_local = descent.columns[self.me.name]
-        masked = dict.fromkeys(others, sgd.mask_features())
-        sizes = {name: (rows, descent.columns[name]) for name in others}
-        sgd.receive(await self.all_to_all(HiddenColumns, masked, sizes, descent.epoch))
+        masked_features = dict.fromkeys(others, sgd.mask_features())
+        feature_shapes = {name: (rows, descent.columns[name]) for name in others}
+        sgd.receive(await self.all_to_all(HiddenColumns, masked_features, feature_shapes, descent.epoch))
 
+        weight_shapes = dict.fromkeys(others, (descent.columns[self.me.name],))
         for batch in range(len(descent.ends)):
             step = descent.step(batch)
-            weights = await self.all_to_all(
-                HiddenWeights, sgd.mask_weights(batch), dict.fromkeys(others, (n_local,)), step
-            )
-            sgd.score(batch, weights)
+
+            # Compute shares of the scores and, in Poisson regression, of their exponentials.
+            masked_weights = await self.all_to_all(HiddenWeights, sgd.mask_weights(batch), weight_shapes, step)
+            sgd.score(batch, masked_weights)
             if descent.family == "poisson":
                 sgd.predict(await self.all_gather(HiddenScores, sgd.mask_scores(batch), others, step))
 
+            # Multiply the residuals by the guest's row weights, in two rounds.
             weighted = None
             if descent.is_weighted:
                 weighting = sgd.weighting(batch, row_weights)
@@ -247,9 +248,12 @@ class Exchange:
                 shares = await self.all_gather(WeightedResiduals, weighting.mask(shares.values()), others, 2 * step + 1)
                 weighted = weighting.finish([shares[name] for name in others])
 
-            residuals = await self.all_gather(HiddenResiduals, sgd.mask_residuals(batch, weighted), others, step)
-            sgd.apply_step(batch, await self.all_gather(HiddenStep, sgd.mask_step(batch, residuals), others, step))
+            # Compute shares of the gradient step, truncate them, and apply them.
+            masked_residuals = await self.all_gather(HiddenResiduals, sgd.mask_residuals(batch, weighted), others, step)
+            masked_steps = await self.all_gather(HiddenStep, sgd.mask_step(batch, masked_residuals), others, step)
+            sgd.apply_step(batch, masked_steps)
 
+            # Soft-threshold the weights by secure comparison, in two rounds.
             if descent.l1:
                 shrinkage = sgd.shrinkage(batch)
                 shares = await self.all_gather(ComparedWeights, shrinkage.mask(), others, step)

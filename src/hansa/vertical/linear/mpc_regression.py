@@ -12,6 +12,10 @@ instead of SecureML's piecewise-linear activation).
 
 A dealer who reads a party's incoming messages could unmask all features, so channels between parties must be encrypted,
 as they are in a deployment, and no machine may run both the dealer and a party.
+
+A *pass* goes over the training rows once, for one one-vs-rest model, and has its own correlated randomness. Passes are
+numbered from 1 across all epochs and models, and those that calibrate a logistic model follow the last epoch. Between
+epochs, a part's ``slots`` hold this party's shares of each party's weights, and then the learning rate.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.support import ALIGNMENT_OPTIONS
 from hansa.core.learner import Learner
+from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
@@ -39,8 +44,7 @@ from hansa.crypto.he.additive import Level
 from hansa.crypto.mpc.beaver import sum_shares
 from hansa.errors import ConfigError, DataError, MessageError
 from hansa.learners.optimizers import SGD
-from hansa.vertical.engine import checkpoint as resumption
-from hansa.vertical.engine import masked_scores as joint
+from hansa.vertical.engine import checkpoint, masked_scores
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
@@ -88,7 +92,7 @@ from hansa.vertical.linear.mpc_sgd import (
 )
 from hansa.vertical.linear.mpc_step_size import choose_learning_rate, choose_momentum, summarize_columns
 from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
-from hansa.vertical.psi import common_rows as opening
+from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows, decode_integer_targets, randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 
@@ -205,7 +209,9 @@ class MPCRegression(Protocol):
     @property
     def supported_options(self) -> tuple[str, ...]:
         """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
-        return (*ALIGNMENT_OPTIONS, "weight", *([] if self.test else ["split_by"]))
+        if self.test:
+            return (*ALIGNMENT_OPTIONS, "weight")
+        return (*ALIGNMENT_OPTIONS, "weight", "split_by")
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -219,7 +225,7 @@ class MPCRegression(Protocol):
                 setting = "l1" if self.l1 else 'family "poisson"'
                 raise ConfigError(f"MPCRegression: {setting} needs a dealer's correlated randomness; remove encryption")
 
-        self.descent()
+        self.descent()  # validates the settings that the two protocols share
 
     def descent(self) -> VerticalRegression:
         """Return the :class:`VerticalRegression` that runs the same mini-batch SGD, without dividing counts by their mean."""
@@ -253,58 +259,32 @@ class MPCRegression(Protocol):
         async def dealer(me: Party) -> None:
             await _deal(self, me)
 
-        online_messages = (
-            *_ONLINE_MESSAGES,
-            *((WeightedResiduals,) if self.encryption is None else ()),
-            *((HiddenScores,) if self.family == "poisson" else ()),
-            *((ComparedWeights, ComparisonSums) if self.l1 else ()),
-        )
-        guest = (
-            resumption.GUEST | opening.GUEST | joint.GUEST | conclusion.GUEST | sent_by("host", kinds=online_messages)
-        )
-        host = (
-            resumption.HOST
-            | opening.HOST
-            | joint.HOST
-            | conclusion.HOST
-            | sent_by("guest", "host", kinds=online_messages)
-        )
-        if self.encryption is not None:
-            triple_messages = (EncryptedNumbers, ProductNumbers)
-            return {
-                "guest": Role(
-                    owner,
-                    guest | sent_by("host", kinds=(*triple_messages, Withdraw)),
-                    starts=True,
-                    owns_data=True,
-                    saves=RegressionPart,
-                    result=RegressionPart,
-                ),
-                "host": Role(
-                    needed(owner),
-                    host | sent_by("guest", kinds=triple_messages),
-                    starts=True,
-                    multi_party=True,
-                    owns_data=True,
-                    peers=True,
-                    saves=RegressionPart,
-                    result=RegressionPart,
-                ),
-            }
+        online_messages: list[type[Message]] = list(_ONLINE_MESSAGES)
+        if self.encryption is None:
+            online_messages.append(WeightedResiduals)
+        if self.family == "poisson":
+            online_messages.append(HiddenScores)
+        if self.l1:
+            online_messages += [ComparedWeights, ComparisonSums]
 
-        from_dealer = sent_by("dealer", kinds=(DealtNumbers,))
-        return {
-            "guest": Role(
-                owner,
-                guest | from_dealer | sent_by("host", "dealer", kinds=(Withdraw,)),
-                starts=True,
-                owns_data=True,
-                saves=RegressionPart,
-                result=RegressionPart,
-            ),
+        to_guest = checkpoint.GUEST | alignment_messages.GUEST | masked_scores.GUEST | conclusion.GUEST
+        to_guest |= sent_by("host", kinds=tuple(online_messages))
+        to_host = checkpoint.HOST | alignment_messages.HOST | masked_scores.HOST | conclusion.HOST
+        to_host |= sent_by("guest", "host", kinds=tuple(online_messages))
+
+        if self.encryption is None:
+            from_dealer = sent_by("dealer", kinds=(DealtNumbers,))
+            to_guest |= from_dealer | sent_by("host", "dealer", kinds=(Withdraw,))
+            to_host |= from_dealer
+        else:
+            to_guest |= sent_by("host", kinds=(EncryptedNumbers, ProductNumbers, Withdraw))
+            to_host |= sent_by("guest", kinds=(EncryptedNumbers, ProductNumbers))
+
+        roles = {
+            "guest": Role(owner, to_guest, starts=True, owns_data=True, saves=RegressionPart, result=RegressionPart),
             "host": Role(
                 needed(owner),
-                host | from_dealer,
+                to_host,
                 starts=True,
                 multi_party=True,
                 owns_data=True,
@@ -312,10 +292,12 @@ class MPCRegression(Protocol):
                 saves=RegressionPart,
                 result=RegressionPart,
             ),
-            "dealer": Role(
-                needed(dealer), {DealerTask: ("guest",)}, invitations=(DealerTask,), separate_from=("guest", "host")
-            ),
         }
+        if self.encryption is None:
+            roles["dealer"] = Role(
+                needed(dealer), {DealerTask: ("guest",)}, invitations=(DealerTask,), separate_from=("guest", "host")
+            )
+        return roles
 
 
 def _owners(me: Party) -> list[str]:
@@ -325,18 +307,29 @@ def _owners(me: Party) -> list[str]:
 
 def _make_epoch(protocol: MPCRegression, owners: Sequence[str], task: DealerTask) -> EpochParams:
     """Return the parameters of a pass over the rows. Those after the last epoch calibrate, and have no penalties."""
-    ends = tuple(batch.stop for batch in split_batches(task.rows, protocol.batch_size, 0))
-    l1, l2 = (protocol.l1, protocol.l2) if task.round <= _count_passes(protocol) else (0.0, 0.0)
-    columns = dict(zip(owners, task.columns, strict=True))
-
+    batches = split_batches(task.rows, protocol.batch_size, columns=0)
+    is_training = task.round <= _count_passes(protocol)
     return EpochParams(
-        columns, ends, protocol.family, task.rate, task.round, l1, l2, task.accumulates, task.is_weighted
+        columns=dict(zip(owners, task.columns, strict=True)),
+        ends=tuple(batch.stop for batch in batches),
+        family=protocol.family,
+        rate=task.rate,
+        epoch=task.round,
+        l1=protocol.l1 if is_training else 0.0,
+        l2=protocol.l2 if is_training else 0.0,
+        accumulates=task.accumulates,
+        is_weighted=task.is_weighted,
     )
+
+
+def _count_models(protocol: MPCRegression) -> int:
+    """Return the number of one-vs-rest models."""
+    return 1 if protocol.classes == 2 else protocol.classes
 
 
 def _count_passes(protocol: MPCRegression) -> int:
     """Return the number of training passes: one-vs-rest models take turns in each epoch."""
-    return protocol.epochs * (1 if protocol.classes == 2 else protocol.classes)
+    return protocol.epochs * _count_models(protocol)
 
 
 async def _deal(protocol: MPCRegression, me: Party) -> None:
@@ -344,10 +337,11 @@ async def _deal(protocol: MPCRegression, me: Party) -> None:
     _, task = await me.recv(DealerTask, within=None)
     owners = _owners(me)
     seeds = {name: me.secret("seed", task.round, index) for index, name in enumerate(owners)}
-    dealt = await me.compute(_make_epoch(protocol, owners, task).deal, seeds)
-    deal = me.secret("name", task.round)
-    for name, corrections in dealt.items():
-        await me.send(name, DealtNumbers(task.round, deal, seeds[name], [Tensor(part) for part in corrections]))
+    corrections_by_party = await me.compute(_make_epoch(protocol, owners, task).deal, seeds)
+
+    deal_id = me.secret("name", task.round)
+    for name, corrections in corrections_by_party.items():
+        await me.send(name, DealtNumbers(task.round, deal_id, seeds[name], [Tensor(part) for part in corrections]))
 
 
 async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
@@ -360,17 +354,13 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
 
     part = await resume_checkpoint(me, RegressionPart, protocol.deadline)
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
-    rows = rows if protocol.family == "logistic" else decode_integer_targets(me, rows)
+    if protocol.family != "logistic":
+        rows = decode_integer_targets(me, rows)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, protocol.classes)
-
     train, test = rows.divided(protocol.test)
-    if part is None:
-        part = init_part(protocol, me, train)
-        if _uses_momentum(protocol, len(train)):
-            # The penalty on shares must be public, so it cannot follow a party's private whitening.
-            basis = np.eye(part.weights.shape[-1]) if protocol.l2 else compute_basis(part, train)
-            part = msgspec.structs.replace(part, basis=Tensor(basis))
 
+    if part is None:
+        part = _init_solver(protocol, me, train)
     if part.epoch == protocol.epochs:
         return await finalize_part(me, part, protocol.deadline)
 
@@ -380,37 +370,49 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
         part = await _init_shares(me, protocol, part, matrix, owners, response)
 
     targets = None
-    noise = 0.0
+    noise_level = 0.0
     if response is not None:
-        check_weighted_rows(response, [slice(None)], part.host_features)
-        drawn = await draw_target_noise(
-            me, response.y, response.count_effective_rows([slice(None)]), part.host_features
-        )
-        targets = response.y + drawn
-        noise = measure_noise(response.y, drawn)
-        if protocol.family == "logistic" and part.basis is not None:
-            targets = response.standardize_labels(targets)
+        targets, noise_level = await _add_target_noise(me, part, response)
 
-    session = _Session(
-        protocol=protocol, me=me, rows=len(train), response=response, is_weighted=part.slots[-1].array.size > 1
-    )
+    is_weighted = part.slots[-1].array.size > 1  # see _init_shares
+    session = _Session(protocol=protocol, me=me, rows=len(train), response=response, is_weighted=is_weighted)
     part, previous = await _descend(session, part, matrix, targets)
     part, drift = await _open_weights(session, part)
     moments = await _probe(session, part, train) if protocol.family == "logistic" else None
-    remedy = "raise epochs" + ", or unset learning_rate and batch_size" * (part.basis is None and not protocol.l1)
-    part, progress = await conclude(
-        settings=protocol,
-        me=me,
-        part=part,
-        train=train,
-        test=test,
-        outcome=Outcome(drift, moments, remedy, noise=noise),
-    )
+
+    remedy = "raise epochs"
+    if part.basis is None and not protocol.l1:
+        remedy += ", or unset learning_rate and batch_size"
+    outcome = Outcome(drift, moments, remedy, noise=noise_level)
+    part, progress = await conclude(protocol, me, part, train, test, outcome)
     if progress is not None:
         await me.send(OBSERVER, progress)
 
     part = await save_checkpoint(me, part, previous)
     return await finalize_part(me, part, protocol.deadline)
+
+
+def _init_solver(protocol: MPCRegression, me: Party, train: Aligned) -> RegressionPart:
+    """Return a party's initial part. It has a basis exactly if training takes full-batch steps with momentum."""
+    part = init_part(protocol, me, train)
+    if not _uses_momentum(protocol, len(train)):
+        return part
+
+    # The penalty on shares must be public, so it cannot follow a party's private whitening.
+    basis = np.eye(part.weights.shape[-1]) if protocol.l2 else compute_basis(part, train)
+    return msgspec.structs.replace(part, basis=Tensor(basis))
+
+
+async def _add_target_noise(me: Party, part: RegressionPart, response: Response) -> tuple[Array, float]:
+    """Return the noisy targets on which the guest trains, and :attr:`Outcome.noise`."""
+    all_rows = [slice(None)]
+    check_weighted_rows(response, all_rows, part.host_features)
+    noise = await draw_target_noise(me, response.y, response.count_effective_rows(all_rows), part.host_features)
+
+    targets = response.y + noise
+    if part.family == "logistic" and part.basis is not None:
+        targets = response.standardize_labels(targets)
+    return targets, measure_noise(response.y, noise)
 
 
 def _uses_momentum(protocol: MPCRegression, rows: int) -> bool:
@@ -450,21 +452,22 @@ class _Session:
         task = DealerTask(turn, self.rows, columns, rate, accumulates, self.is_weighted)
         descent = _make_epoch(protocol, _owners(me), task)
         if protocol.encryption is not None:
-            self.pending = self.pending or await _generate_triples(protocol, me, descent)
+            if not self.pending:
+                self.pending = await _generate_triples(protocol, me, descent)
             return descent, self.pending.pop(0)
 
-        if self.response is not None:
+        if self.response is not None:  # the guest requests everyone's randomness
             await me.send(me.roster["dealer"][0], task)
 
         _, dealt = await expect(me, DealtNumbers, me.roster["dealer"], protocol.deadline, turn)
-        self.deal, corrections = dealt.deal, Corrections(*(tensor.array for tensor in dealt.corrections))
+        self.deal = dealt.deal
+        corrections = Corrections(*(tensor.array for tensor in dealt.corrections))
         return descent, descent.numbers(me.name, dealt.seed, corrections)
 
     async def run(self, sgd: SharedSGD, descent: EpochParams) -> None:
         """Run one pass."""
-        await self.exchange.run_epoch(
-            sgd, descent, self.others, None if self.response is None else self.response.weights
-        )
+        row_weights = None if self.response is None else self.response.weights
+        await self.exchange.run_epoch(sgd, descent, self.others, row_weights)
 
     async def open(self, kind: type[SharedNumbers], shares: Array, columns: Sequence[int], turn: int) -> Array:
         """Reveal to each party its own columns of a shared array, and return this party's as a flat array of floats."""
@@ -492,23 +495,26 @@ async def _descend(
     response = session.response
     previous = part
 
-    rate = part.slots[-1]
+    rate_slot = part.slots[-1]
+    rate = float(rate_slot.array[0])
     weights, columns = _join_shares(part)
     velocity = np.zeros_like(weights) if part.velocity is None else part.velocity.array.copy()
+
     for epoch in range(part.epoch + 1, protocol.epochs + 1):
         if part.anchor is None and part.epoch >= find_anchor_epoch(protocol.epochs):
             part = msgspec.structs.replace(part, anchor=Tensor(weights.copy()))
 
         for model in range(len(weights)):
             turn = (epoch - 1) * len(weights) + model + 1
+            descent, numbers = await session.prepare(turn, columns, rate, accumulates=part.basis is not None)
+
             y = None
             offsets = None
-            descent, numbers = await session.prepare(
-                turn, columns, float(rate.array[0]), accumulates=part.basis is not None
-            )
             if response is not None and targets is not None:
-                y = descent.targets(np.atleast_2d(targets.T)[model], float(response.average(response.y).mean()))
-                offsets = None if part.offset is None else descent.encode_offsets(response.center_offset())
+                mean_target = float(response.average(response.y).mean())
+                y = descent.targets(np.atleast_2d(targets.T)[model], mean_target)
+                if part.offset is not None:
+                    offsets = descent.encode_offsets(response.center_offset())
 
             momentum = choose_momentum(protocol, epoch) if descent.accumulates else 0.0
             sgd = SharedSGD(
@@ -526,13 +532,14 @@ async def _descend(
             weights[model] = sgd.weights
             velocity[model] = sgd.velocity
 
-        slots = [Tensor(share) for share in np.split(weights.copy(), np.cumsum(columns)[:-1], axis=1)]
-        part = msgspec.structs.replace(part, epoch=epoch, slots=[*slots, rate], velocity=Tensor(velocity.copy()))
+        shares = [Tensor(share) for share in np.split(weights.copy(), np.cumsum(columns)[:-1], axis=1)]
+        part = msgspec.structs.replace(part, epoch=epoch, slots=[*shares, rate_slot], velocity=Tensor(velocity.copy()))
         if epoch < protocol.epochs:
             if response is not None:
                 await me.send(OBSERVER, Progress(epoch, {}))
             if not session.pending:  # a restarted party could not recover unused triples
-                part = previous = await save_checkpoint(me, part, previous)
+                part = await save_checkpoint(me, part, previous)
+                previous = part
 
     return part, previous
 
@@ -543,42 +550,49 @@ async def _open_weights(session: _Session, part: RegressionPart) -> tuple[Regres
     shares, columns = _join_shares(part)
 
     # Adding half of the cleared range rounds each share to the nearest multiple.
-    drift_shares = (shares - part.anchor.array + (~_DRIFT_MASK >> np.uint64(1))) & _DRIFT_MASK
-    change = await session.open(FinalWeights, shares, columns, session.protocol.epochs)
-    movement = await session.open(FinalStatistics, drift_shares, columns, _count_passes(session.protocol))
-    opened = np.stack([change, movement]).reshape(2, len(shares), -1)
+    half_range = ~_DRIFT_MASK >> np.uint64(1)
+    drift_shares = (shares - part.anchor.array + half_range) & _DRIFT_MASK
+
+    # The shares encode the change since the initial weights, in whitened coordinates if the part has a basis.
+    opened_change = await session.open(FinalWeights, shares, columns, session.protocol.epochs)
+    opened_drift = await session.open(FinalStatistics, drift_shares, columns, _count_passes(session.protocol))
+    opened = np.stack([opened_change, opened_drift]).reshape(2, len(shares), -1)
+    _, whitened_drift = opened
     change, drift = opened if part.basis is None else opened @ part.basis.array.T
     weights = Tensor(part.weights.array + change.reshape(part.weights.shape))
 
     # Whitening magnifies the rounding of a nearly collinear direction, so the smaller measure counts.
-    return msgspec.structs.replace(part, weights=weights), min(drift, opened[1], key=np.linalg.norm)
+    smaller_drift = min(drift, whitened_drift, key=np.linalg.norm)
+    return msgspec.structs.replace(part, weights=weights), smaller_drift
 
 
 async def _probe(session: _Session, part: RegressionPart, train: Aligned) -> Array:
     """Return :attr:`Outcome.moments`, as one accumulated step on the probe columns for the residual h."""
     me = session.me
-    owners = _owners(session.me)
-    moments = []
+    owners = _owners(me)
+    columns = [3] + [1] * (len(owners) - 1)  # the number of each party's probes
+    probes_by_model, norms_by_model = make_probes(part, train.x, session.response)
 
     # The order of the rows is pseudorandom, so the first rows of a larger table are a random sample.
     session = replace(session, rows=min(session.rows, MAX_ACCUMULATED_ROWS))
-    columns = [3] + [1] * (len(owners) - 1)
-    for model, (probes, norms) in enumerate(zip(*make_probes(part, train.x, session.response), strict=True)):
-        turn = _count_passes(session.protocol) + model + 1
+
+    moments = []
+    for model, (probes, norms) in enumerate(zip(probes_by_model, norms_by_model, strict=True)):
+        # A host's probe is its normalized score. With that norm as its weight, the joint score is h / _PROBE_SCALE.
         weights = np.zeros(sum(columns), np.uint64)
         if session.response is None:
-            weights[2 + owners.index(me.name)] = round(norms[0] / _PROBE_SCALE * 2**WEIGHT_BITS)
+            position = sum(columns[: owners.index(me.name)])
+            weights[position] = round(norms[0] / _PROBE_SCALE * 2**WEIGHT_BITS)
 
-        descent, numbers = await session.prepare(turn, columns, 4 * _PROBE_SCALE, accumulates=True)
+        # The learning rate undoes that scale, and the 4 in the Taylor residual.
+        turn = _count_passes(session.protocol) + model + 1
+        descent, numbers = await session.prepare(turn, columns, rate=4 * _PROBE_SCALE, accumulates=True)
         matrix = np.rint(probes[: session.rows] * 2**FEATURE_BITS).astype(np.int64)
-        sgd = SharedSGD(descent, me.name, numbers, matrix, None, weights)
+        sgd = SharedSGD(descent=descent, name=me.name, numbers=numbers, matrix=matrix, targets=None, weights=weights)
         await session.run(sgd, descent)
-        moments.append(
-            await session.open(FinalStatistics, sgd.velocity, columns, turn)
-            * norms
-            * descent.rate
-            / descent.effective_rate
-        )
+
+        step = await session.open(FinalStatistics, sgd.velocity, columns, turn)
+        moments.append(step * norms * descent.rate / descent.effective_rate)
 
     return np.array(moments)
 
@@ -588,30 +602,44 @@ async def _generate_triples(protocol: MPCRegression, me: Party, descent: EpochPa
     assert protocol.encryption is not None
     (other,) = (name for name in descent.columns if name != me.name)
     first = descent.epoch
-    models = _count_passes(protocol) // protocol.epochs
-    end = _count_passes(protocol) + (models if first > _count_passes(protocol) else 0)
-    last = min(first + TripleGenerator.epochs_per_plaintext(SCHEME, protocol.encryption) - 1, end)
-    boundary = last // models * models
-    if boundary >= first:  # end on an epoch boundary, where parties can checkpoint
-        last = boundary
-
-    descents = tuple(replace(descent, epoch=epoch) for epoch in range(first, last + 1))
-    secret = me.secret("numbers", first)
-    key = me.secret("key")
+    last = _find_last_pass(protocol, first, TripleGenerator.epochs_per_plaintext(SCHEME, protocol.encryption))
     generator = TripleGenerator(
-        descents=descents, name=me.name, secret=secret, key=key, scheme=SCHEME, level=protocol.encryption
+        descents=tuple(replace(descent, epoch=epoch) for epoch in range(first, last + 1)),
+        name=me.name,
+        secret=me.secret("numbers", first),
+        key=me.secret("key"),
+        scheme=SCHEME,
+        level=protocol.encryption,
     )
-    public, request = await me.compute(generator.request)
-    await me.send(other, EncryptedNumbers(first, public, *map(Tensor, request)))
+
+    # Both parties send their encrypted masks.
+    public_key, request = await me.compute(generator.request)
+    await me.send(other, EncryptedNumbers(first, public_key, *(Tensor(part) for part in request)))
     _, peer_request = await expect(me, EncryptedNumbers, [other], protocol.deadline, first)
-    vectors = TripleCiphertexts(peer_request.weights.array, peer_request.residuals.array, peer_request.cuts.array)
-    products = await me.compute(generator.respond, peer_request.key, vectors)
-    await me.send(other, ProductNumbers(first, *map(Tensor, products)))
+
+    # Each multiplies the other's masks by its own randomness, and returns the products.
+    products = await me.compute(generator.respond, peer_request.key, _read_ciphertexts(peer_request))
+    await me.send(other, ProductNumbers(first, *(Tensor(part) for part in products)))
     _, response = await expect(me, ProductNumbers, [other], protocol.deadline, first)
 
-    return await me.compute(
-        generator.numbers, TripleCiphertexts(response.weights.array, response.residuals.array, response.cuts.array)
-    )
+    return await me.compute(generator.numbers, _read_ciphertexts(response))
+
+
+def _find_last_pass(protocol: MPCRegression, first: int, max_passes: int) -> int:
+    """Return the last pass of a batch of triples. No batch holds both training and calibration passes."""
+    models = _count_models(protocol)
+    end = _count_passes(protocol)
+    if first > end:  # calibration takes one pass per model
+        end += models
+    last = min(first + max_passes - 1, end)
+
+    # End on an epoch boundary if possible, where parties can checkpoint.
+    boundary = last - last % models
+    return boundary if boundary >= first else last
+
+
+def _read_ciphertexts(message: EncryptedNumbers | ProductNumbers) -> TripleCiphertexts:
+    return TripleCiphertexts(message.weights.array, message.residuals.array, message.cuts.array)
 
 
 async def _init_shares(
@@ -630,24 +658,14 @@ async def _init_shares(
         ConfigError: the plan's learning rate is too large, or row weights lack a dealer.
         DataError: there are at least as many features as rows.
     """
-    waiting = {name for name in owners if name != me.name}
-    accumulates = part.basis is not None
     if response is not None and response.weights is not None and protocol.encryption is not None:
         raise ConfigError("MPCRegression: row weights need a dealer's correlated randomness; remove encryption")
 
-    batches = split_batches(len(matrix), None if accumulates else protocol.batch_size, 0)
+    accumulates = part.basis is not None
+    batch_size = None if accumulates else protocol.batch_size
+    batches = split_batches(len(matrix), batch_size, columns=0)
     local = summarize_columns(protocol, matrix, batches, response, uses_momentum=accumulates)
-    summaries = {me.name: local}
-    await broadcast(me, sorted(waiting), local)
-
-    while waiting:
-        sender, message = await expect(me, OwnColumns, waiting, protocol.deadline)
-        if message.count < 1 or not 0 <= message.steepness < math.inf or not 1 <= message.max_weight < math.inf:
-            raise MessageError(
-                f"invalid feature summary from '{sender}': {message.count} features, top eigenvalue {message.steepness:g}"
-            )
-        summaries[sender] = message
-        waiting.discard(sender)
+    summaries = await _exchange_summaries(me, local, owners, protocol.deadline)
 
     count = sum(columns.count for columns in summaries.values())
     if count >= len(matrix):
@@ -659,10 +677,30 @@ async def _init_shares(
     guest = summaries[owners[0]]
     eigenvalue = guest.steepness + guest.max_weight * math.fsum(summaries[name].steepness for name in owners[1:])
     rate = choose_learning_rate(protocol, protocol.learning_rate, eigenvalue, uses_momentum=accumulates)
-    models = part.weights.shape[:-1]
+    rate_slot = [rate, 1.0] if guest.is_weighted else [rate]
 
     # The shares encode the offset from the initial weights, so they start at 0.
-    shares = (Tensor(np.zeros((*models, summaries[name].count), np.uint64)) for name in owners)
-    slots = [*shares, Tensor(np.array([rate, 1.0] if guest.is_weighted else [rate]))]
+    models = part.weights.shape[:-1]
+    shares = [Tensor(np.zeros((*models, summaries[name].count), np.uint64)) for name in owners]
     host_features = count - local.count if me.name == owners[0] else 0
-    return msgspec.structs.replace(part, slots=slots, host_features=host_features)
+    return msgspec.structs.replace(part, slots=[*shares, Tensor(np.array(rate_slot))], host_features=host_features)
+
+
+async def _exchange_summaries(
+    me: Party, local: OwnColumns, owners: Sequence[str], seconds: float
+) -> dict[str, OwnColumns]:
+    """Send this party's summary of its features to the others, and return those of all parties."""
+    waiting = {name for name in owners if name != me.name}
+    await broadcast(me, sorted(waiting), local)
+
+    summaries = {me.name: local}
+    while waiting:
+        sender, message = await expect(me, OwnColumns, waiting, seconds)
+        if message.count < 1 or not 0 <= message.steepness < math.inf or not 1 <= message.max_weight < math.inf:
+            raise MessageError(
+                f"invalid feature summary from '{sender}': {message.count} features, top eigenvalue {message.steepness:g}"
+            )
+        summaries[sender] = message
+        waiting.discard(sender)
+
+    return summaries
