@@ -10,7 +10,7 @@ SRC = Path(__file__).resolve().parent.parent / "src" / "hansa"
 
 def test_numpy_never_loads_pickles():
     paths = sorted(SRC.rglob("*.py"))
-    assert SRC / "plan.py" in paths
+    assert SRC / "errors.py" in paths
 
     for path in paths:
         text = path.read_text(encoding="utf-8")

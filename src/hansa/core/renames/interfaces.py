@@ -6,7 +6,6 @@ learners' interfaces accept either name, and Hansa calls a renamed method throug
 
 from __future__ import annotations
 
-import sys
 from abc import ABCMeta
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, final
 from weakref import WeakKeyDictionary
@@ -95,14 +94,16 @@ class RenamedInterface(_ProtocolMeta):
 
     def __subclasscheck__(cls, kind: type) -> bool:
         try:
-            has_other_members = super().__subclasscheck__(kind)
+            is_subclass = super().__subclasscheck__(kind)
         except TypeError:
-            # typing rejects issubclass() for an interface with attributes, unless abc asks in the course of
-            # isinstance(). It looks for abc in the frame that this method now occupies.
-            if sys._getframe(1).f_globals.get("__name__") not in ("abc", "functools"):
+            if not isinstance(kind, type):
                 raise
-            has_other_members = cls in kind.__mro__
-        return has_other_members and _has_renamed_methods(kind, cls)
+
+            # abc asks every derived interface too. For one that has attributes or is not runtime-checkable, typing raises
+            # unless abc is the direct caller, which this method prevents. Only inheritance can be checked for those.
+            is_subclass = cls in kind.__mro__
+
+        return is_subclass and _has_renamed_methods(kind, cls)
 
     def __dir__(cls) -> list[str]:
         return [*super().__dir__(), *_RENAMED_METHODS.get(cls, ())]
