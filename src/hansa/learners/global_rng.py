@@ -20,9 +20,10 @@ def forked() -> Iterator[Seeding]:
         np.random.seed(number % 2**32)  # noqa: NPY002 - the user's code draws from this very generator
         random.seed(number)
 
-    numpy, python = np.random.get_state(), random.getstate()  # noqa: NPY002
+    numpy_state = np.random.get_state()  # noqa: NPY002
+    python_state = random.getstate()
     try:
         yield seed
     finally:
-        np.random.set_state(numpy)  # noqa: NPY002
-        random.setstate(python)
+        np.random.set_state(numpy_state)  # noqa: NPY002
+        random.setstate(python_state)

@@ -117,7 +117,9 @@ class LightGBM(LibraryTrees):
         if not len(y):
             return [make_leaf(bins)] * outputs
 
-        gradient, hessian, unit = compute_gradients(model.loss, scores, *self._weigh_classes(model.loss, y, weights))
+        balanced_weights = self._balance_classes(model.loss, y, weights)
+        positive_weight = self._get_number(1.0, "scale_pos_weight")
+        gradient, hessian, unit = compute_gradients(model.loss, scores, y, balanced_weights, positive_weight)
         if model.loss == "softmax":
             hessian = hessian * outputs / (outputs - 1)  # as in LightGBM's own objective
 
@@ -127,18 +129,21 @@ class LightGBM(LibraryTrees):
             return [make_leaf(bins)] * outputs
 
         # LightGBM leaves a tree without a split at 0, but a party with one class must still move the model.
-        trees = [
-            tree if len(tree.column) > 1 else make_leaf(bins, rate * self._fit_root(g.sum(), h.sum(), unit))
-            for tree, g, h in zip(trees, gradient.T, hessian.T, strict=True)
-        ]
+        for output, (tree, g, h) in enumerate(zip(trees, gradient.T, hessian.T, strict=True)):
+            if len(tree.column) == 1:
+                trees[output] = make_leaf(bins, rate * self._fit_root(g.sum(), h.sum(), unit))
+
         return finish_trees(trees, unit, model.loss, codes, y - scores[:, 0], weights, rate)
 
-    def _weigh_classes(self, loss: str, y: Array, weights: Array | None) -> tuple[Array, Array | None, float]:
-        """Return the targets, the weights and the factor on class 1; ``is_unbalance`` upweights the rarer class."""
-        if loss == "logistic" and str(self.params.get("is_unbalance")).lower() in ("true", "+") and np.ptp(y):
-            counts = np.bincount(y)
-            weights = (counts.max() / counts)[y] * (1.0 if weights is None else weights)
-        return y, weights, self._get_number(1.0, "scale_pos_weight")
+    def _balance_classes(self, loss: str, y: Array, weights: Array | None) -> Array | None:
+        """Return the sample weights, with the rarer class upweighted if ``is_unbalance`` is set."""
+        is_unbalance = str(self.params.get("is_unbalance")).lower() in ("true", "+")  # LightGBM's spellings of true
+        if loss != "logistic" or not is_unbalance or not np.ptp(y):
+            return weights
+
+        counts = np.bincount(y)
+        class_weights: Array = (counts.max() / counts)[y]
+        return class_weights if weights is None else class_weights * weights
 
     def _fit_trees(self, codes: Array, bins: int, gradient: Array, hessian: Array, unit: float, rng: Key) -> list[Tree]:
         """Return LightGBM's tree for each output; none if the rows cannot be split, which LightGBM rejects."""
@@ -163,10 +168,12 @@ class LightGBM(LibraryTrees):
             settings["interaction_constraints"] = [list(group) for group in groups]
 
         dataset = lightgbm.Dataset(to_matrix(codes, bins), np.zeros(rows), params=settings).construct()  # checks them
-        if sampled < 1 or not np.ptp(codes, axis=1).any():
+        has_varying_feature = np.ptp(codes, axis=1).any()
+        if sampled < 1 or not has_varying_feature:
             return []
 
-        settings["objective"] = lambda *_: (gradient, hessian) if outputs > 1 else (gradient[:, 0], hessian[:, 0])
+        grad_hess = (gradient, hessian) if outputs > 1 else (gradient[:, 0], hessian[:, 0])
+        settings["objective"] = lambda *_: grad_hess
         tree_info = lightgbm.train(settings, dataset, num_boost_round=1).dump_model()["tree_info"]
         return [_parse_tree(tree["tree_structure"], bins) for tree in tree_info]
 
@@ -178,9 +185,10 @@ class LightGBM(LibraryTrees):
         l1 = self._get_number(0.0, "lambda_l1", "reg_alpha") / unit
         l2 = self._get_number(0.0, "lambda_l2", "reg_lambda")
         step = max(abs(gradient) - l1, 0.0) / (hessian + l2)
-        bound = self._get_number(0.0, "max_delta_step") / unit
-
-        return float(-np.sign(gradient) * (min(step, bound) if bound > 0 else step))
+        max_step = self._get_number(0.0, "max_delta_step") / unit
+        if max_step > 0:
+            step = min(step, max_step)
+        return float(-np.sign(gradient) * step)
 
     def to_native(self, params: Params) -> Any:
         """Return a ``lightgbm.Booster`` with these trees."""
@@ -195,8 +203,8 @@ def _parse_tree(root: Mapping[str, Any], bins: int) -> Tree:
             return float(node["leaf_value"])
 
         # If a feature has no missing values at this party, LightGBM treats NaN as 0, the first bin.
-        missing = node["missing_type"] != "NaN" or bool(node["default_left"])
-        goes_left = np.append(values <= node["threshold"], missing)
+        missing_goes_left = node["missing_type"] != "NaN" or bool(node["default_left"])
+        goes_left = np.append(values <= node["threshold"], missing_goes_left)
         return node["split_feature"], goes_left, node["split_gain"], node["left_child"], node["right_child"]
 
     return convert_tree(root, parse_node, bins)

@@ -30,6 +30,7 @@ def call_metric(name: str, function: Callable[..., Any], *arguments: Any) -> flo
     except Exception as error:  # the user's code
         _log.warning("metric %r is undefined (NaN) on these examples: %s: %s", name, type(error).__name__, error)
         return math.nan
+
     try:
         return float(result.item() if hasattr(result, "item") else result)
     except (TypeError, ValueError, RuntimeError):

@@ -19,7 +19,7 @@ _TOTAL_WEIGHT: Final = "examples:weight"
 def add_total_weight(metrics: Mapping[str, float], test: Examples) -> dict[str, float]:
     """Return a party's metrics with the total weight of its test examples, if they have weights."""
     if test.weights is None:
-        return {**metrics}
+        return dict(metrics)
     return {**metrics, _TOTAL_WEIGHT: test.total}
 
 
@@ -51,14 +51,18 @@ def distribution(
     result: dict[str, float] = {"party_count": float(len(parties))}
     names = dict.fromkeys(name for scores in parties.values() for name in values(scores) if name != "examples")
     for name in names:
-        reports = [s for s in parties.values() if name in s and (name == "loss" or not math.isnan(s[name]))]
-        if not reports:
+        reports = [scores for scores in parties.values() if name in scores]
+        defined = [scores for scores in reports if name == "loss" or not math.isnan(scores[name])]
+        if not defined:
             continue
 
-        weights = np.array([_get_weight(scores) for scores in reports])
-        party_values = np.array([scores[name] for scores in reports])
-        pooled = _pool_metric(name, [scores for scores in parties.values() if name in scores], custom_metrics or {})
-        result[f"party_{name}"] = float(np.average(party_values, weights=weights)) if pooled is None else pooled
+        party_values = np.array([scores[name] for scores in defined])
+        weights = np.array([_get_weight(scores) for scores in defined])
+        pooled = _pool_metric(name, reports, custom_metrics or {})
+        if pooled is None:
+            pooled = float(np.average(party_values, weights=weights))
+
+        result[f"party_{name}"] = pooled
         result[f"party_{name}_mean"] = float(party_values.mean())
         result[f"party_{name}_median"] = float(np.median(party_values))
 
@@ -72,6 +76,14 @@ def distribution(
     return result
 
 
+def list_sums(name: str, scores: Mapping[str, float]) -> list[float]:
+    """Return a metric's sufficient statistics, which a party reports as ``name:0``, ``name:1`` and so on."""
+    sums: list[float] = []
+    while (key := f"{name}:{len(sums)}") in scores:
+        sums.append(scores[key])
+    return sums
+
+
 def _pool_metric(
     name: str, parties: Sequence[Mapping[str, float]], custom_metrics: Mapping[str, Metric]
 ) -> float | None:
@@ -79,16 +91,11 @@ def _pool_metric(
     if f"{name}:0" not in parties[0]:
         return None
 
-    rows = []
-    for scores in parties:
-        row: list[float] = []
-        while (key := f"{name}:{len(row)}") in scores:
-            row.append(scores[key])
-        rows.append(row)
+    metric = custom_metrics.get(name)
+    if metric is None and registry.may_find("metrics", name):
+        metric = registry.find("metrics", name)
 
-    metric = custom_metrics.get(name) or (
-        registry.find("metrics", name) if registry.may_find("metrics", name) else None
-    )
+    rows = [list_sums(name, scores) for scores in parties]
     if metric is None or metric.sums is None or len({len(row) for row in rows}) > 1:
         return None
 

@@ -96,11 +96,14 @@ class Metric:
         """
         if not len(target):
             raise DataError(f"metric '{self.name}' needs at least one example")
-        if target.shape != score.shape and not (target.ndim == 1 and score.ndim == 2 and len(score) == len(target)):
+
+        has_class_columns = target.ndim == 1 and score.ndim == 2 and len(score) == len(target)
+        if target.shape != score.shape and not has_class_columns:
             raise DataError(
                 f"metric '{self.name}' got targets of shape {target.shape} and scores of shape {score.shape};"
                 f" the shapes must be equal, or the scores need one column per class"
             )
+
         if self.sums is None:
             return self.value(target, score)
         return self.value(self.sums(target, score))
@@ -128,6 +131,7 @@ MetricSpec: TypeAlias = str | Metric | Callable[..., Any]
 def _metric(
     better: Better, reads: Reads = "scores", sums: Callable[[Array, Array], Array] | None = None
 ) -> Callable[[Callable[..., float]], Metric]:
+    """Return a decorator that turns a function into a :class:`Metric`."""
     return lambda function: Metric(function, better, reads, sums)
 
 
@@ -144,7 +148,9 @@ def decided(score: Array) -> Array:
     """
     if score.dtype.kind in "iub":
         return score.astype(np.int64, copy=False)
-    return score.argmax(axis=1) if score.ndim == 2 else (score > 0.5).astype(np.int64)
+    if score.ndim == 2:
+        return score.argmax(axis=1)
+    return (score > 0.5).astype(np.int64)
 
 
 def _is_multilabel(target: Array, score: Array) -> bool:
@@ -169,9 +175,13 @@ def _class_counts(target: Array, score: Array) -> Array:
         predicted = np.hstack([predicted, ~predicted])
         return np.stack([(actual & predicted).sum(0), predicted.sum(0), actual.sum(0)]).astype(np.float64).ravel()
 
-    target, predicted, classes = target.astype(np.int64, copy=False), decided(score), _classes(target, score)
-    counted = (target[target == predicted], predicted, target)
-    return np.concatenate([np.bincount(labels, minlength=classes) for labels in counted]).astype(np.float64)
+    target = target.astype(np.int64, copy=False)
+    predicted = decided(score)
+    classes = _classes(target, score)
+
+    correct = target[target == predicted]
+    counts = [np.bincount(labels, minlength=classes) for labels in (correct, predicted, target)]
+    return np.concatenate(counts).astype(np.float64)
 
 
 def _positive_counts(target: Array, score: Array) -> Array:
@@ -201,7 +211,8 @@ def top5_accuracy(target: Array, score: Array) -> float:
     """Return the fraction of examples whose true class is among the five highest scores."""
     if score.ndim == 1:
         return 1.0
-    return float((np.argsort(-score, axis=1, kind="stable")[:, :5] == target[:, None]).any(axis=1).mean())
+    top_classes = np.argsort(-score, axis=1, kind="stable")[:, :5]
+    return float((top_classes == target[:, None]).any(axis=1).mean())
 
 
 @_metric("larger", sums=_class_counts)
@@ -242,8 +253,10 @@ def _columns(target: Array, score: Array) -> Iterator[tuple[Array, Array]]:
     elif score.ndim == 2 and score.shape[1] > 2:
         for label, column in enumerate(score.T):
             yield target == label, column
+    elif score.ndim == 2:
+        yield target == 1, score[:, 1]
     else:
-        yield target == 1, score if score.ndim == 1 else score[:, 1]
+        yield target == 1, score
 
 
 def _macro_average(target: Array, score: Array, binary_metric: Callable[[Array, Array], float]) -> float:
@@ -292,9 +305,10 @@ def average_precision(target: Array, score: Array) -> float:
 
 def _cumulative_counts(positive: Array, column: Array) -> tuple[Array, Array]:
     """Return cumulative counts of examples and of positives at each distinct score, descending, with a leading 0."""
-    inverse = np.unique(-column, return_inverse=True)[1].ravel()
-    counts = np.bincount(inverse), np.bincount(inverse, positive)
-    rows, positives = (np.append(0.0, count.cumsum()) for count in counts)
+    _, ranks = np.unique(-column, return_inverse=True)
+    ranks = ranks.ravel()
+    rows = np.append(0.0, np.bincount(ranks).cumsum())
+    positives = np.append(0.0, np.bincount(ranks, positive).cumsum())
     return rows, positives
 
 
@@ -433,6 +447,7 @@ cross_entropy = log_loss
 
 # Names, directions, and the metrics of a learner's settings.
 
+# The words from which the direction of a custom metric is inferred. Those of _SMALLER_PARTS may be part of a word.
 _SMALLER_PARTS: Final = ("loss", "error", "mse", "mae")
 _SMALLER: Final = re.compile(
     "mape|smape|perplexity|ppl|bpc|wer|cer|ter|brier|nll|deviance|distance|divergence|entropy|ece|fid|kl|cost|regret|risk"
@@ -492,24 +507,7 @@ def resolved(
     """
     by_name: dict[str, Metric] = {}
     for spec in metrics:
-        if isinstance(spec, str) and ":" not in spec:
-            names = registry.names("metrics")
-            if spec not in names:
-                raise ConfigError(
-                    f"{place} {spec!r} is not a metric; {nearest(spec, names)} (hansa list metrics shows all);"
-                    f" a function (targets, predictions) -> number is also accepted"
-                )
-            name = spec
-            metric = registry.find("metrics", spec)
-        elif isinstance(spec, Metric):
-            name = spec.name
-            metric = spec
-        elif callable(spec) or isinstance(spec, str):
-            metric = Metric(spec)
-            name = metric.name
-        else:
-            raise ConfigError(f"{place} must be names or functions (targets, predictions) -> number, not {spec!r}")
-
+        name, metric = _resolve_spec(place, spec)
         if name in by_name or name == "loss":
             raise ConfigError(f"{place} lists {name!r} twice; names must be unique, and 'loss' is always reported")
 
@@ -517,6 +515,26 @@ def resolved(
         by_name[name] = metric
 
     return by_name
+
+
+def _resolve_spec(setting: str, spec: MetricSpec) -> tuple[str, Metric]:
+    """Return a metric with its name in the results."""
+    if isinstance(spec, str) and ":" not in spec:
+        names = registry.names("metrics")
+        if spec not in names:
+            raise ConfigError(
+                f"{setting} {spec!r} is not a metric; {nearest(spec, names)} (hansa list metrics shows all);"
+                f" a function (targets, predictions) -> number is also accepted"
+            )
+        return spec, registry.find("metrics", spec)
+
+    if isinstance(spec, Metric):
+        return spec.name, spec
+    if not (callable(spec) or isinstance(spec, str)):
+        raise ConfigError(f"{setting} must be names or functions (targets, predictions) -> number, not {spec!r}")
+
+    metric = Metric(spec)
+    return metric.name, metric
 
 
 def _check_task(setting: str, name: str, metric: Metric, is_regression: bool | None, has_probabilities: bool) -> None:
@@ -533,7 +551,11 @@ def _check_task(setting: str, name: str, metric: Metric, is_regression: bool | N
 
 def _is_applicable(metric: Metric, is_regression: bool, has_probabilities: bool) -> bool:
     """Return whether a metric applies to the task; a regression on 0/1 targets yields scores too."""
-    return {"numbers": is_regression, "probabilities": has_probabilities and not is_regression}.get(metric.reads, True)
+    if metric.reads == "numbers":
+        return is_regression
+    if metric.reads == "probabilities":
+        return has_probabilities and not is_regression
+    return True
 
 
 def own_metrics(learner: object) -> dict[str, Metric]:
@@ -568,11 +590,11 @@ def measure(metrics: Mapping[str, Metric], target: Array, score: Array, *, numbe
     """
     results: dict[str, float] = {}
     for name, metric in metrics.items():
-        metric_input = score
         if numbers and metric.reads == "scores" and not ((target == 0) | (target == 1)).all():
             invalid = target[(target != 0) & (target != 1)].flat[0]
             raise DataError(f"metric {name!r} needs targets of 0 and 1, got {invalid:g}; for regression, use r2 or mae")
 
+        metric_input = score
         if metric.reads == "predictions" and not numbers:
             metric_input = (score > 0.5).astype(np.int64) if _is_multilabel(target, score) else decided(score)
 

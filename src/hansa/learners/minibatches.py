@@ -14,6 +14,7 @@ from hansa.core.learner import LocalWork
 from hansa.core.rng import Key, permutations
 from hansa.learners.optimizers import Optimizer, learning_rate
 
+# The bounds of an evaluation batch; see choose_evaluation_batch_size.
 _MAX_ROWS = 4096
 _MAX_ELEMENTS = 2**22
 _SMALL_ELEMENTS = 2**19
@@ -67,11 +68,14 @@ def minibatches(
     """
     batch = examples if work.full_batch else min(batch_size, examples)
     per_epoch = max(1, examples // batch) if drop_last else -(-examples // batch)
-    total = work.steps if work.steps is not None else None
-    if total is None and work.epochs is not None:
+    if work.steps is not None:
+        total = work.steps
+    elif work.epochs is not None:
         total = work.epochs * per_epoch
-    if total is None:
-        total = steps if steps is not None else epochs * per_epoch
+    elif steps is not None:
+        total = steps
+    else:
+        total = epochs * per_epoch
 
     return Minibatches(examples, batch, per_epoch, total)
 
@@ -90,7 +94,9 @@ def choose_evaluation_batch_size(batch_size: int, inputs: int, activations: int)
         inputs, activations: the elements per example of the input, and of the activations that are held at once.
     """
     activations = max(activations, 1)
-    rows = max(batch_size, min(_MAX_BATCHES * batch_size, _MAX_ELEMENTS // activations), _SMALL_ELEMENTS // activations)
+    medium_model_rows = min(_MAX_BATCHES * batch_size, _MAX_ELEMENTS // activations)
+    small_model_rows = _SMALL_ELEMENTS // activations
+    rows = max(batch_size, medium_model_rows, small_model_rows)
     return max(1, min(rows, _MAX_ROWS, _MAX_ELEMENTS // max(inputs, 1)))
 
 
@@ -151,7 +157,8 @@ def factors(datas: Sequence[Examples], table: npt.NDArray[np.int64]) -> npt.NDAr
     sample_weights = [data.normalized_weights() for data in datas]
     if sample_weights[0] is None and _are_identical(sample_weights):
         return None
-    rows = zip(sample_weights, np.maximum(table, 0), strict=True)
+
+    rows = zip(sample_weights, np.maximum(table, 0), strict=True)  # padding reads the first example's weight
     return np.stack([np.ones(indices.shape) if weights is None else weights[indices] for weights, indices in rows])
 
 
@@ -174,4 +181,5 @@ def rate_table(
 
 
 def _are_identical(values: Sequence[object]) -> bool:
+    """Return whether all values are the same object, which is much cheaper to test than equality."""
     return all(map(is_, values, values[1:]))

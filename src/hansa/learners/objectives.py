@@ -122,8 +122,10 @@ def dynamic_regularizer(alpha: float, history: Array) -> Term:
 
 
 def _sum(left: Array | None, right: Array | None) -> Array | None:
-    if left is None or right is None:
-        return right if left is None else left
+    if left is None:
+        return right
+    if right is None:
+        return left
     if left.shape != right.shape:
         raise ConfigError(
             f"linear term shape mismatch: cannot add {left.shape} and {right.shape}; both must be the model's (size,)"

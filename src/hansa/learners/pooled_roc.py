@@ -24,6 +24,7 @@ from hansa.core.patterns.progress import PooledProgress
 from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
 from hansa.errors import DataError
+from hansa.learners.metric_distribution import list_sums
 from hansa.learners.metrics import Metric, decided
 
 BINS: Final = 128
@@ -32,6 +33,7 @@ MAX_CLASSES: Final = 15
 _RANGE: Final = 4.2
 """The bins cover asinh(2 logit(p)) in [-4.2, 4.2], or p from 6e-8 to 1 - 6e-8; the outer bins take the rest."""
 _CLASSES_BY_SIZE: Final = {k * k + (1 if k == 2 else k) * 2 * BINS: k for k in range(2, MAX_CLASSES + 1)}
+"""The number of classes for each length of the flattened counts."""
 
 
 def count_scores(target: Array, score: Array) -> Array:
@@ -49,9 +51,14 @@ def count_scores(target: Array, score: Array) -> Array:
     p = np.nan_to_num(probs.astype(np.float64), nan=0.5).clip(1e-12, 1 - 1e-12)
     position = (np.arcsinh(2 * np.log(p / (1 - p))) / _RANGE + 1) / 2
     bins = (position * BINS).astype(np.int64).clip(0, BINS - 1)
-    histograms = [np.bincount((labels == c) * BINS + bins[:, c], minlength=2 * BINS) for c in list_tasks(k)]
 
-    return np.concatenate([np.bincount(labels * k + decided(score), minlength=k * k), *histograms]).astype(np.float64)
+    confusion = np.bincount(labels * k + decided(score), minlength=k * k)
+    histograms = []
+    for positive_class in list_tasks(k):
+        offsets = np.where(labels == positive_class, BINS, 0)  # the positives' bins follow the negatives'
+        histograms.append(np.bincount(offsets + bins[:, positive_class], minlength=2 * BINS))
+
+    return np.concatenate([confusion, *histograms]).astype(np.float64)
 
 
 def list_tasks(classes: int) -> range:
@@ -73,17 +80,28 @@ def trace_roc(negatives: Array, positives: Array) -> tuple[Array, Array] | None:
     >>> [rates.tolist() for rates in trace_roc(np.array([2.0, 2.0]), np.array([0.0, 1.0]))]
     [[0.0, 0.5, 1.0], [0.0, 1.0, 1.0]]
     """
-    fp, tp = (np.append(0.0, counts[::-1].cumsum()) for counts in (negatives, positives))
-    return (fp / fp[-1], tp / tp[-1]) if fp[-1] > 0 and tp[-1] > 0 else None
+    fp = np.append(0.0, negatives[::-1].cumsum())
+    tp = np.append(0.0, positives[::-1].cumsum())
+    if fp[-1] > 0 and tp[-1] > 0:
+        return fp / fp[-1], tp / tp[-1]
+    return None
 
 
 def _pooled_roc_auc(counts: Array) -> float:
     """Return the macro-averaged ROC AUC of binned scores; two scores in one bin count as a tie."""
     parts = split_counts(counts)
-    curves = [] if parts is None else [curve for task in parts[1] if (curve := trace_roc(*task)) is not None]
-    if curves:
-        return float(np.mean([np.trapezoid(tpr, fpr) for fpr, tpr in curves]))
-    return float("nan")
+    if parts is None:
+        return float("nan")
+
+    _, histograms = parts
+    areas = []
+    for negatives, positives in histograms:
+        curve = trace_roc(negatives, positives)
+        if curve is not None:
+            fpr, tpr = curve
+            areas.append(np.trapezoid(tpr, fpr))
+
+    return float(np.mean(areas)) if areas else float("nan")
 
 
 _pooled_roc_auc.__name__ = "pooled_roc_auc"
@@ -94,9 +112,7 @@ def pool_counts(parties: Iterable[Mapping[str, float]]) -> list[float]:
     """Return the sum of the counts in the parties' reported metrics; empty unless all have valid ones of one shape."""
     rows = []
     for scores in parties:
-        row: list[float] = []
-        while (key := f"pooled_roc_auc:{len(row)}") in scores:
-            row.append(scores[key])
+        row = list_sums("pooled_roc_auc", scores)
         if split_counts(np.array(row)) is None:
             return []
         rows.append(row)

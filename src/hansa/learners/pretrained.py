@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import mmap
 import weakref
 from collections.abc import Callable, Hashable, Sequence
@@ -139,7 +140,8 @@ class Pretrained:
     def init(self, rng: Key, example: Examples) -> Params:
         """Return fresh parameters of the head, marked with the base's digest."""
         head = self.trained.init(rng, self._with_features(example))
-        return Params(head.flat, replace(head.layout, frozen=head.layout.frozen + self._base(example.shape).digest))
+        digests = head.layout.frozen + self._base(example.shape).digest
+        return Params(head.flat, replace(head.layout, frozen=digests))
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train the head of one party."""
@@ -166,7 +168,7 @@ class Pretrained:
         return self.trained.fit_many(heads, [self._with_features(data) for data in datas], works, rngs)
 
     def privacy_event(self, examples: int) -> DPSGDEvent | None:
-        """Return the privacy event of one local training on this many examples, or None without :attr:`private`."""
+        """Return the privacy event of one local training on this many examples, or None without :attr:`dp_sgd`."""
         return self.trained.privacy_event(examples)
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
@@ -177,9 +179,9 @@ class Pretrained:
         """Evaluate each party as :meth:`evaluate` does."""
         if not datas:
             return []
-        return self.trained.evaluate_many(
-            self._head(params, datas[0].shape), [self._with_features(data) for data in datas]
-        )
+
+        head = self._head(params, datas[0].shape)
+        return self.trained.evaluate_many(head, [self._with_features(data) for data in datas])
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the head's outputs for examples ``x``."""
@@ -263,14 +265,16 @@ class Pretrained:
             from hansa.learners.torch.model.feature_extractor import frozen
         except ModuleNotFoundError as error:
             raise MissingExtra("Pretrained", "torch") from error
-        return frozen(
-            self.base, shape, resolve_device("Pretrained", self.device, required=False), self.dp_sgd is not None
-        )
+
+        device = resolve_device("Pretrained", self.device, required=False)
+        one_example_at_a_time = self.dp_sgd is not None
+        return frozen(self.base, shape, device, one_example_at_a_time)
 
     def _cached_features(self, x: Array, rows: npt.NDArray[np.integer] | None) -> Array:
         """Return the feature cache of ``x``, with ``rows`` computed (None: all)."""
         base = self._base(x.shape[1:])
-        return _get_cache(x, (self.base, self.device, self.dp_sgd is not None), base.width).fill(x, rows, base.features)
+        settings = (self.base, self.device, self.dp_sgd is not None)
+        return _get_cache(x, settings, base.width).fill(x, rows, base.features)
 
 
 @final
@@ -281,14 +285,16 @@ class _FeatureCache:
     """
 
     def __init__(self, rows: int, width: int) -> None:
-        self.values = np.frombuffer(mmap.mmap(-1, max(1, 4 * rows * width)), np.float32, rows * width).reshape(
-            rows, width
-        )
+        memory = mmap.mmap(-1, max(1, 4 * rows * width))  # an anonymous mapping cannot be empty
+        self.values = np.frombuffer(memory, np.float32, rows * width).reshape(rows, width)
         self._computed = np.frombuffer(mmap.mmap(-1, rows // _BLOCK_ROWS + 1), np.bool_)
 
     def fill(self, x: Array, rows: npt.NDArray[np.integer] | None, features: Callable[[Array], Array]) -> Array:
         """Compute the missing features of ``rows`` and return the whole cache; other rows may still be unset."""
-        blocks = np.arange(-(-len(x) // _BLOCK_ROWS)) if rows is None else np.unique(np.asarray(rows) // _BLOCK_ROWS)
+        if rows is None:
+            blocks = np.arange(math.ceil(len(x) / _BLOCK_ROWS))
+        else:
+            blocks = np.unique(np.asarray(rows) // _BLOCK_ROWS)
         for block in blocks[~self._computed[blocks]].tolist():
             block_rows = slice(block * _BLOCK_ROWS, (block + 1) * _BLOCK_ROWS)
             self.values[block_rows] = features(x[block_rows])

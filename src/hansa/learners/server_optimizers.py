@@ -122,7 +122,8 @@ class _Adaptive(ABC):
 
     def init(self, size: int, dtype: str) -> Slots:
         """Return ``m`` of zeros and ``v`` of ``tau ** 2``, or of zeros in Flower's variant."""
-        return {"m": np.zeros(size, dtype), "v": np.full(size, self.tau**2 if self.variant == "paper" else 0, dtype)}
+        initial_v = self.tau**2 if self.variant == "paper" else 0
+        return {"m": np.zeros(size, dtype), "v": np.full(size, initial_v, dtype)}
 
     def step(self, params: Array, delta: Array, slots: Slots, round: int) -> tuple[Array, Slots]:
         """Return the parameters and slots after one round of algorithm 2."""

@@ -6,6 +6,7 @@ A classifier's ``classes_`` are the indices 0 .. classes - 1. Coefficients are s
 from __future__ import annotations
 
 import inspect
+import math
 import re
 import warnings
 from collections.abc import Mapping, Sequence
@@ -47,6 +48,8 @@ _SOLVER_MODELS = (LogisticRegression, LinearRegression, Ridge)
 _TREES = re.compile("Tree|Forest|Boost|XGB|LGBM")
 """Matches the names of tree-based estimators, including XGBoost's, LightGBM's and CatBoost's."""
 _ESTIMATORS: dict[str, Any] = {kind.__name__: kind for kind in (*_SGD_MODELS, *_NETWORKS, *_SOLVER_MODELS)}
+_AUTO_BATCH_SIZE = 200
+"""The batch size of scikit-learn's MLPs with ``batch_size="auto"``."""
 
 
 @final
@@ -107,28 +110,8 @@ class Sklearn:
                 raise ConfigError(f"Sklearn.classes does not apply to the regressor {_name(self)}; remove it")
 
         estimator = _make_estimator(self)
-        try:
-            estimator._validate_params()
-        except ValueError as error:
-            raise ConfigError(f"invalid parameter for scikit-learn's {_name(self)}: {error}") from error
-
-        if isinstance(estimator, _SOLVER_MODELS) and self.epochs != 1:
-            raise ConfigError(f"{_name(self)} trains with a single call of fit; set Sklearn.epochs to 1")
-        if isinstance(estimator, _NETWORKS) and estimator.solver == "lbfgs":
-            raise ConfigError(f"{_name(self)} has no partial_fit with solver 'lbfgs'; use 'sgd' or 'adam'")
-        if isinstance(estimator, _NETWORKS) and estimator.solver == "sgd" and estimator.learning_rate == "adaptive":
-            raise ConfigError(
-                f"{_name(self)}(learning_rate='adaptive') tracks the loss across epochs, which is not kept"
-                " between rounds; use 'invscaling' or 'constant'"
-            )
-        if isinstance(estimator, (*_SGD_MODELS, *_NETWORKS)) and estimator.early_stopping:
-            raise ConfigError(f"{_name(self)} has no partial_fit with early_stopping; disable it")
-        if isinstance(estimator, SGDClassifier | SGDRegressor) and estimator.average:
-            raise ConfigError(f"{_name(self)}(average=...) keeps a running mean that cannot be aggregated; remove it")
-        if isinstance(estimator, LogisticRegression) and estimator.solver == "liblinear":
-            raise ConfigError("LogisticRegression cannot warm-start with solver 'liblinear'; use 'lbfgs'")
-
-        _metrics(self, estimator)
+        _check_estimator(estimator, _name(self), self.epochs)
+        _metrics(self, estimator)  # raises for an invalid metric
 
     @property
     def supported_work(self) -> frozenset[str]:
@@ -140,7 +123,7 @@ class Sklearn:
         """The rows per gradient step; None for an estimator whose solver uses all rows."""
         estimator = _make_estimator(self)
         if isinstance(estimator, _NETWORKS):
-            return 200 if estimator.batch_size == "auto" else int(estimator.batch_size)
+            return _AUTO_BATCH_SIZE if estimator.batch_size == "auto" else int(estimator.batch_size)
         return None if isinstance(estimator, _SOLVER_MODELS) else 1
 
     def init(self, rng: Key, example: Examples) -> Params:
@@ -153,19 +136,17 @@ class Sklearn:
         if isinstance(estimator, _NETWORKS):
             return _initial_network(estimator, features, classes, y, rng)
 
-        flat_output = classes is None and y.ndim == 1
-        if classes is None and not flat_output and isinstance(estimator, _SGD_MODELS):
+        # The shapes are those that scikit-learn's own fit would give.
+        if classes is not None:
+            outputs = 1 if classes == 2 else classes
+            tensors = {"coef_": np.zeros((outputs, features)), "intercept_": np.zeros(outputs)}
+        elif y.ndim == 1:
+            tensors = {"coef_": np.zeros(features), "intercept_": np.zeros(1)}
+        elif isinstance(estimator, _SGD_MODELS):
             raise DataError(f"{_name(self)} has a single output, but the targets have shape {y.shape}; use shape (n,)")
-
-        if classes is None:
-            outputs = y.shape[-1]
-        elif classes == 2:
-            outputs = 1
         else:
-            outputs = classes
+            tensors = {"coef_": np.zeros((y.shape[-1], features)), "intercept_": np.zeros(y.shape[-1])}
 
-        shape = (features,) if flat_output else (outputs, features)
-        tensors = {"coef_": np.zeros(shape), "intercept_": np.zeros(1 if flat_output else shape[0])}
         return Params.of(tensors, dtype="float64")
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
@@ -193,11 +174,19 @@ class Sklearn:
             else:
                 examples_seen = 0 if self.restarts_schedule else max(work.round - 1, 0) * epochs * len(x)
                 fitted, steps = _fit_incrementally(
-                    estimator, params, x, y, classes, epochs, rng, examples_seen, sample_weight
+                    estimator,
+                    params,
+                    x,
+                    y,
+                    classes=classes,
+                    epochs=epochs,
+                    rng=rng,
+                    examples_seen=examples_seen,
+                    sample_weight=sample_weight,
                 )
 
         delta = _coefficients(fitted, params.layout) - params.flat
-        loss = _measure(fitted, x, y, classes, {}, sample_weight)["loss"]
+        loss = _measure(fitted, x, y, classes, metrics={}, sample_weight=sample_weight)["loss"]
         return Update(Tensor(delta), data.total, {"loss": loss, "steps": float(steps)})
 
     def fit_many(
@@ -237,7 +226,8 @@ class Sklearn:
 
     def to_native(self, params: Params) -> Any:
         """Return an estimator with these coefficients, as if it had been fitted."""
-        return _load_coefficients(_make_estimator(self), params, _shape(self, params)[0])
+        classes, _ = _shape(self, params)
+        return _load_coefficients(_make_estimator(self), params, classes)
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the predicted values; for a classifier log-probabilities of the classes, or its scores."""
@@ -282,7 +272,32 @@ class Sklearn:
 
 def seed(rng: Key, epoch: int = 0) -> int:
     """Return the ``random_state`` of the local ``epoch`` in a training with ``rng``."""
-    return int.from_bytes((rng if epoch == 0 else rng.child("epoch", epoch)).digest[:4], "little")
+    key = rng if epoch == 0 else rng.child("epoch", epoch)
+    return int.from_bytes(key.digest[:4], "little")
+
+
+def _check_estimator(estimator: Any, name: str, epochs: int) -> None:
+    """Reject invalid settings, and those with which training cannot continue from received coefficients."""
+    try:
+        estimator._validate_params()
+    except ValueError as error:
+        raise ConfigError(f"invalid parameter for scikit-learn's {name}: {error}") from error
+
+    if isinstance(estimator, _SOLVER_MODELS) and epochs != 1:
+        raise ConfigError(f"{name} trains with a single call of fit; set Sklearn.epochs to 1")
+    if isinstance(estimator, _NETWORKS) and estimator.solver == "lbfgs":
+        raise ConfigError(f"{name} has no partial_fit with solver 'lbfgs'; use 'sgd' or 'adam'")
+    if isinstance(estimator, _NETWORKS) and estimator.solver == "sgd" and estimator.learning_rate == "adaptive":
+        raise ConfigError(
+            f"{name}(learning_rate='adaptive') tracks the loss across epochs, which is not kept"
+            " between rounds; use 'invscaling' or 'constant'"
+        )
+    if isinstance(estimator, (*_SGD_MODELS, *_NETWORKS)) and estimator.early_stopping:
+        raise ConfigError(f"{name} has no partial_fit with early_stopping; disable it")
+    if isinstance(estimator, SGDClassifier | SGDRegressor) and estimator.average:
+        raise ConfigError(f"{name}(average=...) keeps a running mean that cannot be aggregated; remove it")
+    if isinstance(estimator, LogisticRegression) and estimator.solver == "liblinear":
+        raise ConfigError("LogisticRegression cannot warm-start with solver 'liblinear'; use 'lbfgs'")
 
 
 def _name(learner: Sklearn) -> str:
@@ -291,7 +306,8 @@ def _name(learner: Sklearn) -> str:
 
 def _path(kind: type) -> str:
     """Return an estimator class's import path, such as ``sklearn.linear_model:Ridge``."""
-    return f"{'.'.join(kind.__module__.split('.')[:2])}:{kind.__name__}"
+    public_module = ".".join(kind.__module__.split(".")[:2])
+    return f"{public_module}:{kind.__name__}"
 
 
 def _serialize_estimator(learner: Sklearn) -> None:
@@ -306,29 +322,32 @@ def _serialize_estimator(learner: Sklearn) -> None:
                 "Sklearn.params needs an estimator given by import path; set them on the instance instead"
             )
 
-        parameters = inspect.signature(type(estimator)).parameters
-        params = {
-            name: value
-            for name, value in estimator.get_params(deep=False).items()
-            if name != "random_state"
-            and not (type(value) is type(parameters[name].default) and value == parameters[name].default)
-        }
+        params = _get_changed_settings(estimator)
         object.__setattr__(learner, "estimator", _path(type(estimator)))
 
     settings = {name: plain_value(f"{_name(learner)}({name}=...)", value) for name, value in params.items()}
     object.__setattr__(learner, "params", settings)
 
 
+def _get_changed_settings(estimator: Any) -> dict[str, Any]:
+    """Return the settings that differ from their defaults, except ``random_state``."""
+    parameters = inspect.signature(type(estimator)).parameters
+    changed = {}
+    for name, value in estimator.get_params(deep=False).items():
+        default = parameters[name].default
+        is_default = type(value) is type(default) and value == default
+        if name != "random_state" and not is_default:
+            changed[name] = value
+    return changed
+
+
 def _make_estimator(learner: Sklearn) -> Any:
     """Return a fresh, unfitted estimator."""
-    path = learner.estimator
-    params = dict(learner.params)
     kind = _ESTIMATORS.get(_name(learner))
+    if kind is None or learner.estimator not in _list_accepted_paths(kind):
+        raise _unsupported_error(learner.estimator)
 
-    # 0.1.0 stored an instance by its private module, without settings. A linear model predicts without them.
-    if kind is None or (path != _path(kind) and (kind in _NETWORKS or path != f"{kind.__module__}:{kind.__name__}")):
-        raise _unsupported_error(path)
-
+    params = dict(learner.params)
     parameters = inspect.signature(kind).parameters
     for key in params:
         if key not in parameters:
@@ -338,6 +357,14 @@ def _make_estimator(learner: Sklearn) -> Any:
         params["class_weight"] = _class_weight(_name(learner), params["class_weight"])
 
     return kind(**params)
+
+
+def _list_accepted_paths(kind: type) -> list[str]:
+    if kind in _NETWORKS:
+        return [_path(kind)]
+
+    # 0.1.0 stored an instance by its private module, without settings. A linear model predicts without them.
+    return [_path(kind), f"{kind.__module__}:{kind.__name__}"]
 
 
 def _class_weight(name: str, weights: Mapping[str, Any]) -> dict[int, float]:
@@ -355,8 +382,8 @@ def _unsupported_error(name: str) -> ConfigError:
     if _TREES.search(name):
         return ConfigError(
             f"Sklearn cannot average the trees of {name!r}; use BoostedTrees (name = 'boosted_trees') with the FederatedGBDT"
-            " protocol, which grows trees on all parties' rows. For a random forest, set forest=50, learning_rate=1.0,"
-            " rows=0.6 and columns=0.4, and run one round"
+            " protocol, which grows trees on all parties' rows. For a random forest, set num_parallel_tree=50,"
+            " learning_rate=1.0, subsample=0.6 and colsample_bynode=0.4, and run one round"
         )
     return ConfigError(
         f"Sklearn cannot average the state of {name!r}; {nearest(name.rpartition(':')[2], _ESTIMATORS)}"
@@ -379,15 +406,23 @@ def _shape(learner: Sklearn, params: Params) -> tuple[int | None, int]:
     """Return the number of classes (None for a regression) and of features of the model with these parameters."""
     estimator = _make_estimator(learner)
     names = params.layout.names
+    shapes = params.layout.shapes
     is_mlp = isinstance(estimator, _NETWORKS)
-    if not names or names[0] != ("coefs_.0" if is_mlp else "coef_"):
+    first_name = "coefs_.0" if is_mlp else "coef_"
+    if not names or names[0] != first_name:
         raise ConfigError(f"the parameters do not match {_name(learner)}: {', '.join(names)}")
 
-    first = params.layout.shapes[0]
-    outputs, features = (params.layout.shapes[-1][0], first[0]) if is_mlp else (first[0], first[-1])
+    if is_mlp:  # the first layer's weights have the shape (features, units), and the last biases (outputs,)
+        outputs = shapes[-1][0]
+        features = shapes[0][0]
+    else:
+        outputs = shapes[0][0]
+        features = shapes[0][-1]
+
     if not sklearn.base.is_classifier(estimator):
         return None, features
-    return (2 if outputs == 1 else outputs), features
+    classes = 2 if outputs == 1 else outputs
+    return classes, features
 
 
 def _validate_examples(name: str, data: Examples, features: int, classes: int | None) -> tuple[Array, Array]:
@@ -425,6 +460,7 @@ def _features(name: str, raw: Array, features: int) -> Array:
 
 
 def _labels(classes: int | None) -> dict[str, Array]:
+    """Return the keyword by which a classifier's ``partial_fit`` learns of all classes."""
     return {} if classes is None else {"classes": np.arange(classes)}
 
 
@@ -448,8 +484,9 @@ def _initialize_mlp(estimator: Any, features: int, outputs: int, classes: int | 
 def _initial_network(estimator: Any, features: int, classes: int | None, y: Array, rng: Key) -> Params:
     outputs = int(np.prod(y.shape[1:], dtype=np.int64))
     estimator = _initialize_mlp(estimator, features, outputs, classes, seed(rng))
-    tensors = {f"coefs_.{i}": weight for i, weight in enumerate(estimator.coefs_)}
-    return Params.of(tensors | {f"intercepts_.{i}": b for i, b in enumerate(estimator.intercepts_)}, dtype="float64")
+    weights = {f"coefs_.{layer}": weight for layer, weight in enumerate(estimator.coefs_)}
+    biases = {f"intercepts_.{layer}": bias for layer, bias in enumerate(estimator.intercepts_)}
+    return Params.of(weights | biases, dtype="float64")
 
 
 def _load_coefficients(estimator: Any, params: Params, classes: int | None) -> Any:
@@ -495,46 +532,53 @@ def _fit_incrementally(
 
     batch_size = 1
     if isinstance(estimator, _NETWORKS):
-        batch_size = min(200 if estimator.batch_size == "auto" else estimator.batch_size, len(x))
+        batch_size = _AUTO_BATCH_SIZE if estimator.batch_size == "auto" else estimator.batch_size
+        batch_size = min(batch_size, len(x))
         estimator.set_params(batch_size=batch_size)
-
         if estimator.solver == "sgd" and estimator.learning_rate == "invscaling" and examples_seen:
-            parts = [*estimator.coefs_, *estimator.intercepts_]
-            estimator._optimizer = SGDOptimizer(
-                parts,
-                estimator.learning_rate_init,
-                estimator.learning_rate,
-                estimator.momentum,
-                estimator.nesterovs_momentum,
-                estimator.power_t,
-            )
-            estimator._optimizer.iteration_ends(estimator.t_)
+            _resume_rate_decay(estimator)
+
+    keywords = _labels(classes)
+    if sample_weight is not None:
+        keywords["sample_weight"] = sample_weight
 
     for epoch in range(epochs):
         estimator.set_params(random_state=seed(rng, epoch))
-        estimator.partial_fit(
-            x, y, **_labels(classes), **({} if sample_weight is None else {"sample_weight": sample_weight})
-        )
+        estimator.partial_fit(x, y, **keywords)
 
-    return estimator, epochs * -(-len(x) // batch_size)
+    return estimator, epochs * math.ceil(len(x) / batch_size)
+
+
+def _resume_rate_decay(network: Any) -> None:
+    """Give an MLP an optimizer whose learning rate has decayed for the ``t_`` examples that it has seen."""
+    network._optimizer = SGDOptimizer(
+        [*network.coefs_, *network.intercepts_],
+        network.learning_rate_init,
+        network.learning_rate,
+        network.momentum,
+        network.nesterovs_momentum,
+        network.power_t,
+    )
+    network._optimizer.iteration_ends(network.t_)
 
 
 def _fit_with_solver(
     estimator: Any, params: Params, x: Array, y: Array, classes: int | None, rng: Key, sample_weight: Array | None
 ) -> Any:
-    if isinstance(estimator, LogisticRegression):
-        estimator = _resolve_balanced_weights(_load_coefficients(estimator, params, classes), y)
-        estimator.set_params(warm_start=True, random_state=seed(rng))
+    if not isinstance(estimator, LogisticRegression):
+        return estimator.fit(x, y, sample_weight)
 
-        # The solver needs an example of every class, so pad absent classes with zero-weight rows.
-        absent = np.setdiff1d(estimator.classes_, y)
-        if len(absent):
-            weights = np.concatenate(
-                [np.ones(len(y)) if sample_weight is None else sample_weight, np.zeros(len(absent))]
-            )
-            return estimator.fit(
-                np.concatenate([x, np.zeros((len(absent), x.shape[1]))]), np.concatenate([y, absent]), weights
-            )
+    estimator = _resolve_balanced_weights(_load_coefficients(estimator, params, classes), y)
+    estimator.set_params(warm_start=True, random_state=seed(rng))
+
+    # The solver needs an example of every class, so absent classes are padded with rows of weight 0.
+    absent = np.setdiff1d(estimator.classes_, y)
+    if len(absent):
+        weights = np.ones(len(y)) if sample_weight is None else sample_weight
+        sample_weight = np.concatenate([weights, np.zeros(len(absent))])
+        x = np.concatenate([x, np.zeros((len(absent), x.shape[1]))])
+        y = np.concatenate([y, absent])
+
     return estimator.fit(x, y, sample_weight)
 
 
@@ -543,15 +587,14 @@ def _resolve_balanced_weights(estimator: Any, y: Array) -> Any:
 
     This is scikit-learn's formula over the classes present, so the example weights sum to the number of examples.
     """
-    if estimator.get_params(deep=False).get("class_weight") == "balanced":
-        present, counts = np.unique(y, return_counts=True)
-        weights = len(y) / (len(present) * counts)
-        estimator.set_params(
-            class_weight={
-                **dict.fromkeys(estimator.classes_.tolist(), 1.0),
-                **dict(zip(present.tolist(), weights.tolist(), strict=True)),
-            }
-        )
+    if estimator.get_params(deep=False).get("class_weight") != "balanced":
+        return estimator
+
+    present, counts = np.unique(y, return_counts=True)
+    weights = len(y) / (len(present) * counts)
+    class_weight = dict.fromkeys(estimator.classes_.tolist(), 1.0)
+    class_weight.update(zip(present.tolist(), weights.tolist(), strict=True))
+    estimator.set_params(class_weight=class_weight)
     return estimator
 
 
@@ -630,6 +673,6 @@ def _probabilities(fitted: Any, x: Array) -> Array:
 
 
 def _has_probabilities(fitted: Any) -> bool:
-    return isinstance(fitted, LogisticRegression | MLPClassifier) or (
-        isinstance(fitted, SGDClassifier) and fitted.loss in ("log_loss", "modified_huber")
-    )
+    if isinstance(fitted, SGDClassifier):
+        return fitted.loss in ("log_loss", "modified_huber")
+    return isinstance(fitted, LogisticRegression | MLPClassifier)

@@ -114,7 +114,9 @@ class XGBoost(LibraryTrees):
         sample_rates = [validation.real(f"XGBoost: {name!r}", self.params.get(name, 1.0)) for name in _SUBSAMPLE_PARAMS]
         if forest > 1 and min(sample_rates) == 1:
             raise ConfigError("XGBoost: 'num_parallel_tree' would grow identical trees; set 'subsample' below 1")
-        return self._make_form(_OBJECTIVES, forest=forest, rows=1.0 if forest == 1 else min(sample_rates))
+
+        subsample = 1.0 if forest == 1 else min(sample_rates)
+        return self._make_form(_OBJECTIVES, num_parallel_tree=forest, subsample=subsample)
 
     def grow(
         self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
@@ -177,7 +179,9 @@ def _parse_tree(tree: Mapping[str, Any], bins: int) -> Tree:
     values = np.arange(bins - 1)
 
     def parse_node(node: int) -> ParsedNode:
-        left, right, condition = (tree[name][node] for name in ("left_children", "right_children", "split_conditions"))
+        left = tree["left_children"][node]
+        right = tree["right_children"][node]
+        condition = tree["split_conditions"][node]  # a leaf's value, or a split's threshold
         if left < 0:
             return float(condition)
         goes_left = np.append(values < condition, bool(tree["default_left"][node]))

@@ -109,14 +109,15 @@ class Flower:
     def __post_init__(self) -> None:
         coerce_fields(self, "program", "round_keys", "buffers")
         check_roles("Flower.roles", self.roles)
-        if (self.app is None) == (not self.program):
+        if (self.app is not None) == bool(self.program):  # both or neither
             raise ConfigError("Flower needs either app, to run in Hansa's process, or program, for its own environment")
         if self.program and not self.program.replace("-", "_").isidentifier():
             raise ConfigError(f"Flower.program must name a [programs.NAME] table, not {self.program!r}")
 
         for name in ("app", "initial"):
             value = getattr(self, name)
-            if not (value is None or callable(value) or (isinstance(value, str) and all(value.partition(":")))):
+            is_reference = isinstance(value, str) and all(value.partition(":"))  # no part of module:name is empty
+            if not (value is None or callable(value) or is_reference):
                 raise ConfigError(f"Flower.{name} must be callable or named as 'package.module:name', not {value!r}")
 
         for name in ("run_config", "train_config", "evaluate_config"):
@@ -168,7 +169,10 @@ class Flower:
                 raise ConfigError("with a code bundle, Flower.app must be a name such as 'package.module:app'")
             if code.bundle is not None:
                 require_provided(code, "Flower.app", self.app or _find_client_app(code.bundle))
-        return self if code is None and self.code is None else attach_code(self, code)
+
+        if code is None and self.code is None:
+            return self
+        return attach_code(self, code)
 
     @property
     def entry(self) -> str:
@@ -188,7 +192,9 @@ class Flower:
     @property
     def programs(self) -> tuple[str, ...]:
         """The programs that each party must define."""
-        return (self.program or PROGRAM,) if self.program or self.code else ()
+        if self.program:
+            return (self.program,)
+        return (PROGRAM,) if self.code else ()
 
     def close(self) -> None:
         """End the app's processes, if it runs as a program."""
@@ -204,7 +210,10 @@ class Flower:
             with seed_globals(_draw_seed(rng)):
                 model = build()
 
-        return pack_arrays(read_arrays(model), read_roles(model) if hasattr(model, "named_buffers") else {}, self.roles)
+        arrays = read_arrays(model)
+        is_torch_module = hasattr(model, "named_buffers")
+        module_roles = read_roles(model) if is_torch_module else {}
+        return pack_arrays(arrays, module_roles, self.roles)
 
     def adopt(self, given: Params) -> Params:
         """Return a model from a file or an earlier run, with this learner's ``roles`` applied.
@@ -212,9 +221,9 @@ class Flower:
         Raises:
             ConfigError: it does not record the order and dtypes of the app's arrays.
         """
-        return pack_arrays(
-            unpack_arrays(given), {spec.name: spec.role for spec in self.list_tensors(given)}, self.roles
-        )
+        arrays = unpack_arrays(given)
+        stored_roles = {spec.name: spec.role for spec in self.list_tensors(given)}
+        return pack_arrays(arrays, stored_roles, self.roles)
 
     def request_initial_model(self, data: Examples) -> Params:
         """Raise an error: a ``ClientApp`` need not know an initial model."""
@@ -254,8 +263,11 @@ class Flower:
         site = data.site
         request = self._make_request("train", params, data, work.round, _draw_seed(rng))
         with ExitStack() as stack:
-            state = None if site is None else site.find_state(before=work.round or None)
-            open_state = None if site is None else _open_state_lazily(stack, site, work.round)
+            state = None
+            open_state = None
+            if site is not None:
+                state = site.find_state(before=work.round or None)
+                open_state = _open_state_lazily(stack, site, work.round)
             reply = self._call(request, data, before, state, open_state)
 
         delta = _compute_delta(start, None if work.returns_model else before, reply.arrays)
@@ -274,9 +286,12 @@ class Flower:
         if round == 0:  # Flower never has clients evaluate the initial model, so an app may rely on its state
             return {"examples": 0.0}
 
-        state = None if site is None else site.find_state(before=None if round is None else round + 1)
-        request = self._make_request("evaluate", params, data, round or 0, 0)
-        reply = self._call(request, data, unpack_arrays(params), state, None)
+        state = None
+        if site is not None:  # the state after this round's training
+            state = site.find_state(before=None if round is None else round + 1)
+
+        request = self._make_request("evaluate", params, data, round or 0, seed=0)
+        reply = self._call(request, data, unpack_arrays(params), state, open_state=None)
         return _strip_prefix("eval_", reply.metrics) | {"examples": reply.weight}
 
     def fit_many(
@@ -302,13 +317,6 @@ class Flower:
             raise ConfigError("a Flower app reads its own data; use hs.data.local, or a 'site:' source")
 
         site = data.site
-        training = kind == "train"
-        schedule = self.train_schedule if training else self.evaluate_schedule
-        config = {
-            **(self.train_config if training else self.evaluate_config),
-            **{key: values[min(max(round, 1), len(values)) - 1] for key, values in schedule.items()},
-            **dict.fromkeys(self.round_keys, round),
-        }
         simulated = None if site is None else site.partition
         partition = {} if simulated is None else dict(zip(("partition-id", "num-partitions"), simulated, strict=True))
         options = {key: str(value) if isinstance(value, Path) else value for key, value in data.options.items()}
@@ -317,7 +325,7 @@ class Flower:
             kind=kind,
             round=round,
             party="" if site is None else site.name,
-            config=config,
+            config=self._build_config(kind, round),
             run_config=dict(self.run_config),
             node_config=partition | options,
             arrays_key=self.arrays_key,
@@ -326,6 +334,16 @@ class Flower:
             counters=list(read_signature(params.layout).counters),
             seed=None if simulated is None else seed,
         )
+
+    def _build_config(self, kind: str, round: int) -> dict[str, Any]:
+        """Return a message's config: the fixed entries, this round's scheduled ones, and the round itself."""
+        is_training = kind == "train"
+        config = dict(self.train_config if is_training else self.evaluate_config)
+        schedule = self.train_schedule if is_training else self.evaluate_schedule
+        for key, values in schedule.items():
+            scheduled_round = min(max(round, 1), len(values))
+            config[key] = values[scheduled_round - 1]
+        return config | dict.fromkeys(self.round_keys, round)
 
     def _call(
         self,
@@ -344,7 +362,8 @@ class Flower:
             )
 
         try:
-            return _check_reply(request, arrays, call_app(_load("app", self.app), request, arrays, state, open_state))
+            reply = call_app(_load("app", self.app), request, arrays, state, open_state)
+            return _check_reply(request, arrays, reply)
         except ClientAppError as error:
             raise RunError(str(error)) from None
 
@@ -383,10 +402,9 @@ class Flower:
         }
         with self._processes[site.folder].request(header, arrays, state) as answer:
             returned = {name: answer.file.get_tensor(name) for name in answer.header["dtypes"]}
+            reply = Reply(returned, answer.header["examples"], answer.header["metrics"])
             try:
-                reply = _check_reply(
-                    request, arrays, Reply(returned, answer.header["examples"], answer.header["metrics"])
-                )
+                _check_reply(request, arrays, reply)
             except ClientAppError as error:
                 raise Fault("sent an invalid reply", str(error)) from None
 
@@ -420,7 +438,8 @@ def _load(setting: str, reference: Any) -> Any:
     if not isinstance(reference, str):
         return reference
     try:
-        return functools.reduce(getattr, reference.partition(":")[2].split("."), registry.module_of(reference))
+        attributes = reference.partition(":")[2].split(".")
+        return functools.reduce(getattr, attributes, registry.module_of(reference))
     except (ImportError, AttributeError) as error:
         raise ConfigError(f"Flower.{setting} {reference!r} cannot be imported: {error}") from error
 
@@ -431,9 +450,11 @@ def _draw_seed(rng: Key) -> int:
 
 def _strip_prefix(prefix: str, metrics: Mapping[str, float]) -> dict[str, float]:
     """Remove a prefix from the names, except where two metrics would get the same name."""
-    return {
-        name if name.removeprefix(prefix) in metrics else name.removeprefix(prefix): v for name, v in metrics.items()
-    }
+    stripped = {}
+    for name, value in metrics.items():
+        short_name = name.removeprefix(prefix)
+        stripped[name if short_name in metrics else short_name] = value
+    return stripped
 
 
 def _check_reply(request: Request, sent: Mapping[str, Array], reply: Reply) -> Reply:
