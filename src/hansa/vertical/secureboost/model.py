@@ -82,7 +82,9 @@ class OwnSplits(Resumable, frozen=True):
 
     def sides(self, x: Array) -> Array:
         """Return whether each row goes left at each split, bool of shape (splits, rows)."""
-        return self.left.array[np.arange(len(self.columns.array))[:, None], self.codes(x)[self.columns.array]]
+        split_codes = self.codes(x)[self.columns.array]  # each row's bin in each split's feature
+        split_indices = np.arange(len(self.columns.array))[:, None]
+        return self.left.array[split_indices, split_codes]
 
     def with_splits(self, places: Array, columns: Array, left: Array) -> OwnSplits:
         """Return a copy with these splits added.
@@ -205,28 +207,27 @@ class GuestTrees(Resumable, frozen=True):
 
     def with_tree(self, tree: Tree, firsts: Sequence[int]) -> GuestTrees:
         """Return a copy with one more tree; ``firsts`` is the index of each party's first feature in the joined table."""
+        # The tree names features of the joined table. The model stores the owner and its own index of each.
+        is_inner = tree.column >= 0
+        owners = np.where(is_inner, np.searchsorted(firsts, tree.column, side="right") - 1, -1)
+        columns = np.where(is_inner, tree.column - np.asarray(firsts)[owners], -1)
+
         tree_index = len(self.ends.array)
-        inner = tree.column >= 0
-        owners = np.where(inner, np.searchsorted(firsts, tree.column, side="right") - 1, -1)
-        columns = np.where(inner, tree.column - np.asarray(firsts)[owners], -1)
         guest_nodes = np.flatnonzero(owners == 0)
         places = np.stack([np.full(len(guest_nodes), tree_index), guest_nodes], axis=1).astype(np.int32)
-        node_arrays = {
-            "owners": owners,
-            "columns": columns,
-            "children": tree.child,
-            "values": tree.value,
-            "gains": tree.gain,
-        }
-        joined = {
-            name: Tensor(np.concatenate([part.array, values.astype(part.array.dtype)]))
-            for name, values in node_arrays.items()
-            for part in [getattr(self, name)]
-        }
-        ends = Tensor(np.append(self.ends.array, len(joined["owners"].array)).astype(np.int32))
-        splits = self.own.with_splits(places, columns[guest_nodes].astype(np.int32), tree.left[guest_nodes])
+        own = self.own.with_splits(places, columns[guest_nodes].astype(np.int32), tree.left[guest_nodes])
 
-        return msgspec.structs.replace(self, ends=ends, own=splits, **joined)
+        end = len(self.owners.array) + len(owners)
+        return msgspec.structs.replace(
+            self,
+            ends=Tensor(np.append(self.ends.array, end).astype(np.int32)),
+            owners=_append(self.owners, owners),
+            columns=_append(self.columns, columns),
+            children=_append(self.children, tree.child),
+            values=_append(self.values, tree.value),
+            gains=_append(self.gains, tree.gain),
+            own=own,
+        )
 
     def after_round(self, state: Training, number: int, numbers: bytes) -> GuestTrees:
         """Return a copy with the scores and losses after a round, whose last message had sequence number ``number``."""
@@ -240,13 +241,18 @@ class GuestTrees(Resumable, frozen=True):
 
     def complete(self, trees: int) -> GuestTrees:
         """Return the final part, with only the first ``trees`` trees."""
-        nodes = int(self.ends.array[trees - 1]) if trees else 0
-        names = ("owners", "columns", "children", "values", "gains")
-        node_arrays = {name: Tensor(getattr(self, name).array[:nodes]) for name in names}
-        own = self.own.complete(trees)
-        ends = Tensor(self.ends.array[:trees])
-
-        return msgspec.structs.replace(self, ends=ends, own=own, numbers=b"", **node_arrays)
+        n_nodes = int(self.ends.array[trees - 1]) if trees else 0
+        return msgspec.structs.replace(
+            self,
+            ends=Tensor(self.ends.array[:trees]),
+            owners=Tensor(self.owners.array[:n_nodes]),
+            columns=Tensor(self.columns.array[:n_nodes]),
+            children=Tensor(self.children.array[:n_nodes]),
+            values=Tensor(self.values.array[:n_nodes]),
+            gains=Tensor(self.gains.array[:n_nodes]),
+            own=self.own.complete(trees),
+            numbers=b"",
+        )
 
     def trees(self) -> list[Tree]:
         """Return the trees over split decisions: node i tests a binary feature i, which is 1 for left and 0 for right."""
@@ -278,12 +284,19 @@ class GuestTrees(Resumable, frozen=True):
             goes_left[self.owners.array == party] = party_directions
 
         scores = np.tile(self.start.array, (goes_left.shape[1], 1))
+        n_outputs = scores.shape[1]
         start = 0
         for index, (tree, end) in enumerate(zip(self.trees(), self.ends.array.tolist(), strict=True)):
-            scores[:, index % scores.shape[1]] += tree.value[tree.leaves(goes_left[start:end])]
+            leaves = tree.leaves(goes_left[start:end])
+            scores[:, index % n_outputs] += tree.value[leaves]  # a round has one tree for each output
             start = end
 
         return LOSSES[self.loss].inverse_link(scores)
+
+
+def _append(tensor: Tensor, values: Array) -> Tensor:
+    """Return ``tensor`` followed by ``values``, in its own dtype."""
+    return Tensor(np.concatenate([tensor.array, values.astype(tensor.array.dtype)]))
 
 
 def init_trees(state: Training, labels: Array, splits: OwnSplits, hosts: Sequence[HostColumns]) -> GuestTrees:

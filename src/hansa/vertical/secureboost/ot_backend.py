@@ -107,17 +107,20 @@ class _PPRFSender:
     @staticmethod
     def derive(state: bytes, host: str, rows: int, bins: FilledBins) -> _PPRFSender:
         """Derive a host's seed and salt from :attr:`OTGuest.saved_state`."""
-        seed = state[:_SEED_BYTES]
-        salt = state[_SEED_BYTES:]
-        return _PPRFSender(subkey(seed, host), rows, bins, salt and subkey(salt, host))
+        seed = subkey(state[:_SEED_BYTES], host)
+        salt_seed = state[_SEED_BYTES:]
+        salt = subkey(salt_seed, host) if salt_seed else b""  # a checkpoint of 0.2.0 has none
+        return _PPRFSender(seed, rows, bins, salt)
 
     @cached_property
     def masks(self) -> GuestMasks:
-        return GuestMasks(self.bins.trees, self.bins.trees.expand(self.secret, self.rows, self.salt)[0], self.salt)
+        leaves, _ = self.bins.trees.expand(self.secret, self.rows, self.salt)
+        return GuestMasks(self.bins.trees, leaves, self.salt)
 
     def respond(self, keys: Array, choices: Array, matrix: Array) -> Array:
         """Expand the GGM trees and return the sender's response to the host's OT extension matrix."""
         leaves, level_sums = self.bins.trees.expand(self.secret, self.rows, self.salt)
+        # Filling the cache of ``masks`` saves a second expansion.
         self.__dict__["masks"] = GuestMasks(self.bins.trees, leaves, self.salt)
         return ggm_pprf.encrypt_sums(keys, choices, matrix, level_sums, self.salt)
 
@@ -164,7 +167,7 @@ class OTGuest:
         Raises:
             ConfigError: the masks would take too much memory.
         """
-        size = sum(mask_memory_bytes(rows, seed) for seed in bins.values())
+        size = sum(mask_memory_bytes(rows, host_bins) for host_bins in bins.values())
         if size > _MAX_MASK_BYTES:
             raise ConfigError(
                 f"scheme='oblivious_transfer' would take {size / 2**30:.0f} GiB of memory for {rows:,} rows; "
@@ -172,7 +175,10 @@ class OTGuest:
             )
 
         guest = OTGuest.restore(me, secret + me.secret("salt"), rows, bins)
-        offers = await expect_from_each(me, TransferOffer, list(bins), timeout_s, 0)
+        hosts = list(bins)
+
+        # The base OTs, in which the guest is the receiver, with random choices.
+        offers = await expect_from_each(me, TransferOffer, hosts, timeout_s, 0)
         base_ots = {}
         for host, offer in offers.items():
             seed = subkey(me.secret("choices"), host)
@@ -182,14 +188,19 @@ class OTGuest:
             base_ots[host] = keys, choices
             await me.send(host, TransferChoices(0, Tensor(points), guest.senders[host].salt))
 
-        for host, request in (await expect_from_each(me, AskedNumbers, list(bins), timeout_s, 0)).items():
-            shape = ggm_pprf.BASE_OTS, -(-rows * bins[host].trees.levels // 8)
+        # The OT extension, in which the guest is the sender, with one transfer for each row and GGM level.
+        requests = await expect_from_each(me, AskedNumbers, hosts, timeout_s, 0)
+        for host, request in requests.items():
+            n_transfers = rows * bins[host].trees.levels
+            shape = (ggm_pprf.BASE_OTS, (n_transfers + 7) // 8)
             if request.values.dtype != np.uint8 or request.values.shape != shape:
                 raise MessageError(
                     f"invalid OT extension matrix from '{host}': expected uint8 of shape {shape} for {rows} rows, "
                     f"got {request.values.dtype} of shape {request.values.shape}"
                 )
-            response = await me.compute(guest.senders[host].respond, *base_ots[host], request.values.array)
+
+            keys, choices = base_ots[host]
+            response = await me.compute(guest.senders[host].respond, keys, choices, request.values.array)
             await me.send(host, SentNumbers(0, Tensor(response)))
 
         return guest
@@ -197,9 +208,8 @@ class OTGuest:
     @staticmethod
     def restore(me: Party, state: bytes, rows: int, bins: Mapping[str, FilledBins]) -> OTGuest:
         """Build the guest from its :attr:`saved_state`, without the OT setup."""
-        return OTGuest(
-            me, state, {host: _PPRFSender.derive(state, host, rows, filled) for host, filled in bins.items()}
-        )
+        senders = {host: _PPRFSender.derive(state, host, rows, host_bins) for host, host_bins in bins.items()}
+        return OTGuest(me, state, senders)
 
     async def send_gradients(self, growth: Growth, tree: int, sequence: int) -> None:
         """Mask the gradients and Hessians of a tree and send them to each host as message ``sequence``."""
@@ -211,9 +221,8 @@ class OTGuest:
 
         fixed_point = np.rint(growth.grad_hess[sampled] / quantization_step(growth.grad_hess)).astype(np.int64)
         for host, sender in self.senders.items():
-            masked, self._root_mask_sums[host] = await self.me.compute(
-                sender.mask_gradients, fixed_point, sampled, sequence
-            )
+            masked, root_mask_sums = await self.me.compute(sender.mask_gradients, fixed_point, sampled, sequence)
+            self._root_mask_sums[host] = root_mask_sums
             await self.me.send(host, Derivatives(sequence, [], Tensor(sampled), Tensor(masked)))
 
     async def recover_histograms(self, growth: Growth, host: str, message: BinSums, totals: Array) -> Array:
@@ -221,6 +230,7 @@ class OTGuest:
         counts = message.counts.array
         sums = message.values.array
 
+        # A host's first histogram of a tree is the root's, whose mask sums are known from masking the gradients.
         if host in self._root_mask_sums:
             mask_sums = self._root_mask_sums.pop(host)[None]
         else:
@@ -233,12 +243,15 @@ class OTGuest:
                 f"got {sums.dtype} of shape {sums.shape}"
             )
 
+        # The difference is modulo 2^64, so its bits are those of the signed fixed-point sums.
+        fixed_point = self.senders[host].bins.to_histograms(sums - mask_sums).view(np.int64)
         histograms = np.empty((*counts.shape, 3))
-        histograms[..., :2] = self.senders[host].bins.to_histograms(sums - mask_sums).view(
-            np.int64
-        ) * quantization_step(growth.grad_hess)
+        histograms[..., :2] = fixed_point * quantization_step(growth.grad_hess)
         histograms[..., 2] = counts
-        if (histograms.sum(axis=2) != totals[:, None]).any() or histograms[..., 1:].min(initial=0.0) < 0:
+
+        adds_up = (histograms.sum(axis=2) == totals[:, None]).all()
+        has_negative_hessian_or_count = histograms[..., 1:].min(initial=0.0) < 0
+        if not adds_up or has_negative_hessian_or_count:
             raise MessageError(
                 f"inconsistent histogram from '{host}': the bins are negative or do not add up to the leaf's totals"
             )
@@ -277,27 +290,31 @@ class OTHost:
             punctured_keys, salt: the result of an earlier setup in this attempt; the keys are None if there was none.
             timeout_s: seconds to wait for each message.
         """
-        if punctured_keys is None:
-            choices = bins.trees.choice_bits(bins.puncture_points(codes.T))
-            (guest,) = me.roster["guest"]
-            secret = me.secret("offer")
-            await me.send(guest, TransferOffer(0, base_ot.make_offer(secret)))
-            _, reply = await expect(me, TransferChoices, [guest], timeout_s, 0)
-            points = reply.points.array
-            salt = reply.salt
-            if points.dtype != np.uint8 or points.shape != (ggm_pprf.BASE_OTS, 32) or len(salt) > _SEED_BYTES:
-                raise MessageError(
-                    f"invalid base OT message from '{guest}': expected {ggm_pprf.BASE_OTS} points "
-                    f"and a salt of {_SEED_BYTES} bytes"
-                )
+        if punctured_keys is not None:
+            return OTHost(me, punctured_keys, salt, codes, bins)
 
-            matrix, keys = await me.compute(
-                _build_request, secret, points, _base_ot_context(me, me.name), choices, salt
+        choices = bins.trees.choice_bits(bins.puncture_points(codes.T))
+        (guest,) = me.roster["guest"]
+
+        # The base OTs, in which the host is the sender.
+        secret = me.secret("offer")
+        await me.send(guest, TransferOffer(0, base_ot.make_offer(secret)))
+        _, reply = await expect(me, TransferChoices, [guest], timeout_s, 0)
+        points = reply.points.array
+        if points.dtype != np.uint8 or points.shape != (ggm_pprf.BASE_OTS, 32) or len(reply.salt) > _SEED_BYTES:
+            raise MessageError(
+                f"invalid base OT message from '{guest}': expected {ggm_pprf.BASE_OTS} points "
+                f"and a salt of {_SEED_BYTES} bytes"
             )
-            await me.send(guest, AskedNumbers(0, Tensor(matrix)))
-            _, response = await expect(me, SentNumbers, [guest], timeout_s, 0)
-            punctured_keys = Tensor(await me.compute(_decrypt_response, response.values.array, keys, choices))
-        return OTHost(me, punctured_keys, salt, codes, bins)
+
+        # The OT extension, in which the host's choices encode the bins of its rows.
+        context = _base_ot_context(me, me.name)
+        matrix, keys = await me.compute(_build_request, secret, points, context, choices, reply.salt)
+        await me.send(guest, AskedNumbers(0, Tensor(matrix)))
+        _, response = await expect(me, SentNumbers, [guest], timeout_s, 0)
+        level_sums = await me.compute(_decrypt_response, response.values.array, keys, choices)
+
+        return OTHost(me, Tensor(level_sums), reply.salt, codes, bins)
 
     @cached_property
     def _masks(self) -> HostMasks:
@@ -316,16 +333,15 @@ class OTHost:
                 f"for rows below {n_train}, got {masked.dtype} of shape {masked.shape}"
             )
 
-        self._gradients, self._sampled_codes = gradients, self.codes[:, rows]
+        self._gradients = gradients
+        self._sampled_codes = self.codes[:, rows]
         self._root = await self.me.compute(self._sum_root, gradients)
 
     async def build_histograms(self, leaves: Sequence[Array], sequence: int) -> BinSums:
         """Return the masked histograms of the leaves, whose rows are given as indices into the tree's sample."""
-        root = self._root
-        self._root = None
-
-        if root is not None:
-            sums = root[None]
+        if self._root is not None:  # a tree's first request is for the root, whose histogram is ready
+            sums = self._root[None]
+            self._root = None
         else:
             sums = await self.me.compute(self._sum_leaves, leaves, self._gradients)
 

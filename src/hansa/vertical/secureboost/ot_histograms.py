@@ -158,8 +158,11 @@ class HostMasks:
         punctured = self._punctured_positions[rows]
 
         def fill_punctures(chunk: slice, masks: Array) -> None:
-            positions = punctured[chunk] + np.arange(len(masks))[:, None] * self.trees.leaves
+            # Each 128-bit block holds the two masks of one row and bin, for the gradient and the Hessian.
             blocks = as_blocks(masks).reshape(-1)
+            positions = punctured[chunk] + np.arange(len(masks))[:, None] * self.trees.leaves
+
+            # With the punctured masks at zero, a feature's sum is that of the other bins, and u_i can take their place.
             blocks[positions] = 0
             blocks[positions] = as_blocks(masked[chunk] - self.trees.sum_per_column(masks))
 
@@ -199,6 +202,7 @@ class _TreeMasks:
         """Derive fresh masks for ``rows``, let ``visit`` read or modify each chunk, and return their sum over the rows."""
         all_rows = np.array_equal(rows, np.arange(len(self._leaves)))
         leaves = self._leaves if all_rows else self._leaves[rows]
+
         sums = np.zeros(leaves.shape[1:], np.uint64)
         for chunk in key_blocks(len(rows), self._columns, len(sums)):
             masks = MaskPRF(self._salt, nonce, chunk.start).derive(leaves[chunk], self._buffer[chunk.start :])

@@ -163,12 +163,12 @@ class SecureBoost(Protocol):
     @property
     def supported_options(self) -> tuple[str, ...]:
         """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
-        return (
-            *ALIGNMENT_OPTIONS,
-            "weight",
-            *(["event"] if self.trees.loss == "cox" else []),
-            *([] if self.test else ["split_by"]),
-        )
+        options = [*ALIGNMENT_OPTIONS, "weight"]
+        if self.trees.loss == "cox":
+            options.append("event")
+        if not self.test:
+            options.append("split_by")
+        return tuple(options)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -225,11 +225,15 @@ class SecureBoost(Protocol):
             "the guest can reconstruct each host's binned table from the histograms: the bin of every training row in"
             " every feature, after about 30 trees for 800 rows. For a feature with few distinct values, the bin gives"
             " away the value. "
-        ) + (
-            f"bin_noise randomizes {self.bin_noise:.0%} of the training rows' bins; test rows and predictions use the true ones."
-            if self.bin_noise
-            else "Consider bin_noise."
         )
+        if self.bin_noise:
+            reconstruction += (
+                f"bin_noise randomizes {self.bin_noise:.0%} of the training rows' bins; test rows and predictions use"
+                " the true ones."
+            )
+        else:
+            reconstruction += "Consider bin_noise."
+
         labels = "a host that knows some labels can infer others from the rows that share a leaf; set label_epsilon."
         return (reconstruction,) if self.label_epsilon else (reconstruction, labels)
 
@@ -243,13 +247,13 @@ class SecureBoost(Protocol):
         async def host(me: Party) -> OwnSplits:
             return await _run_host(self, me)
 
-        may_use_ot = self.scheme in (None, "oblivious_transfer")
-        from_hosts = sent_by("host", kinds=(HostColumns, BinSums, Sides, Withdraw, *(TO_GUEST if may_use_ot else ())))
-        from_guest = sent_by(
-            "guest", kinds=(Derivatives, Trained, Leaves, HostSplits, TreeDone, *(TO_HOST if may_use_ot else ()))
-        )
-        from_hosts |= checkpoint.GUEST
-        from_guest |= checkpoint.HOST
+        to_guest: list[type[Message]] = [HostColumns, BinSums, Sides, Withdraw]
+        to_host: list[type[Message]] = [Derivatives, Trained, Leaves, HostSplits, TreeDone]
+        if self.scheme in (None, "oblivious_transfer"):
+            to_guest += TO_GUEST
+            to_host += TO_HOST
+        from_hosts = sent_by("host", kinds=to_guest) | checkpoint.GUEST
+        from_guest = sent_by("guest", kinds=to_host) | checkpoint.HOST
 
         return {
             "guest": Role(
@@ -271,43 +275,44 @@ class SecureBoost(Protocol):
 async def _run_host(protocol: SecureBoost, me: Party) -> OwnSplits:
     """Run a host's program."""
     part = await resume_checkpoint(me, OwnSplits, protocol.deadline)
-    guest = me.roster["guest"]
     if part is not None and part.done:
         return await finalize_part(me, part, protocol.deadline)
 
+    guest = me.roster["guest"][0]
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment, missing=True)
-    train = rows.divided(protocol.test)[0]
+    train, _ = rows.divided(protocol.test)
+    n_train = len(train)
+
     is_new = part is None
     if part is None:
         part = init_splits(_fit_bins(protocol, me, train), rows.alignment, TrainedOn.of(me))
 
+    # The training rows come first, and only their bins are randomized.
     codes = part.codes(rows.x)
-    previous = part
-
     if protocol.bin_noise:
-        exact = codes[:, : len(train)]
         key = await derive_noise_key(me, train.x)
-        noisy = await compute_on_start(me, randomize_bins, exact, protocol.bin_noise, key)
-        codes = np.concatenate([noisy, codes[:, len(train) :]], axis=1)
+        noisy = await compute_on_start(me, randomize_bins, codes[:, :n_train], protocol.bin_noise, key)
+        codes = np.concatenate([noisy, codes[:, n_train:]], axis=1)
 
-    filled = FilledBins.of(codes[:, : len(train)], protocol.trees.max_bins)
+    filled = FilledBins.of(codes[:, :n_train], protocol.trees.max_bins)
     if is_new:
         categorical = np.isin(np.arange(len(codes)), part.categorical)
-        await me.send(guest[0], HostColumns(Tensor(categorical), Tensor(filled.filled)))
+        await me.send(guest, HostColumns(Tensor(categorical), Tensor(filled.filled)))
+    backend = await _setup_host_backend(protocol, me, codes, n_train, filled, part)
 
-    backend = await _setup_host_backend(protocol, me, codes, len(train), filled, part)
+    previous = part
     while True:
-        _, message = await expect(me, Next, guest, protocol.deadline, part.round + 1)
+        _, message = await expect(me, Next, me.roster["guest"], protocol.deadline, part.round + 1)
         if not isinstance(message, Derivatives):
             assert isinstance(message, Trained)
             part = await save_checkpoint(me, part.complete(message.kept), previous)
             return await finalize_part(me, part, protocol.deadline)
 
-        part, last = await _grow_host_tree(protocol, me, backend, part, codes, message)
-        if last:  # the guest checkpoints at the same point
-            part = previous = await save_checkpoint(
-                me, part.with_numbers(backend.saved_state, backend.salt), previous.with_numbers(None)
-            )
+        part, ends_round = await _grow_host_tree(protocol, me, backend, part, codes, message)
+        if ends_round:  # the guest checkpoints at the same point
+            with_keys = part.with_numbers(backend.saved_state, backend.salt)
+            part = await save_checkpoint(me, with_keys, previous.with_numbers(None))
+            previous = part
 
 
 async def _setup_host_backend(
@@ -336,71 +341,78 @@ async def _grow_host_tree(
     gradients: Derivatives,
 ) -> tuple[OwnSplits, bool]:
     """Run a host's side of one tree; return its state with the new splits, and whether the tree ends a round."""
-    guest = me.roster["guest"]
     sampled = gradients.rows.array
-    if (
-        sampled.dtype.kind != "i"
-        or sampled.ndim != 1
-        or (np.diff(sampled, prepend=-1, append=codes.shape[1]) < 1).any()
-    ):
-        raise MessageError(
-            f"invalid row indices with the gradients: expected strictly increasing integers below {codes.shape[1]}"
-        )
-
+    _check_sampled_rows(sampled, n_rows=codes.shape[1])
     await backend.receive_gradients(gradients)
-    leaves = [np.arange(len(sampled))]
-    sequence = gradients.round
-    while True:
-        if leaves:
-            await me.send(guest[0], await backend.build_histograms(leaves, sequence))
 
-        _, request = await expect(me, Order, guest, protocol.deadline, sequence + 1)
+    guest = me.roster["guest"][0]
+    root = np.arange(len(sampled))
+    sequence = gradients.round
+    await me.send(guest, await backend.build_histograms([root], sequence))
+
+    while True:
+        _, request = await expect(me, Order, me.roster["guest"], protocol.deadline, sequence + 1)
         sequence = request.round
-        leaves = []
+
         if isinstance(request, Leaves):
             leaves = [np.searchsorted(sampled, rows) for rows in _unpack_leaves(request, sampled)]
+            await me.send(guest, await backend.build_histograms(leaves, sequence))
         elif isinstance(request, HostSplits):
-            updated = part.with_splits(request.places.array, request.columns.array, request.left.array)
-            splits = zip(
-                request.columns.array,
-                request.left.array,
-                _unpack_leaves(request, np.arange(codes.shape[1])),
-                strict=True,
-            )
-            directions = [goes_left[codes[column, rows]] for column, goes_left, rows in splits]
-            await me.send(guest[0], Sides(sequence, Tensor(np.packbits(np.concatenate(directions)))))
-            part = updated
+            # This also validates the splits, so it must precede their use.
+            part = part.with_splits(request.places.array, request.columns.array, request.left.array)
+            await me.send(guest, Sides(sequence, Tensor(_pack_directions(request, codes))))
         else:
             assert isinstance(request, TreeDone)
             return msgspec.structs.replace(part, round=sequence), request.last
 
 
+def _check_sampled_rows(sampled: Array, n_rows: int) -> None:
+    """Validate the rows that the guest has sampled for a tree.
+
+    Raises:
+        MessageError: they are not strictly increasing indices below ``n_rows``.
+    """
+    is_index_vector = sampled.dtype.kind == "i" and sampled.ndim == 1
+    if not is_index_vector or (np.diff(sampled, prepend=-1, append=n_rows) < 1).any():
+        raise MessageError(
+            f"invalid row indices with the gradients: expected strictly increasing integers below {n_rows}"
+        )
+
+
+def _pack_directions(request: HostSplits, codes: Array) -> Array:
+    """Return one bit for each row of each split's node: 1 if the row goes left."""
+    node_rows = _unpack_leaves(request, np.arange(codes.shape[1]))
+    splits = zip(request.columns.array, request.left.array, node_rows, strict=True)
+    directions = [goes_left[codes[column, rows]] for column, goes_left, rows in splits]
+    return np.packbits(np.concatenate(directions))
+
+
 async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
     """Run the guest's program."""
     part = await resume_checkpoint(me, GuestTrees, protocol.deadline)
-    hosts = me.roster["host"]
     if part is not None and part.own.done:
         return await finalize_part(me, part, protocol.deadline)
 
+    hosts = me.roster["host"]
     rows = await common_rows(me, protocol.align, None if part is None else part.own.alignment, missing=True)
-    rows = rows if protocol.trees.loss == "log_loss" else decode_integer_targets(me, rows)
+    if protocol.trees.loss != "log_loss":
+        rows = decode_integer_targets(me, rows)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
     train, test = rows.divided(protocol.test)
     bins = _fit_bins(protocol, me, train)
 
     if part is None:
-        columns = [(await expect(me, HostColumns, [host], protocol.deadline))[1] for host in hosts]
-        for host, layout in zip(hosts, columns, strict=True):
-            _check_columns(host, layout, protocol.trees.max_bins)
+        host_columns = await _receive_host_columns(protocol, me)
+        labels = train.y
     else:
-        columns = part.hosts
+        host_columns = part.hosts
+        labels = part.labels.array
 
-    categorical = [bins.is_categorical, *(layout.categorical.array for layout in columns)]
+    categorical = [bins.is_categorical, *(layout.categorical.array for layout in host_columns)]
     weights = None if train.own.weights is None else train.own.weights[train.rows]
-    y = train.y if part is None else part.labels.array
     state = Training(
         settings=protocol.trees,
-        y=y,
+        y=labels,
         weights=weights,
         categorical=np.concatenate(categorical),
         rng=me.rng("boosting"),
@@ -409,39 +421,55 @@ async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
     if len(state.train_rows) < 2 * protocol.trees.min_samples_leaf:
         raise DataError(f"{len(state.train_rows)} training rows cannot fill two leaves; lower trees.min_samples_leaf")
 
+    # Training continues from the part, which in a new run has no trees yet.
     if part is None:
-        part = init_trees(state, y, init_splits(bins, rows.alignment, TrainedOn.of(me)), columns)
+        part = init_trees(state, labels, init_splits(bins, rows.alignment, TrainedOn.of(me)), host_columns)
+    state.trees = part.trees()
+    state.scores = part.scores.array.copy()
+    state.history = list(part.history)
 
-    state.trees, state.scores, state.history = part.trees(), part.scores.array.copy(), list(part.history)
     outputs = len(state.start)
-    widths = [len(layout) for layout in categorical]
-    previous = part
-    filled = {host: FilledBins(layout.filled.array) for host, layout in zip(hosts, columns, strict=True)}
+    filled = {host: FilledBins(layout.filled.array) for host, layout in zip(hosts, host_columns, strict=True)}
     backends = await _setup_guest_backends(protocol, me, len(train), filled, outputs, part)
-
-    mask_seed = backends[-1].saved_state
+    mask_seeds = backends[-1].saved_state  # the OT backend comes last, if there is one
     grower = _GuestGrower(
         me=me,
         protocol=protocol,
         codes=part.own.codes(rows.x),
-        widths=widths,
+        widths=[len(flags) for flags in categorical],
         outputs=outputs,
         sequence=part.own.round,
         backends=backends,
     )
+
+    previous = part
     while growth := state.next_tree():
         await grower.grow(growth, len(state.trees))
         state.add(growth)
         part = part.with_tree(state.trees[-1], grower.offsets)
-        if len(state.trees) % outputs == 0:
+
+        if len(state.trees) % outputs == 0:  # a boosting round has one tree for each output
             predictions = LOSSES[state.loss].inverse_link(state.scores[len(train) :])
             metrics = compute_metrics(part.predicts, test.y, predictions, test.weights) if len(test) else {}
             await me.send(OBSERVER, Progress(len(state.trees) // outputs, metrics))
-            part = previous = await save_checkpoint(me, part.after_round(state, grower.sequence, mask_seed), previous)
+            part = await save_checkpoint(me, part.after_round(state, grower.sequence, mask_seeds), previous)
+            previous = part
 
     part = part.complete(state.best_tree_count)
     await broadcast(me, hosts, Trained(grower.sequence + 1, state.best_tree_count))
-    return await finalize_part(me, await save_checkpoint(me, part, previous), protocol.deadline)
+    part = await save_checkpoint(me, part, previous)
+    return await finalize_part(me, part, protocol.deadline)
+
+
+async def _receive_host_columns(protocol: SecureBoost, me: Party) -> list[HostColumns]:
+    """Receive and validate the feature layout of each host."""
+    layouts = {}
+    for host in me.roster["host"]:
+        _, layouts[host] = await expect(me, HostColumns, [host], protocol.deadline)
+
+    for host, layout in layouts.items():
+        _check_columns(host, layout, protocol.trees.max_bins)
+    return list(layouts.values())
 
 
 def _check_columns(host: str, columns: HostColumns, bins: int) -> None:
@@ -475,25 +503,27 @@ async def _setup_guest_backends(
         host: host_bins for host, host_bins in filled.items() if protocol.transfers(host_bins, n_train, len(filled))
     }
     he_hosts = [host for host in filled if host not in ot_hosts]
-    bins = protocol.trees.max_bins
-    backends = list[HEGuest | OTGuest]()
-    if he_hosts:
-        backends.append(
-            HEGuest(
-                me=me,
-                hosts=he_hosts,
-                scheme=protocol.encryption,
-                level=protocol.security_level,
-                bins=bins,
-                trees=protocol.trees.rounds * outputs,
-            )
-        )
 
-    if not ot_hosts:
-        return backends
-    if part.numbers and part.attempt == me.agreement:
-        return [*backends, OTGuest.restore(me, part.numbers, n_train, ot_hosts)]
-    return [*backends, await OTGuest.setup(me, me.secret("numbers"), n_train, ot_hosts, protocol.deadline)]
+    backends: list[HEGuest | OTGuest] = []
+    if he_hosts:
+        he_backend = HEGuest(
+            me=me,
+            hosts=he_hosts,
+            scheme=protocol.encryption,
+            level=protocol.security_level,
+            bins=protocol.trees.max_bins,
+            trees=protocol.trees.rounds * outputs,
+        )
+        backends.append(he_backend)
+
+    if ot_hosts:
+        if part.numbers and part.attempt == me.agreement:
+            ot_backend = OTGuest.restore(me, part.numbers, n_train, ot_hosts)
+        else:
+            ot_backend = await OTGuest.setup(me, me.secret("numbers"), n_train, ot_hosts, protocol.deadline)
+        backends.append(ot_backend)
+
+    return backends
 
 
 @dataclass
@@ -539,7 +569,8 @@ class _GuestGrower:
                 growth.find_splits(await self._gather_histograms(growth))
 
         self.sequence += 1
-        await broadcast(me, hosts, TreeDone(self.sequence, (tree + 1) % self.outputs == 0))
+        ends_round = (tree + 1) % self.outputs == 0
+        await broadcast(me, hosts, TreeDone(self.sequence, ends_round))
 
     async def _gather_histograms(self, growth: Growth) -> Array:
         """Return the histograms of the pending leaves over all parties' features."""
@@ -548,6 +579,7 @@ class _GuestGrower:
         bins = self.protocol.trees.max_bins
         local = await me.compute(build_histograms, self.codes, leaves, growth.grad_hess, bins)
 
+        # Each leaf's gradient sum, Hessian sum and row count, to which the bins of every host feature must add up.
         totals = np.stack([np.append(growth.grad_hess[rows].sum(axis=0), len(rows)) for rows in leaves])
         replies = await self._gather_replies(BinSums, me.roster["host"])
         histograms = [local]
@@ -565,54 +597,67 @@ class _GuestGrower:
 
     async def _partition_rows(self, growth: Growth, splits: Sequence[Split], tree: int) -> list[Array]:
         """Return which rows go left at each split, asking the owner of its feature."""
+        hosts = self.me.roster["host"]
         owners = np.searchsorted(self.offsets, [split.column for split in splits], side="right") - 1
-        goes_left: dict[int, Array] = {}
+
+        goes_left: dict[int, Array] = {}  # by node
         splits_by_host: dict[str, list[Split]] = {}
         for split, owner in zip(splits, owners.tolist(), strict=True):
-            if owner:
-                splits_by_host.setdefault(self.me.roster["host"][owner - 1], []).append(split)
-            else:
+            if owner == 0:  # the guest
                 goes_left[split.node] = split.left[self.codes[split.column, growth.rows[split.node]]]
+            else:
+                splits_by_host.setdefault(hosts[owner - 1], []).append(split)
 
-        self.sequence += bool(splits_by_host)
+        if splits_by_host:
+            self.sequence += 1
         for host, host_splits in splits_by_host.items():
-            offset = self.offsets[self.me.roster["host"].index(host) + 1]
-            await self.me.send(
-                host,
-                HostSplits(
-                    self.sequence,
-                    Tensor(np.array([[tree, split.node] for split in host_splits], np.int32)),
-                    Tensor(np.array([split.column - offset for split in host_splits], np.int32)),
-                    Tensor(np.stack([split.left for split in host_splits])),
-                    *_pack_leaves([growth.rows[split.node] for split in host_splits]),
-                ),
-            )
+            await self.me.send(host, self._make_split_request(growth, host, host_splits, tree))
 
-        for host, message in (await self._gather_replies(Sides, list(splits_by_host))).items():
-            sizes = [len(growth.rows[split.node]) for split in splits_by_host[host]]
-            bits = message.left.array
-            if bits.dtype != np.uint8 or bits.shape != (-(-sum(sizes) // 8),):
-                raise MessageError(
-                    f"malformed split directions from '{host}': expected one bit for each of {sum(sizes)} rows"
-                )
-
-            directions = np.split(np.unpackbits(bits, count=sum(sizes)).view(np.bool_), np.cumsum(sizes)[:-1])
-            goes_left |= {
-                split.node: direction for split, direction in zip(splits_by_host[host], directions, strict=True)
-            }
+        replies = await self._gather_replies(Sides, list(splits_by_host))
+        for host, reply in replies.items():
+            nodes = [split.node for split in splits_by_host[host]]
+            directions = _unpack_directions(host, reply, [len(growth.rows[node]) for node in nodes])
+            goes_left.update(zip(nodes, directions, strict=True))
 
         return [goes_left[split.node] for split in splits]
+
+    def _make_split_request(self, growth: Growth, host: str, splits: Sequence[Split], tree: int) -> HostSplits:
+        """Return the message that tells a host the splits on its features, which it knows by its own indices."""
+        offset = self.offsets[self.me.roster["host"].index(host) + 1]
+        rows, ends = _pack_leaves([growth.rows[split.node] for split in splits])
+        return HostSplits(
+            round=self.sequence,
+            places=Tensor(np.array([[tree, split.node] for split in splits], np.int32)),
+            columns=Tensor(np.array([split.column - offset for split in splits], np.int32)),
+            left=Tensor(np.stack([split.left for split in splits])),
+            rows=rows,
+            ends=ends,
+        )
 
     async def _gather_replies(self, kind: type[M], hosts: Sequence[str]) -> dict[str, M]:
         """Return each host's reply to the last message."""
         replies: dict[str, M] = {}
         while len(replies) < len(hosts):
-            host, message = await expect(
-                self.me, kind, set(hosts) - set(replies), self.protocol.deadline, self.sequence
-            )
+            missing = set(hosts) - set(replies)
+            host, message = await expect(self.me, kind, missing, self.protocol.deadline, self.sequence)
             replies.setdefault(host, message)
 
         return replies
+
+
+def _unpack_directions(host: str, reply: Sides, sizes: Sequence[int]) -> list[Array]:
+    """Return which rows go left in nodes of these sizes: the inverse of :func:`_pack_directions`.
+
+    Raises:
+        MessageError: the host did not send one bit for each row.
+    """
+    n_rows = sum(sizes)
+    packed = reply.left.array
+    if packed.dtype != np.uint8 or packed.shape != ((n_rows + 7) // 8,):
+        raise MessageError(f"malformed split directions from '{host}': expected one bit for each of {n_rows} rows")
+
+    directions = np.unpackbits(packed, count=n_rows).view(np.bool_)
+    return np.split(directions, np.cumsum(sizes)[:-1])
 
 
 def _fit_bins(protocol: SecureBoost, me: Party, train: Aligned) -> Bins:

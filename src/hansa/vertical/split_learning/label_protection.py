@@ -37,6 +37,8 @@ from hansa.privacy.secure_sampling import normal
 
 _GRID_POINTS: Final = 33
 """Grid points per variance ratio in each refinement of the search."""
+_REFINEMENTS: Final = 12
+"""The number of grids in the search, each a quarter as wide as the one before."""
 _RIDGE: Final = 1e-3
 """Added to the eigenvalues of the batch's second moment, relative to their mean, to make it invertible."""
 
@@ -57,17 +59,19 @@ def max_norm(gradients: Array, key: bytes) -> Array:
     if not 0 < scale < math.inf:
         return gradients
 
+    # Whiten the gradients with the Cholesky factor of their second moment. The scaling prevents an underflow.
     exact /= scale
     moment = exact.T @ exact
     root = np.linalg.cholesky(moment + _RIDGE * np.trace(moment) / width * np.eye(width))
     whitened = np.linalg.solve(root, exact.T).T
     radius = np.linalg.norm(whitened, axis=1).max()
     whitened /= radius  # now S = I, and every row w has |w| <= 1
-    noise = normal(subkey(key, "noise"), exact.size).reshape(exact.shape)
 
-    # The square root of I - w w^T is I - w w^T / (1 + sqrt(1 - |w|^2)).
+    # A row's noise needs the covariance I - w w^T, whose square root is I - w w^T / (1 + sqrt(1 - |w|^2)).
+    noise = normal(subkey(key, "noise"), exact.size).reshape(exact.shape)
     slack = np.sqrt(np.maximum(1 - np.square(whitened).sum(axis=1, keepdims=True), 0.0))
     noise -= whitened * (whitened * noise).sum(axis=1, keepdims=True) / (1 + slack)
+
     noisy: Array = scale * radius * (whitened + noise) @ root.T
     return noisy.astype(gradients.dtype)
 
@@ -103,21 +107,25 @@ def marvell(gradients: Array, labels: Array, auc: float, key: bytes) -> Array:
         return max_norm(gradients, key)
 
     exact = gradients.astype(np.float64)
-    means = exact[~positive].mean(0), exact[positive].mean(0)
-    variances = float(exact[~positive].var(0).mean()), float(exact[positive].var(0).mean())
-    mean_diff = means[1] - means[0]
+    class_0 = exact[~positive]
+    class_1 = exact[positive]
+    variances = (float(class_0.var(0).mean()), float(class_1.var(0).mean()))
+    mean_diff = class_1.mean(0) - class_0.mean(0)
     distance = float(np.linalg.norm(mean_diff))
-    targets = solve_variances(variances, distance, positive_fraction, gradients.shape[1], auc)
-    direction = mean_diff / max(distance, 1e-300)
-    across = normal(subkey(key, "across"), gradients.size).reshape(gradients.shape)
-    across -= np.outer(across @ direction, direction)
-    along = np.outer(normal(subkey(key, "along"), len(gradients)), direction)
-    class_sigmas = np.sqrt(
-        [np.maximum(np.subtract(target, variance), 0.0) for target, variance in zip(targets, variances, strict=True)]
-    )
-    sigmas = class_sigmas[positive.astype(int)]
 
-    return (exact + sigmas[:, :1] * along + sigmas[:, 1:] * across).astype(gradients.dtype)
+    # The noise supplies what each class's variance lacks of its target, along the difference of the means and across.
+    targets = solve_variances(variances, distance, positive_fraction, gradients.shape[1], auc)
+    noise_variances = np.maximum(np.array(targets) - np.array(variances)[:, None], 0.0)
+    row_sigmas = np.sqrt(noise_variances)[positive.astype(int)]
+    sigma_along = row_sigmas[:, :1]
+    sigma_across = row_sigmas[:, 1:]
+
+    direction = mean_diff / max(distance, 1e-300)
+    noise_across = normal(subkey(key, "across"), gradients.size).reshape(gradients.shape)
+    noise_across -= np.outer(noise_across @ direction, direction)
+    noise_along = np.outer(normal(subkey(key, "along"), len(gradients)), direction)
+
+    return (exact + sigma_along * noise_along + sigma_across * noise_across).astype(gradients.dtype)
 
 
 def solve_variances(
@@ -139,27 +147,37 @@ def solve_variances(
     limit = 2 * (2 - 2 * math.sqrt(2 - 2 * auc)) ** 2  # twice the sum of the two KL divergences
     var_0, var_1 = (max(variance, 1e-12 * distance**2, 1e-300) for variance in variances)
 
-    def objective(across: Array, along: Array) -> tuple[Array, Array, Array]:
-        """Return the noisy gradients' expected variance, summed over coordinates, and the two variances of class 1."""
-        slack = limit - (width - 1) * (across + 1 / across - 2) - (along + 1 / along - 2)
+    def solve_class_1(across_ratio: Array, along_ratio: Array) -> tuple[Array, Array]:
+        """Return class 1's least variances, along and across, if class 0's are these multiples of them."""
+        # The ratios use up part of the limit, and the rest must cover the distance between the means.
+        slack = limit - (width - 1) * (across_ratio + 1 / across_ratio - 2) - (along_ratio + 1 / along_ratio - 2)
         with np.errstate(divide="ignore"):
-            min_along = np.where(slack > 0, distance**2 * (1 + 1 / along) / np.maximum(slack, 0.0), math.inf)
+            min_along = np.where(slack > 0, distance**2 * (1 + 1 / along_ratio) / np.maximum(slack, 0.0), math.inf)
 
-        class_1 = np.maximum(np.maximum(var_1, var_0 / along), min_along), np.maximum(var_1, var_0 / across)
-        power = (positive_fraction + (1 - positive_fraction) * along) * class_1[0] + (width - 1) * (
-            positive_fraction + (1 - positive_fraction) * across
-        ) * class_1[1]
-        return power, *class_1
+        # Noise cannot take either class below its own variance.
+        along = np.maximum(np.maximum(var_1, var_0 / along_ratio), min_along)
+        across = np.maximum(var_1, var_0 / across_ratio)
+        return along, across
 
+    def compute_power(across_ratio: Array, along_ratio: Array) -> Array:
+        """Return the noisy gradients' expected variance, summed over the coordinates."""
+        along, across = solve_class_1(across_ratio, along_ratio)
+        along_weight = positive_fraction + (1 - positive_fraction) * along_ratio
+        across_weight = positive_fraction + (1 - positive_fraction) * across_ratio
+        return along_weight * along + (width - 1) * across_weight * across
+
+    # Search the logarithms of the ratios (across, along) on ever finer grids around the best point so far.
     log_ratios = np.zeros(2)
     radius = np.array([abs(math.log(var_0 / var_1)), math.acosh(1 + limit / 2)])
-    for _ in range(12):
+    for _ in range(_REFINEMENTS):
         grid = log_ratios + np.linspace(-radius, radius, _GRID_POINTS)
-        powers = objective(np.exp(grid[:, :1]), np.exp(grid[:, 1]))[0]
-        best = np.unravel_index(int(powers.argmin()), powers.shape)
-        log_ratios = np.array([grid[best[0], 0], grid[best[1], 1]])
+        powers = compute_power(np.exp(grid[:, :1]), np.exp(grid[:, 1]))
+        best_across, best_along = np.unravel_index(int(powers.argmin()), powers.shape)
+        log_ratios = np.array([grid[best_across, 0], grid[best_along, 1]])
         radius = radius / 4
 
-    across, along = np.exp(log_ratios)
-    _, *class_1 = (float(value) for value in objective(across, along))
-    return Variances(class_1[0] * float(along), class_1[1] * float(across)), Variances(*class_1)
+    across_ratio, along_ratio = np.exp(log_ratios)
+    along, across = solve_class_1(across_ratio, along_ratio)
+    class_1 = Variances(float(along), float(across))
+    class_0 = Variances(class_1.along * float(along_ratio), class_1.across * float(across_ratio))
+    return class_0, class_1

@@ -46,7 +46,7 @@ from hansa.learners.metrics import probabilities, values
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint as resumption
-from hansa.vertical.engine import masked_scores as joint
+from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment, count_train_rows
 from hansa.vertical.engine.checkpoint import Resumable, finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
@@ -214,7 +214,8 @@ class SplitLearning(Protocol):
     @property
     def supported_options(self) -> tuple[str, ...]:
         """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
-        return (*ALIGNMENT_OPTIONS, "weight", *([] if self.test else ["split_by"]))
+        options = (*ALIGNMENT_OPTIONS, "weight")
+        return options if self.test else (*options, "split_by")
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -275,15 +276,19 @@ class SplitLearning(Protocol):
         async def program(me: Party) -> NetworkPart:
             return await _train(self, me)
 
-        guest = resumption.GUEST | opening.GUEST
-        host = resumption.HOST | opening.HOST
-        upward = joint.GUEST if self.secure_sum else sent_by("host", kinds=(Representation,))
-        between = joint.HOST if self.secure_sum else {}
+        guest_receives = resumption.GUEST | opening.GUEST
+        host_receives = resumption.HOST | opening.HOST
+        if self.secure_sum:
+            guest_receives |= masked_scores.GUEST
+            host_receives |= masked_scores.HOST
+        else:
+            guest_receives |= sent_by("host", kinds=(Representation,))
+        host_receives |= sent_by("guest", kinds=(Slopes,))
 
         return {
             "guest": Role(
                 program,
-                guest | upward,
+                guest_receives,
                 starts=True,
                 owns_data=True,
                 saves=NetworkPart,
@@ -291,7 +296,7 @@ class SplitLearning(Protocol):
             ),
             "host": Role(
                 needed(program),
-                host | between | sent_by("guest", kinds=(Slopes,)),
+                host_receives,
                 starts=True,
                 multi_party=True,
                 owns_data=True,
@@ -311,23 +316,27 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
     rows = await common_rows(me, protocol.align, None if part is None else part.alignment)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
     train, test = rows.divided(protocol.test)
+
+    # The default top model is a classifier, which a guest with real targets replaces by a regression.
     if train.labelled and protocol.top == SplitLearning().top and (train.y % 1).any():
         protocol = replace(protocol, top=MLP(hidden=(16,), loss="mse"))
 
     if part is None:
-        keys = me.rng("bottom"), me.rng("top")
-        part = await me.compute(init_part, protocol, train, TrainedOn.of(me), *keys)
+        bottom_key = me.rng("bottom")
+        top_key = me.rng("top")
+        part = await me.compute(init_part, protocol, train, TrainedOn.of(me), bottom_key, top_key)
 
-    y = None if part.labels is None else part.labels.array
     side = Side(me, protocol)
-
+    y = None if part.labels is None else part.labels.array  # only the guest has labels
     weights = normalize_weights(train, is_guest=y is not None)
     x = part.standardized(train.x)
     test_x = part.standardized(test.x)
+
     for epoch in range(part.epoch + 1, protocol.epochs + 1):
         previous = part
-        losses = list[float]()
         batches = shuffle_batches(protocol, part.alignment, epoch)
+
+        losses: list[float] = []
         if y is None:
             part = await side.run_host_epoch(part, x, batches, epoch)
         else:
@@ -347,7 +356,10 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
 
 @dataclass(frozen=True)
 class Side:
-    """One party's side of the forward and backward passes across the cut layer."""
+    """One party's side of the forward and backward passes across the cut layer.
+
+    In all methods, ``number`` is a batch's message number, as :func:`shuffle_batches` assigns it.
+    """
 
     me: Party
     protocol: SplitLearning
@@ -358,20 +370,19 @@ class Side:
         """Run a host's epoch: send each batch's embeddings, and update the bottom model with the returned gradients."""
         me = self.me
         protocol = self.protocol
-        in_flight = deque[tuple[int, Params]]()
+        in_flight: deque[tuple[int, Params]] = deque()  # each sent batch's number, and the weights that embedded it
 
         async def apply_next_gradient(part: NetworkPart) -> NetworkPart:
             number, bottom = in_flight.popleft()
-            ((guest, message),) = (
-                await expect_from_each(me, Slopes, me.roster["guest"], protocol.deadline, number)
-            ).items()
+            messages = await expect_from_each(me, Slopes, me.roster["guest"], protocol.deadline, number)
+            (guest,) = messages
             rows = x[batches[number]]
             key = me.rng("step", number)
-            cut_grad = self._validate(message.values.array, guest, len(rows))
+            cut_grad = self._validate(messages[guest].values.array, guest, len(rows))
 
             # Backpropagate through the weights that produced the embeddings, even if they are now stale.
             gradient = await me.compute(bottom_gradient, protocol, bottom, rows, cut_grad, key)
-            return apply_step(protocol, part, [gradient], epoch, number - epoch)
+            return apply_step(protocol, part, [gradient], epoch, _count_earlier_steps(number, epoch))
 
         for number, batch in batches.items():
             if len(in_flight) > protocol.pipeline_depth:
@@ -399,16 +410,20 @@ class Side:
     ) -> tuple[NetworkPart, float]:
         """Run the guest's step on a batch: send each host its gradient, and return the updated part and the loss."""
         me = self.me
-        key = self.me.rng("step", number)
+        protocol = self.protocol
+        key = me.rng("step", number)
         host_embeddings = await self.gather_embeddings(part, len(x), number)
-        result = await me.compute(
-            top_step, self.protocol, part, x, host_embeddings, y, key, me.secret("slopes", number), weights
-        )
-        loss, cut_grads, gradients = result
-        for i, host in enumerate(me.roster["host"]):
-            await me.send(host, Slopes(number, Tensor(cut_grads[i % len(cut_grads)])))  # summands share one gradient
 
-        return apply_step(self.protocol, part, gradients, epoch, number - epoch), loss
+        secret = me.secret("slopes", number)
+        loss, cut_grads, gradients = await me.compute(
+            top_step, protocol, part, x, host_embeddings, y, key, secret, weights
+        )
+
+        for index, host in enumerate(me.roster["host"]):
+            cut_grad = cut_grads[index % len(cut_grads)]  # with secure_sum there is one, which all summands share
+            await me.send(host, Slopes(number, Tensor(cut_grad)))
+
+        return apply_step(protocol, part, gradients, epoch, _count_earlier_steps(number, epoch)), loss
 
     async def gather_embeddings(self, part: NetworkPart, rows: int, number: int) -> list[Array]:
         """Receive the hosts' embeddings of a batch in the top model's input order, or only their sum."""
@@ -434,11 +449,12 @@ class Side:
     ) -> dict[str, float]:
         """Evaluate on the test rows if this epoch calls for it. A host sends its embeddings and gets no metrics."""
         protocol = self.protocol
-        every = self.protocol.evaluate_every
-        if not len(x) or not (epoch == protocol.epochs or (every and epoch % every == 0)):
+        is_last = epoch == protocol.epochs
+        is_scheduled = protocol.evaluate_every > 0 and epoch % protocol.evaluate_every == 0
+        if not len(x) or not (is_last or is_scheduled):
             return {}
 
-        if part.top is None:
+        if part.top is None:  # a host
             await self.send_embeddings(part, x, number)
             return {}
 
@@ -450,13 +466,10 @@ class Side:
         return {f"test_{name}": value for name, value in values(metrics).items()}
 
     def _validate(self, tensor: Array, sender: str, rows: int) -> Array:
-        if (
-            tensor.shape != (rows, self.protocol.embedding_dim)
-            or tensor.dtype.kind != "f"
-            or not np.isfinite(tensor).all()
-        ):
+        shape = (rows, self.protocol.embedding_dim)
+        if tensor.shape != shape or tensor.dtype.kind != "f" or not np.isfinite(tensor).all():
             raise MessageError(
-                f"malformed cut-layer tensor from '{sender}': expected finite floats of shape {(rows, self.protocol.embedding_dim)}, "
+                f"malformed cut-layer tensor from '{sender}': expected finite floats of shape {shape}, "
                 f"got {tensor.dtype} {tensor.shape}"
             )
         return tensor
@@ -468,10 +481,20 @@ def shuffle_batches(protocol: SplitLearning, alignment: Alignment, epoch: int) -
     All parties derive the same batches, which are reshuffled in each epoch. The number after the last batch is reserved
     for the epoch's evaluation.
     """
-    rows = count_train_rows(alignment.common, protocol.test)
-    batches = max(1, rows // protocol.batch_size)
-    order = Key(alignment.order[:16]).child("batches", epoch).permutation(rows)
-    return dict(enumerate(np.array_split(order, batches), (epoch - 1) * (batches + 1) + 1))
+    n_rows = count_train_rows(alignment.common, protocol.test)
+    n_batches = max(1, n_rows // protocol.batch_size)
+    order = Key(alignment.order[:16]).child("batches", epoch).permutation(n_rows)
+
+    first_number = (epoch - 1) * (n_batches + 1) + 1
+    return dict(enumerate(np.array_split(order, n_batches), first_number))
+
+
+def _count_earlier_steps(number: int, epoch: int) -> int:
+    """Return how many optimizer steps precede the batch with this message number.
+
+    Numbers start at 1, and each earlier epoch has taken one for its evaluation.
+    """
+    return number - epoch
 
 
 def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bottom: Key, top: Key) -> NetworkPart:
@@ -483,6 +506,8 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
     weights = normalize_weights(train, is_guest=train.labelled)
     width = protocol.embedding_dim
     center, scale = compute_moments(train.x, weights)
+
+    # A guest without features has one constant column; see NetworkPart.standardized.
     sample = train.x[:1].astype(np.float32) if center.size else np.zeros((1, 1), np.float32)
     bottom_params = protocol.bottom.init(bottom, Examples(sample, np.zeros((1, width), np.float32)))
     shape = _as_split_model(protocol.bottom).forward(bottom_params, np.zeros_like(sample), bottom).shape
@@ -491,20 +516,24 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
             f"SplitLearning.bottom returns shape (n, {', '.join(map(str, shape[1:]))}) and width is {width}; make them equal"
         )
 
-    top_params = target = None
+    models = [bottom_params]
+    top_params = None
+    target = None
     if train.labelled:
+        # The top model reads the guest's embedding, and then each host's or their sum.
         n_inputs = 2 if protocol.secure_sum else 1 + len(trained_on.hosts)
         examples = Examples(np.zeros((len(train), n_inputs * width), np.float32), train.y)
         top_params = protocol.top.init(top, examples)
+        models.append(top_params)
+
         target = fit_target_scale(protocol.top, train.y, weights)
         if weights is not None and target is None:
             require_weight_support(protocol.top)
 
-    slots = [
-        [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, model.flat[None])]
-        for model in (bottom_params, top_params)
-        if model is not None
-    ]
+    slots = []
+    for model in models:
+        optimizer_state = optimizer_step.start(protocol.optimizer, model.flat[None])
+        slots.append([Tensor(slot) for slot in optimizer_state])
     settings = json.dumps(schema.write(protocol, False), default=str)
     labels = Tensor(train.y) if train.labelled else None
     trained_on = msgspec.structs.replace(trained_on, target=None if target is None else Tensor(target))
@@ -543,34 +572,34 @@ def protect_embeddings(protocol: SplitLearning, bottom: Params, x: Array, key: K
         return embeddings
 
     std = protocol.noise_multiplier * protocol.embedding_clip_norm
-    noisy: Array = _import_sampler("hansa.privacy.secure_sampling").add_gaussian_noise(
-        embeddings.reshape(-1), std, secret
-    )
+    sampling = _import_sampler("hansa.privacy.secure_sampling")
+    noisy: Array = sampling.add_gaussian_noise(embeddings.reshape(-1), std, secret)
     return noisy.reshape(embeddings.shape)
 
 
 def bottom_gradient(protocol: SplitLearning, bottom: Params, x: Array, cut_grad: Array, key: Key) -> Array:
     """Backpropagate the cut-layer gradients through clipping and a host's bottom model."""
+    network = _as_split_model(protocol.bottom)
+    clip_norm = protocol.embedding_clip_norm
+
     if protocol.feature_dcor_weight:
-        embeddings = _as_split_model(protocol.bottom).forward(bottom, x, key)
-        clipped = (
-            embeddings
-            if protocol.embedding_clip_norm is None
-            else embeddings * _clip_factors(embeddings, protocol.embedding_clip_norm)
-        )
-        cut_grad = cut_grad + np.float32(protocol.feature_dcor_weight) * dcor_and_grad(clipped, x)[1]
+        embeddings = network.forward(bottom, x, key)
+        if clip_norm is not None:
+            embeddings = embeddings * _clip_factors(embeddings, clip_norm)
+        _, penalty_grad = dcor_and_grad(embeddings, x)
+        cut_grad = cut_grad + np.float32(protocol.feature_dcor_weight) * penalty_grad
 
-    if protocol.embedding_clip_norm is not None:
+    if clip_norm is not None:
         # A clipped embedding affects the loss only through its direction, so project out the radial component.
-        embeddings = _as_split_model(protocol.bottom).forward(bottom, x, key)
-        factors = _clip_factors(embeddings, protocol.embedding_clip_norm)
+        embeddings = network.forward(bottom, x, key)
+        factors = _clip_factors(embeddings, clip_norm)
         norms = np.linalg.norm(embeddings, axis=1, keepdims=True)
-        units = np.where(factors < 1, embeddings / np.maximum(norms, 1e-30), 0.0)
-        cut_grad = (factors * (cut_grad - units * (units * cut_grad).sum(axis=1, keepdims=True))).astype(
-            embeddings.dtype
-        )
+        directions = np.where(factors < 1, embeddings / np.maximum(norms, 1e-30), 0.0)  # zero in unclipped rows
+        radial_grad = directions * (directions * cut_grad).sum(axis=1, keepdims=True)
+        cut_grad = (factors * (cut_grad - radial_grad)).astype(embeddings.dtype)
 
-    return _as_split_model(protocol.bottom).backward(bottom, x, cut_grad, key)[0]
+    gradient: Array = network.backward(bottom, x, cut_grad, key)[0]
+    return gradient
 
 
 def top_step(
@@ -588,6 +617,8 @@ def top_step(
     top = _as_split_model(protocol.top)
     width = protocol.embedding_dim
     assert part.top is not None
+
+    # The guest's own embedding takes the first columns of the top model's input, and so of its gradient.
     joined = np.concatenate([bottom.forward(part.bottom, x, key), *host_embeddings], axis=1)
     scale = None if part.target is None else part.target.array
     loss, output_grad = compute_loss_and_grad(top, top.forward(part.top, joined, key), y, weights, scale)
@@ -599,20 +630,30 @@ def top_step(
 
     host_grad = cut_grad[:, width:]
     if protocol.label_dcor_weight:
-        classes = np.eye(int(y.max()) + 1)[y] if y.dtype.kind in "iu" else y
-        penalty_grads = [dcor_and_grad(embeddings, classes)[1] for embeddings in host_embeddings]
+        is_classification = y.dtype.kind in "iu"
+        label_vectors = np.eye(int(y.max()) + 1)[y] if is_classification else y
+        penalty_grads = [dcor_and_grad(embeddings, label_vectors)[1] for embeddings in host_embeddings]
         host_grad = host_grad + np.float32(protocol.label_dcor_weight) * np.concatenate(penalty_grads, axis=1)
-
-    if protocol.label_defense == "marvell":
-        assert protocol.label_auc is not None
-        host_grad = _import_sampler("hansa.vertical.split_learning.label_protection").marvell(
-            host_grad, y, protocol.label_auc, secret
-        )
-    elif protocol.label_defense == "max_norm":
-        # The noise is drawn jointly for all hosts: colluding hosts could average independent noise away.
-        host_grad = _import_sampler("hansa.vertical.split_learning.label_protection").max_norm(host_grad, secret)
+    host_grad = _defend_labels(protocol, host_grad, y, secret)
 
     return loss, np.split(host_grad, len(host_embeddings), axis=1), [bottom_grad, top_grad]
+
+
+def _defend_labels(protocol: SplitLearning, host_grad: Array, y: Array, secret: bytes) -> Array:
+    """Add the noise of the plan's ``label_defense`` to the cut-layer gradients.
+
+    The noise is drawn jointly for all hosts, because colluding hosts could average independent noise away.
+    """
+    if protocol.label_defense == "none":
+        return host_grad
+
+    protection = _import_sampler("hansa.vertical.split_learning.label_protection")
+    noisy: Array
+    if protocol.label_defense == "marvell":
+        noisy = protection.marvell(host_grad, y, protocol.label_auc, secret)
+    else:
+        noisy = protection.max_norm(host_grad, secret)
+    return noisy
 
 
 def apply_step(
@@ -620,8 +661,10 @@ def apply_step(
 ) -> NetworkPart:
     """Apply one optimizer step. ``gradients`` holds the bottom model's gradient and, at the guest, the top model's."""
     rate = learning_rate(protocol.optimizer, LocalWork(round=epoch), epoch - 1, step)
-    updated = []
     slots = [[slot.array.copy() for slot in state] for state in part.slots]
+
+    # The optimizer works in place, and on a batch of models; hence the copies and the leading axis.
+    updated = []
     for model, gradient, state in zip((part.bottom, part.top), gradients, slots, strict=False):
         assert model is not None
         flat = model.flat.copy()
@@ -661,6 +704,6 @@ def _import_sampler(module: str) -> Any:
 
 
 def _clip_factors(embeddings: Array, bound: float) -> Array:
-    """Return the factor that clips each row to L2 norm ``embedding_clip_norm``, shape (n, 1)."""
+    """Return the factor that clips each row to L2 norm ``bound``, shape (n, 1)."""
     factors: Array = bound / np.maximum(np.linalg.norm(embeddings, axis=1, keepdims=True), bound)
     return factors.astype(embeddings.dtype)

@@ -23,14 +23,20 @@ def fit_target_scale(top: Learner, y: Array, weights: Array | None) -> Array | N
     Raises:
         ConfigError: one of its metrics cannot take row weights.
     """
-    names = getattr(top, "metrics", None) or ()
-    is_named = all(isinstance(name, str) and name in registry.BUILT_IN["metrics"] for name in names)
-    if getattr(top, "loss", None) not in _HOMOGENEOUS_LOSSES or y.ndim > 2 or not is_named:
+    metric_names = getattr(top, "metrics", None) or ()
+    has_only_built_in_metrics = all(
+        isinstance(name, str) and name in registry.BUILT_IN["metrics"] for name in metric_names
+    )
+    if getattr(top, "loss", None) not in _HOMOGENEOUS_LOSSES or y.ndim > 2 or not has_only_built_in_metrics:
         return None
-    if weights is not None and (unweighted := set(names) - set(_measure_standard(np.zeros(1), np.zeros(1), None))):
-        raise ConfigError(
-            f"the metric '{min(unweighted)}' counts all rows alike; remove it from top.metrics, or weight="
-        )
+
+    if weights is not None:
+        weighted_metrics = _measure_standard(np.zeros(1), np.zeros(1), None).keys()
+        unweighted_metrics = set(metric_names) - weighted_metrics
+        if unweighted_metrics:
+            raise ConfigError(
+                f"the metric '{min(unweighted_metrics)}' counts all rows alike; remove it from top.metrics, or weight="
+            )
 
     return np.stack(compute_moments(y.reshape(len(y), -1), weights))
 
@@ -49,21 +55,31 @@ def require_weight_support(top: Learner) -> None:
 
 def restore_outputs(output: Array, scale: Array | None) -> Array:
     """Return the top model's outputs in the targets' units."""
-    return output if scale is None else output * scale[1] + scale[0]
+    if scale is None:
+        return output
+    center, std = scale
+    restored: Array = output * std + center
+    return restored
 
 
 def compute_loss_and_grad(
     top: SupportsSplit, output: Array, y: Array, weights: Array | None, scale: Array | None
 ) -> tuple[float, Array]:
     """Return a batch's weighted loss in the targets' units, and the gradient of the standardized one."""
-    targets = y if scale is None else ((y.reshape(len(y), -1) - scale[0]) / scale[1]).astype(output.dtype)
+    targets = y
+    if scale is not None:
+        center, std = scale
+        targets = ((y.reshape(len(y), -1) - center) / std).astype(output.dtype)
+
     loss, grad = with_standard_names(top).loss_and_grad(output, targets)
     if weights is not None:
         grad = (grad.T * weights).T.astype(grad.dtype)
 
     if scale is not None:
-        errors = np.abs(output - targets) * scale[1]
-        losses = (errors**2 if getattr(top, "loss", None) == "mse" else errors).mean(axis=1)
+        errors = np.abs(output - targets) * std
+        if getattr(top, "loss", None) == "mse":
+            errors = errors**2
+        losses = errors.mean(axis=1)
         loss = float(np.mean(losses if weights is None else losses * weights))
     elif weights is not None:
         # A learner returns only the mean loss, so each distinct weight takes one call.
@@ -79,16 +95,20 @@ def compute_loss_and_grad(
 def evaluate_regression(top: Learner, y: Array, predicted: Array, weights: Array | None) -> dict[str, float]:
     """Return the top model's loss and metrics for predictions in the targets' units."""
     predicted = predicted.reshape(y.shape)
-    standard = _measure_standard(y, predicted, weights)
-    names = getattr(top, "metrics", None)
-    others = {name: registry.find("metrics", name) for name in names or () if name not in standard}
-    measured = standard | values(measure(others, y, predicted, numbers=True))
-    loss = standard["mse" if getattr(top, "loss", None) == "mse" else "mae"]
+    metric_names = getattr(top, "metrics", None)
+    if metric_names is None:
+        metric_names = ("mse", "mae")
 
-    return {"loss": loss} | {name: measured[name] for name in (("mse", "mae") if names is None else names)}
+    standard = _measure_standard(y, predicted, weights)
+    other_metrics = {name: registry.find("metrics", name) for name in metric_names if name not in standard}
+    measured = standard | values(measure(other_metrics, y, predicted, numbers=True))
+
+    loss_name = "mse" if getattr(top, "loss", None) == "mse" else "mae"
+    return {"loss": standard[loss_name]} | {name: measured[name] for name in metric_names}
 
 
 def _measure_standard(y: Array, predicted: Array, weights: Array | None) -> dict[str, float]:
+    """Return the regression metrics that support row weights, under each of their names."""
     errors = measure_errors(y.astype(np.float64), predicted, weights)
     rmse = errors["root_mean_squared_error"]
     mae = errors["mean_absolute_error"]

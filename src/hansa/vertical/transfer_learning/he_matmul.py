@@ -73,8 +73,7 @@ class EncryptedMatmul:
         products = []
         for k, (column, factor) in enumerate(zip(np.split(matrix, self.width), factors, strict=True)):
             encoded = np.rint(factor * 2**FEATURE_FRAC_BITS).astype(np.int64)
-            seeds = subkey(mask, str(k)), subkey(coins, str(k))
-            products.append(encryption.masked_gradient(encoded, column, *seeds))
+            products.append(encryption.masked_gradient(encoded, column, subkey(mask, str(k)), subkey(coins, str(k))))
 
         return np.concatenate(products)  # masked_gradient has rerandomized them against the owner
 
@@ -102,4 +101,5 @@ class EncryptedMatmul:
         return np.stack([encryption.gradient(part, subkey(mask, str(k)), rows) for k, part in enumerate(parts)])
 
     def _encryption(self, key: Sequence[bytes]) -> EncryptedGLM:
+        """Return the arithmetic of vertical regression, whose masked gradient is the same product for one column."""
         return EncryptedGLM(numbers=tuple(key), scheme=self.scheme, level=self.level, family="linear", parties=2)

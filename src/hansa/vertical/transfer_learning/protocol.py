@@ -236,7 +236,7 @@ class TransferLearning(Protocol):
     @property
     def supported_options(self) -> tuple[str, ...]:
         """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
-        return (*ALIGNMENT_OPTIONS, *([] if self.test else ["split_by"]))
+        return ALIGNMENT_OPTIONS if self.test else (*ALIGNMENT_OPTIONS, "split_by")
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -308,14 +308,17 @@ async def _train(protocol: TransferLearning, me: Party) -> TransferPart:
     if part is None:
         part = await _init_part(protocol, me, train)
 
-    side = _GradientExchange(protocol, me, hosts[0] if me.name == guest else guest, train, test)
+    peer = hosts[0] if me.name == guest else guest
+    exchange = _GradientExchange(protocol, me, peer, train, test)
     for step in range(part.epoch + 1, protocol.epochs + 1):
         previous = part
-        part = apply_step(protocol, part, await side.gradient(part, step), step)
-        metrics = dict[str, float]()
+        gradient = await exchange.gradient(part, step)
+        part = apply_step(protocol, part, gradient, step)
+
+        metrics: dict[str, float] = {}
         if step == protocol.epochs:
-            part, metrics = await side.finish(part)
-        if part.labels is not None:
+            part, metrics = await exchange.finish(part)
+        if part.labels is not None:  # the guest
             await me.send(OBSERVER, Progress(step, metrics))
         part = await save_checkpoint(me, part, previous)
 
@@ -337,13 +340,15 @@ async def _init_part(protocol: TransferLearning, me: Party, train: Aligned) -> T
         )
 
     require_enough_rows(me.name, protocol.width * (x.shape[1] + 1), len(train))
+
     labels = None
     if train.labelled:
         y = train.own.y
-        binary = y.ndim == 1 and y.dtype.kind in "iu" and np.isin(y, (0, 1)).all()
-        if binary and protocol.label_epsilon is not None:
-            y = await me.compute(randomize_labels, y, protocol.label_epsilon, await derive_noise_key(me, y))
-        if not binary or y.min() == y.max():  # checked after randomization, since the host sees the run fail
+        is_binary = y.ndim == 1 and y.dtype.kind in "iu" and np.isin(y, (0, 1)).all()
+        if is_binary and protocol.label_epsilon is not None:
+            noise_key = await derive_noise_key(me, y)
+            y = await me.compute(randomize_labels, y, protocol.label_epsilon, noise_key)
+        if not is_binary or y.min() == y.max():  # checked after randomization, since the host sees the run fail
             raise DataError("transfer learning needs binary labels, with both 0 and 1 present")
         labels = Tensor(2.0 * y - 1.0)
 
@@ -394,24 +399,29 @@ class _GradientExchange:
         """Return the gradient of the joint loss with respect to this party's weights."""
         me = self.me
         protocol = self.protocol
-        secret = self.me.secret("key")
+        secret = me.secret("key")
         terms = self._compute_guest_terms(part) if part.labels is not None else compute_host_terms(part, self.train.x)
         matmul = EncryptedMatmul(protocol.scheme, protocol.security_level, len(terms.statistics), protocol.width)
+
+        # Each party sends its statistics under its own key.
         key = await me.compute(derive_public_key, secret, protocol.scheme, protocol.security_level)
         values = await me.compute(matmul.encrypt, secret, terms.statistics, me.secret("representations", step))
         await me.send(self.other, EncryptedRepresentations(step, key, Tensor(values)))
         peer = await self._receive(EncryptedRepresentations, step)
+
+        # Each computes its own gradient under the peer's key, and masks it.
         mask = me.secret("mask", step)
         coins = me.secret("sums", step)
         masked = await me.compute(matmul.multiply, peer.key, peer.values.array, terms.factors, mask, coins)
         await me.send(self.other, HiddenSums(step, Tensor(masked)))
         request = await self._receive(HiddenSums, step)
-        require_enough_rows(
-            self.other, len(request.values.array), len(self.train)
-        )  # the peer may have skipped this check
+
+        # Each decrypts the peer's masked gradient. The peer may have skipped its own check of that gradient's size.
+        require_enough_rows(self.other, len(request.values.array), len(self.train))
         decrypted = await me.compute(matmul.decrypt_masked, secret, key, request.values.array)
         await me.send(self.other, DecryptedSums(step, Tensor(decrypted)))
         response = await self._receive(DecryptedSums, step)
+
         cross_term = matmul.unmask(peer.key, response.values.array, mask, len(self.train)).T
         if cross_term.shape != terms.local_term.shape:
             raise MessageError(
@@ -421,19 +431,14 @@ class _GradientExchange:
         return cross_term + terms.local_term
 
     async def _receive(self, kind: Any, step: int) -> Any:
-        return (await expect(self.me, kind, [self.other], self.protocol.deadline, step, exact=True))[1]
+        _, message = await expect(self.me, kind, [self.other], self.protocol.deadline, step, exact=True)
+        return message
 
     def _compute_guest_terms(self, part: TransferPart) -> GradientTerms:
         x, y, indices = self._select_labelled(part)
         common = np.searchsorted(indices, self.train.rows)
-        return compute_guest_terms(
-            part,
-            x,
-            y,
-            common,
-            blend_targets(self.protocol, part.columns(x), y, common),
-            self.protocol.alignment_loss_weight,
-        )
+        targets = blend_targets(self.protocol, part.columns(x), y, common)
+        return compute_guest_terms(part, x, y, common, targets, self.protocol.alignment_loss_weight)
 
     def _select_labelled(self, part: TransferPart) -> tuple[Array, Array, Array]:
         """Return the features, labels and indices of all the guest's rows except the test rows."""
@@ -443,35 +448,44 @@ class _GradientExchange:
 
     async def finish(self, part: TransferPart) -> tuple[TransferPart, dict[str, float]]:
         """Exchange the translator and test scores. Return the final part and, at the guest, the host model's metrics."""
-        me = self.me
-        deadline = self.protocol.deadline
-        metrics = dict[str, float]()
+        metrics: dict[str, float] = {}
         if part.labels is None:
-            _, message = await expect(me, Translator, [self.other], deadline)
-            if message.values.shape != (self.protocol.width,):
-                raise MessageError(
-                    f"translator shape mismatch: expected ({self.protocol.width},), got {message.values.shape}"
-                )
-            part = replace(part, translator=message.values)
-            await me.send(self.other, HostScores(Tensor(part.predict(self.test.x))))
+            part = await self._finish_at_host(part)
         else:
-            # Every node can fetch the metrics, so they use the labels after any randomized response.
-            test_labels = (part.labels.array[self.test.rows] > 0).astype(np.int64)
-            x, y, _ = self._select_labelled(part)
-            translator = Tensor(compute_translator(part.represent(x), y))
-            part = replace(part, translator=translator)
-            await me.send(self.other, Translator(translator))
-            _, response = await expect(me, HostScores, [self.other], deadline)
-            if response.values.shape != (len(self.test),) or not np.isfinite(response.values.array).all():
-                raise MessageError(f"malformed scores from '{self.other}': expected one finite score per test row")
-
-            metrics = compute_metrics("classes", test_labels, response.values.array)
+            part, metrics = await self._finish_at_guest(part, part.labels.array)
 
         dataset = self.me.data.dataset
         if dataset is not None and dataset.has_table and dataset.raw.kept is not None:
             part = replace(part, positions=Tensor(dataset.raw.kept))
 
         return replace(part, scores=Tensor(part.predict(self.train.own.x))), metrics
+
+    async def _finish_at_host(self, part: TransferPart) -> TransferPart:
+        """Receive the translator, and send the scores of the test rows."""
+        _, message = await expect(self.me, Translator, [self.other], self.protocol.deadline)
+        if message.values.shape != (self.protocol.width,):
+            raise MessageError(
+                f"translator shape mismatch: expected ({self.protocol.width},), got {message.values.shape}"
+            )
+
+        part = replace(part, translator=message.values)
+        await self.me.send(self.other, HostScores(Tensor(part.predict(self.test.x))))
+        return part
+
+    async def _finish_at_guest(self, part: TransferPart, labels: Array) -> tuple[TransferPart, dict[str, float]]:
+        """Send the translator, and evaluate the host's scores of the test rows."""
+        x, y, _ = self._select_labelled(part)
+        translator = Tensor(compute_translator(part.represent(x), y))
+        await self.me.send(self.other, Translator(translator))
+
+        _, response = await expect(self.me, HostScores, [self.other], self.protocol.deadline)
+        if response.values.shape != (len(self.test),) or not np.isfinite(response.values.array).all():
+            raise MessageError(f"malformed scores from '{self.other}': expected one finite score per test row")
+
+        # Every node can fetch the metrics, so they use the labels after any randomized response.
+        test_labels = (labels[self.test.rows] > 0).astype(np.int64)
+        metrics = compute_metrics("classes", test_labels, response.values.array)
+        return replace(part, translator=translator), metrics
 
 
 @dataclass(frozen=True)
@@ -500,7 +514,9 @@ def compute_host_terms(part: TransferPart, x: Array) -> GradientTerms:
     products = np.einsum("il,kia->kla", u, jacobian) / len(x)
 
     return GradientTerms(
-        np.concatenate([u, u.T @ u]), np.concatenate([-jacobian, products], axis=1), np.zeros_like(part.weights.array)
+        statistics=np.concatenate([u, u.T @ u]),
+        factors=np.concatenate([-jacobian, products], axis=1),
+        local_term=np.zeros_like(part.weights.array),
     )
 
 
@@ -527,9 +543,11 @@ def blend_targets(protocol: TransferLearning, columns: Array, y: Array, common: 
     if share == 1:
         return y[common]
 
-    penalty = np.diag(np.append(np.full(columns.shape[1] - 1, protocol.l2 * len(y)), 0.0))
+    n_features = columns.shape[1] - 1
+    penalty = np.diag(np.append(np.full(n_features, protocol.l2 * len(y)), 0.0))  # the bias has none
     weights = np.linalg.lstsq(columns.T @ columns + penalty, columns.T @ y, rcond=None)[0]
-    return share * y[common] + (1 - share) * np.clip(columns[common] @ weights, -1.0, 1.0)
+    predictions = np.clip(columns[common] @ weights, -1.0, 1.0)
+    return share * y[common] + (1 - share) * predictions
 
 
 def compute_guest_terms(
@@ -546,24 +564,27 @@ def compute_guest_terms(
     """
     u = part.represent(x)
     columns = part.columns(x)
-    rows = len(common)
-    translator = compute_translator(u, y)
+    n_aligned = len(common)
     u_aligned = u[common]
-    quadratic = np.outer(translator, translator) / 4 + alignment * np.eye(len(translator))
+    translator = compute_translator(u, y)
+
+    # The guest's statistics are the c of each row and the M in the host's gradient; see compute_host_terms.
     linear = targets[:, None] * translator / 2 + alignment * u_aligned
-    jacobian = columns * (1 - u.T[..., None] ** 2)
+    quadratic = np.outer(translator, translator) / 4 + alignment * np.eye(len(translator))
+    statistics = np.concatenate([linear, n_aligned * quadratic])
+
+    # The guest's weights act on the loss through the translator, and through its aligned representations.
+    jacobian = columns * (1 - u.T[..., None] ** 2)  # du_k / dW_k = x tanh', per hidden unit k
     translator_jacobian = (jacobian * y[:, None]).mean(axis=1)  # dPhi / dW
     alignment_jacobian = alignment * jacobian[:, common]
-    factors = np.concatenate(
-        [
-            -targets[:, None] / 2 * translator_jacobian[:, None] - alignment_jacobian,
-            translator[:, None] / 4 * translator_jacobian[:, None],
-        ],
-        axis=1,
-    )
-    local_term = np.einsum("ik,kia->ak", u_aligned, alignment_jacobian) / rows
 
-    return GradientTerms(np.concatenate([linear, rows * quadratic]), factors, local_term)
+    # The host's statistics are its representations, followed by their Gram matrix.
+    representation_factors = -targets[:, None] / 2 * translator_jacobian[:, None] - alignment_jacobian
+    gram_factors = translator[:, None] / 4 * translator_jacobian[:, None]
+    factors = np.concatenate([representation_factors, gram_factors], axis=1)
+
+    local_term = np.einsum("ik,kia->ak", u_aligned, alignment_jacobian) / n_aligned
+    return GradientTerms(statistics, factors, local_term)
 
 
 def apply_step(protocol: TransferLearning, part: TransferPart, gradient: Array, step: int) -> TransferPart:
@@ -575,7 +596,9 @@ def apply_step(protocol: TransferLearning, part: TransferPart, gradient: Array, 
     weights = part.weights.array.copy()
     slots = [slot.array.copy() for slot in part.slots]
     gradient = gradient.copy()
-    gradient[:-1] += protocol.l2 * weights[:-1]
+    gradient[:-1] += protocol.l2 * weights[:-1]  # the last row is the bias, which has no penalty
+
+    # The optimizer updates the slots in place, and the weights through their flat view.
     rate = learning_rate(protocol.optimizer, LocalWork(round=step), step - 1, step - 1)
     flat = weights.reshape(1, -1)
     optimizer_step.step(protocol.optimizer, flat, gradient.reshape(1, -1), tuple(slots), rate, step - 1)
