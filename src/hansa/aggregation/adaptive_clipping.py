@@ -81,29 +81,35 @@ class AdaptiveClip(Adaptive[Update, Bounded]):
         return state or {_BOUND: Tensor(np.array([self.initial_bound]))}
 
     def bound_told(self, told: StageState) -> float:
-        """Return the clip norm that the server has broadcast."""
+        """Return the L2 bound on an update with its indicator, given the settings that the server has broadcast."""
         return self._read_clip_norm(told) * math.hypot(1.0, INDICATOR_SCALE)
 
     def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Bounded, StageState]:
         bound = self._read_clip_norm(context.told)
         layout = context.occasion.params.layout
-        statistics = layout.size - layout.trained
-        norm = value.delta.norm(value.delta.shape[0] - statistics)
-        indicator = INDICATOR_SCALE * bound * (1 if norm <= bound else -1)
+        n_statistics = layout.size - layout.trained
+        norm = value.delta.norm(value.delta.shape[0] - n_statistics)
 
+        # A NaN norm fails both comparisons, so such an update counts as clipped and as too large.
+        sign = 1 if norm <= bound else -1
         if self.zero_above is not None and not norm <= self.zero_above * bound:
             delta = np.zeros_like(value.delta.array)
         else:
-            delta = clip_update(value, bound, statistics).update.delta.array
+            delta = clip_update(value, bound, n_statistics).update.delta.array
 
-        extended = np.insert(delta, delta.size - statistics, delta.dtype.type(indicator))
-        return Bounded(Update(Tensor(extended), value.weight, value.scalars), self.bound_told(context.told)), state
+        # The indicator follows the trainable parameters, because the running statistics must stay last.
+        indicator = delta.dtype.type(INDICATOR_SCALE * bound * sign)
+        extended = np.insert(delta, delta.size - n_statistics, indicator)
+        update = Update(Tensor(extended), value.weight, value.scalars)
+        return Bounded(update, self.bound_told(context.told)), state
 
     def learn(self, mean: float, told: StageState) -> StageState:
-        """Return the aggregator's state for the next round."""
+        """Return the aggregator's state for the next round, given the ``mean`` of the clients' indicators."""
         bound = self._read_clip_norm(told)
-        # Clamp: noise can push the estimate outside [0, 1], which would move the clip norm too far in one round.
-        unclipped_fraction = min(max(0.5 + mean / (2 * INDICATOR_SCALE * bound), 0.0), 1.0)
+        estimate = 0.5 + mean / (2 * INDICATOR_SCALE * bound)
+
+        # Noise can push the estimate outside [0, 1], which would move the clip norm too far in one round.
+        unclipped_fraction = min(max(estimate, 0.0), 1.0)
         next_bound = bound * math.exp(-self.learning_rate * (unclipped_fraction - self.quantile))
         return {_BOUND: Tensor(np.array([max(next_bound, MIN_CLIP_NORM)]))}
 

@@ -35,16 +35,17 @@ def require_constant_buffers(me: Party, learner: Learner, params: Params, local:
         ConfigError: it does, or the learner cannot tell.
     """
     example = me.data.train if len(me.data.train) else me.data.test
-    running = params.layout.buffers
+    changing_buffers = params.layout.buffers
     if isinstance(learner, SupportsConstantBuffers):
-        # A learner that runs the user's own code finds them without a trial, so it needs no example.
-        if not (len(example) or uses_site(learner) or (example.shape and all(example.shape))):
-            return  # an aggregator that does not know the shape of the features leaves the check to its clients
-        if not len(example) and params.layout.omits_base:
-            return  # so does one that must not build the base
-        running = learner.list_running_statistics(params, example)
+        if not len(example):
+            # An aggregator without examples leaves the check to its clients if it does not know the shape of the
+            # features, or must not build the base. A learner that runs the user's own code needs no trial input.
+            can_run_trial = uses_site(learner) or (example.shape and all(example.shape))
+            if not can_run_trial or params.layout.omits_base:
+                return
+        changing_buffers = learner.list_running_statistics(params, example)
 
-    names = [name for name in params.layout.names if name in running and name not in local]
+    names = [name for name in params.layout.names if name in changing_buffers and name not in local]
     if names:
         raise _make_error(names)
 
@@ -56,12 +57,15 @@ def zero_buffers(update: Update, layout: Layout, aggregation: Aggregation[Any, A
         ConfigError: one changed and there is no DP noise. With noise, an error would reveal something about the data,
             so only the party's own log reports it.
     """
-    shift = update.delta.shape[0] - layout.size
-    if not update.delta.array[shift + layout.trained :].any():
+    # An update may be longer than the model. The model's own tensors then come last, and its buffers last of all.
+    model_start = update.delta.shape[0] - layout.size
+    buffers_start = model_start + layout.trained
+    if not update.delta.array[buffers_start:].any():
         return update
 
     delta = update.delta.array.copy()
-    changed = [name for name, part in layout.views(delta[shift:]).items() if name in layout.buffers and part.any()]
+    tensors = layout.views(delta[model_start:])
+    changed = [name for name, tensor in tensors.items() if name in layout.buffers and tensor.any()]
     if not is_noisy(aggregation):
         raise _make_error(changed)
 
@@ -70,12 +74,14 @@ def zero_buffers(update: Update, layout: Layout, aggregation: Aggregation[Any, A
         " learner's roles to keep it with this party",
         changed[0],
     )
-    delta[shift + layout.trained :] = 0
+    delta[buffers_start:] = 0
     return Update(Tensor(delta), update.weight, update.scalars)
 
 
 def _make_error(names: list[str]) -> ConfigError:
-    listed = ", ".join(map(repr, names[:3])) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+    listed = ", ".join(map(repr, names[:3]))
+    if len(names) > 3:
+        listed += f" and {len(names) - 3} more"
     return ConfigError(
         f"clipping does not bound the model's running statistics ({listed}), so DP noise, norm proofs and secure groups"
         " cannot cover them. Freeze them (.eval() on each of those layers when you build the model, or TorchLoop's buffers = 'frozen'), keep them local"

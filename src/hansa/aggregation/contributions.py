@@ -73,10 +73,13 @@ async def send_contribution(
 def make_contribution(round: int, layout: Layout, value: Update | Bounded | Randomized) -> Contribution:
     """Return the message that carries an unencoded update, in the model's wire dtype."""
     update = value if isinstance(value, Update) else value.update
-    half = HALF_DTYPES.get(layout.dtype)
-    delta = update.delta if half is None else update.delta.cast(half)
-    if half is not None and isinstance(value, Bounded) and delta.rows is None:  # a lazy row is checked unrounded
-        delta = _shrink_to_bound(delta, value.bound, delta.shape[0] - (layout.size - layout.trained))
+    half_dtype = HALF_DTYPES.get(layout.dtype)
+    delta = update.delta
+    if half_dtype is not None:
+        delta = delta.cast(half_dtype)
+        if isinstance(value, Bounded) and delta.rows is None:  # a lazy row is checked unrounded
+            n_statistics = layout.size - layout.trained
+            delta = _shrink_to_bound(delta, value.bound, delta.shape[0] - n_statistics)
 
     return Contribution(round, delta, update.weight, update.scalars)
 
@@ -133,6 +136,7 @@ async def collect_contributions(
     diverged = False
 
     def take(sender: str, message: Contribution | Coded) -> str | None:
+        """Validate one contribution and add it to the sink; return the reason if it is rejected."""
         nonlocal diverged
         try:
             if codec is not None or isinstance(message, Coded):
@@ -155,19 +159,21 @@ async def collect_contributions(
         return None
 
     def take_all(senders: Sequence[str], messages: Sequence[Contribution]) -> bool:
+        """Add a whole simulator batch at once. Return False, having added nothing, if it must go through `take`."""
         if add_rows is None or codec is not None or request.factor is not None or request.seen is not None:
             return False
 
-        reported = [message.weight for message in messages]
-        if not (isinstance(weights, str) or all(sender in weights for sender in senders)):
+        all_have_weights = isinstance(weights, str) or all(sender in weights for sender in senders)
+        if not all_have_weights:
             return False
-        if not _are_valid_reports(messages, reported, required) or not validator.are_valid_rows(messages):
+
+        row_weights = [message.weight for message in messages]
+        if not _are_valid_reports(messages, row_weights, required) or not validator.are_valid_rows(messages):
             return False
 
         if weights != "examples":
-            reported = [get_weight(weights, sender, 0.0) for sender in senders]
-
-        add_rows(messages, reported)
+            row_weights = [get_weight(weights, sender, 0.0) for sender in senders]
+        add_rows(messages, row_weights)
         return True
 
     kind: Any = Contribution if codec is None else Coded
@@ -183,7 +189,10 @@ async def collect_contributions(
         has_quorum=at_least(request.quorum),
         take_all=take_all,
     )
-    if len(arrived.parties) < max(request.quorum, 0 if request.fixed else 1):  # an empty mean is undefined
+
+    # The mean of no updates is undefined, unless the sum is divided by a fixed cohort size.
+    min_contributions = max(request.quorum, 0 if request.fixed else 1)
+    if len(arrived.parties) < min_contributions:
         waiting = {party: rounds[party] for party in arrived.silent}
         raise make_quorum_error(me, request, list(arrived.parties), waiting, arrived.refused, diverged=diverged)
     return arrived
@@ -230,9 +239,9 @@ def _check_scalars(message: Contribution, required: Sequence[str]) -> None:
         raise _reject_value(message.weight, f"a weight of {message.weight}")
 
     check_scalar_count(message.scalars)
-    if not all(map(_MAX_SCALAR.__ge__, map(abs, message.scalars.values()))):
-        name, value = next(item for item in message.scalars.items() if not abs(item[1]) <= _MAX_SCALAR)
-        raise _reject_value(value, f"a value of {value} for '{name[:_MAX_QUOTED_CHARS]}'")
+    for name, value in message.scalars.items():
+        if not -_MAX_SCALAR <= value <= _MAX_SCALAR:  # NaN fails this test too.
+            raise _reject_value(value, f"a value of {value} for '{name[:_MAX_QUOTED_CHARS]}'")
 
     for name in required:
         if name != "loss" and message.scalars.get(name, 0.0) < 0:
@@ -247,23 +256,31 @@ def _are_valid_reports(messages: Sequence[Contribution], weights: Sequence[float
         return False
 
     # An L2 norm bounds every magnitude and, unlike max, propagates NaN.
-    if not (math.hypot(*weights) <= MAX_WEIGHT / 2 and min(weights) > 0):
+    weights_are_valid = math.hypot(*weights) <= MAX_WEIGHT / 2 and min(weights) > 0
+    if not weights_are_valid:
         return False
-    if not math.hypot(*[value for table in tables for value in table.values()]) <= _MAX_SCALAR / 2:
+
+    values = [value for table in tables for value in table.values()]
+    if not math.hypot(*values) <= _MAX_SCALAR / 2:
         return False
-    return not any(table.get(name, 0.0) < 0 for name in required if name != "loss" for table in tables)
+
+    non_negative_names = [name for name in required if name != "loss"]
+    return not any(table.get(name, 0.0) < 0 for name in non_negative_names for table in tables)
 
 
 class _UpdateValidator:
     """Validates the updates of one round, computing the norms of each simulator batch only once."""
 
-    def __init__(self, gathering: CollectRequest) -> None:
-        self.size = gathering.size
-        self.trained = gathering.size - gathering.statistics
-        self.dtypes = [dtype_of(name) for name in ([gathering.dtype] if gathering.dtype else ["float32", "float64"])]
-        self.bound = gathering.bound
-        self.accepts_model = gathering.accepts_model
-        self.max_norm = math.inf if gathering.bound is None else gathering.bound * (1 + _NORM_TOLERANCE)
+    def __init__(self, request: CollectRequest) -> None:
+        self.size = request.size
+        self.trained = request.size - request.statistics
+        dtype_names = [request.dtype] if request.dtype else ["float32", "float64"]
+        self.dtypes = [dtype_of(name) for name in dtype_names]
+        self.bound = request.bound
+        self.accepts_model = request.accepts_model
+        self.max_norm = math.inf if request.bound is None else request.bound * (1 + _NORM_TOLERANCE)
+
+        # The simulator batch that was seen last, and the norm of each of its rows, as `_norm` defines it.
         self.rows: Rows | None = None
         self.norms: Sequence[float] = ()
 
@@ -334,6 +351,7 @@ class _UpdateValidator:
 
     def _norm(self, delta: Tensor) -> float:
         """Return the norm of the trainable parameters, 0 if the plan does not clip, or NaN if it cannot be summed."""
+        # A norm shows NaN and infinity only in the coordinates that it covers.
         if (self.bound is None or self.trained < self.size) and not delta.finite():
             return math.nan
         return 0.0 if self.bound is None else delta.norm(self.trained)
@@ -380,9 +398,13 @@ def make_quorum_error(
 
     rejections = []
     for reason, parties in list(by_reason.items())[:_MAX_LISTED]:
-        listed = parties if len(parties) <= 4 else parties[:3]
-        more = f" and {len(parties) - len(listed)} more" if len(listed) < len(parties) else ""
-        rejections.append(f"{', '.join(listed)}{more}: {reason}")
+        if len(parties) <= 4:
+            listed = parties
+            names = ", ".join(listed)
+        else:
+            listed = parties[:3]
+            names = f"{', '.join(listed)} and {len(parties) - len(listed)} more"
+        rejections.append(f"{names}: {reason}")
         missing |= dict.fromkeys(listed, reason)
 
     quorum = max(1, request.quorum)

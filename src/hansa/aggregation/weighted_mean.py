@@ -60,7 +60,8 @@ class WeightedMean(Stage, Aggregation[U, Mean[U]]):
         coerce_fields(self)
         if isinstance(self.weights, Mapping) and self.weights:
             for party, weight in self.weights.items():
-                if isinstance(weight, bool) or not isinstance(weight, int | float) or not 0 < weight <= MAX_WEIGHT:
+                is_number = isinstance(weight, int | float) and not isinstance(weight, bool)
+                if not is_number or not 0 < weight <= MAX_WEIGHT:
                     raise ConfigError(f"mean: the weight of {party!r} must be a number above 0, not {weight!r}")
         elif self.weights not in ("examples", "uniform"):
             raise ConfigError(
@@ -112,13 +113,13 @@ class WeightedMean(Stage, Aggregation[U, Mean[U]]):
 
         if not arrived.parties:  # an empty sum is zero, and the DP noise hides that it is empty
             zeros = np.zeros(request.size, "float64" if request.dtype == "float64" else "float32")
-            return Collected(
-                Mean(delta=zeros, weight=0.0, count=0, scalars={}, bound=request.bound, share=client_weight),
-                [],
-                arrived.refused,
+            empty: Mean[U] = Mean(
+                delta=zeros, weight=0.0, count=0, scalars={}, bound=request.bound, share=client_weight
             )
+            return Collected(empty, [], arrived.refused)
 
-        average: Mean[U] = summation.mean(request.bound, request.cohort if request.fixed else None)
+        fixed_cohort = request.cohort if request.fixed else None
+        average: Mean[U] = summation.mean(request.bound, fixed_cohort)
         return Collected(replace(average, share=client_weight), list(arrived.parties), arrived.refused)
 
 
@@ -174,11 +175,17 @@ class Summation:
 
     def __init__(self, invited: Mapping[str, int]) -> None:
         self.model: Mean[Any] | None = None
+
+        # The clients whose arrays have not been added yet, in summation order.
         self._order = deque(invited)
+
+        # The message, weight and factor of each array that waits for its turn; None if the response was rejected.
         self._buffered: dict[str, tuple[Contribution, float, float] | None] = {}
 
         # Each contribution's weight and scalars, in summation order.
         self._reports: list[tuple[float, Mapping[str, float]]] = []
+
+        # The incomplete simulator batches, by the id() of their rows.
         self._batches: dict[int, _Batch] = {}
 
         # Partial sums in flight in other processes, in summation order.
@@ -187,7 +194,8 @@ class Summation:
         # The unscaled sum of the arrays so far, while all have the same factor.
         self._unscaled: Array | None = None
         self._factor = 0.0
-        self._uneven = False
+        self._factors_differ = False
+
         self._total: Array | None = None
 
         # Aliases the total if nothing else references it, so that the mean can be computed in place.
@@ -227,7 +235,8 @@ class Summation:
             self._sum_batch(id(rows))
 
     def _open_batch(self, rows: Rows) -> _Batch:
-        batch = self._batches[id(rows)] = _Batch(rows)
+        batch = _Batch(rows)
+        self._batches[id(rows)] = batch
         return batch
 
     def settled(self, sender: str, used: bool) -> None:
@@ -243,17 +252,19 @@ class Summation:
         Raises:
             NonFinite: the sum overflowed.
         """
+        # The clients that never responded no longer hold up the arrays behind them.
         self._order = deque([name for name in self._order if name in self._buffered])
         self._advance()
         for key in list(self._batches):
             self._sum_batch(key)
-
         self._flush_unscaled()
         self._drain(0)
+
         assert self._total is not None
         weight, scalars = average_scalars(self._reports)
+        divisor = cohort or weight
         with np.errstate(over="ignore", invalid="ignore"):
-            delta = np.multiply(self._total, self._total.dtype.type(1.0 / (cohort or weight)), out=self._owned_total)
+            delta = np.multiply(self._total, self._total.dtype.type(1.0 / divisor), out=self._owned_total)
 
         if not all_finite(delta):
             raise NonFinite(
@@ -263,12 +274,13 @@ class Summation:
         return Mean(delta, weight, len(self._reports), scalars, bound)
 
     def _advance(self) -> None:
-        turns = self._order
-        early = self._buffered
-        while turns and turns[0] in early:
-            waiting = early.pop(turns.popleft())
-            if waiting is not None:
-                message, weight, factor = waiting
+        """Add the buffered arrays up to the first client in the order that has not responded."""
+        order = self._order
+        buffered = self._buffered
+        while order and order[0] in buffered:
+            entry = buffered.pop(order.popleft())
+            if entry is not None:
+                message, weight, factor = entry
                 self._reports.append((weight, message.scalars))
                 self._accumulate(message.delta.array, weight * factor)
 
@@ -286,7 +298,8 @@ class Summation:
     def _drain(self, max_pending: int) -> None:
         """Add the oldest partial sums until at most ``max_pending`` remain in flight."""
         while len(self._pending) > max_pending:
-            self._add(self._pending.popleft()())
+            wait_for_sum = self._pending.popleft()
+            self._add(wait_for_sum())
 
     def _add(self, summed: Array) -> None:
         with np.errstate(over="ignore", invalid="ignore"):
@@ -295,7 +308,7 @@ class Summation:
 
     def _accumulate(self, array: Array, factor: float) -> None:
         # The weights are usually all equal, in which case the sum is scaled only once, at the end.
-        if self._unscaled is None and not self._uneven:
+        if self._unscaled is None and not self._factors_differ:
             self._unscaled = array.copy()
             self._factor = factor
         elif self._unscaled is not None and self._factor == factor and self._unscaled.dtype == array.dtype:
@@ -303,26 +316,28 @@ class Summation:
                 self._unscaled += array
         else:
             self._flush_unscaled()
-            self._uneven = True
+            self._factors_differ = True
             self._add_scaled(array, factor)
 
     def _flush_unscaled(self) -> None:
         unscaled = self._unscaled
         self._unscaled = None
         if unscaled is not None:
-            self._add_scaled(unscaled, self._factor, unscaled)
+            self._add_scaled(unscaled, self._factor, out=unscaled)
 
     def _add_scaled(self, array: Array, factor: float, out: Array | None = None) -> None:
         """Add ``array * factor`` to the total; the product may be written to ``out``."""
         self._drain(0)
         with np.errstate(over="ignore", invalid="ignore"):
             if self._total is None:
-                self._total = self._owned_total = np.multiply(array, array.dtype.type(factor), out=out)
+                self._total = np.multiply(array, array.dtype.type(factor), out=out)
+                self._owned_total = self._total
             elif self._total.dtype == array.dtype:
                 add_weighted(self._total, array, factor)
             else:
                 summand = np.multiply(array, array.dtype.type(factor), out=out)
-                self._total = self._owned_total = self._total.astype(np.float64) + summand
+                self._total = self._total.astype(np.float64) + summand
+                self._owned_total = self._total
 
 
 def add_weighted(total: Array, array: Array, factor: float) -> None:
@@ -351,9 +366,11 @@ def average_scalars(reports: Sequence[tuple[float, Mapping[str, float]]]) -> tup
     for weight, _ in reports:
         total += weight
 
+    names = dict.fromkeys(chain.from_iterable([scalars for _, scalars in reports]))
     means = {}
-    for name in dict.fromkeys(chain.from_iterable([scalars for _, scalars in reports])):
-        weighted_sum = weights = 0.0
+    for name in names:
+        weighted_sum = 0.0
+        weights = 0.0
         for weight, scalars in reports:
             if name in scalars:
                 weighted_sum += weight * scalars[name]

@@ -81,9 +81,9 @@ class CountSketch(Projection[V]):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        for name, share in (("fraction", self.fraction), ("keep", self.keep)):
-            if not 0 < share <= 1:
-                raise ConfigError(f"count_sketch: {name} must be above 0 and at most 1, not {share}")
+        for name, value in (("fraction", self.fraction), ("keep", self.keep)):
+            if not 0 < value <= 1:
+                raise ConfigError(f"count_sketch: {name} must be above 0 and at most 1, not {value}")
 
         if self.rows < 1 or self.rows % 2 == 0:
             raise ConfigError(
@@ -109,16 +109,23 @@ class CountSketch(Projection[V]):
         return result, NOTHING
 
     def restore(self, short: Array, size: int, round: int, state: StageState) -> tuple[Array, StageState]:
-        table = short + state[_RESIDUAL_KEY].array if _RESIDUAL_KEY in state else short
-        rows = zip(table.reshape(self.rows, -1), self._iter_hashes(size), strict=True)
-        estimates = np.median([row[buckets] * signs for row, (buckets, signs) in rows], axis=0) * math.sqrt(self.rows)
+        table = short
+        if _RESIDUAL_KEY in state:
+            table = table + state[_RESIDUAL_KEY].array
+
+        row_estimates = []
+        for row, (buckets, signs) in zip(table.reshape(self.rows, -1), self._iter_hashes(size), strict=True):
+            row_estimates.append(row[buckets] * signs)
+        estimates = np.median(row_estimates, axis=0) * math.sqrt(self.rows)
+
         k = share_of(size, self.keep)
         top = np.argpartition(np.abs(estimates), size - k)[size - k :]
         vector = np.zeros(size, short.dtype)
         vector[top] = estimates[top]
-        table = np.where(self._sketch(vector) == 0, table, table.dtype.type(0))
 
-        return vector, {_RESIDUAL_KEY: Tensor(table)}
+        # The buckets that none of the applied coordinates falls into carry over to the next round.
+        residual = np.where(self._sketch(vector) == 0, table, table.dtype.type(0))
+        return vector, {_RESIDUAL_KEY: Tensor(residual)}
 
     def _sketch(self, vector: Array) -> Array:
         """Return the Count Sketch of ``vector``, with its rows concatenated."""
@@ -132,8 +139,11 @@ class CountSketch(Projection[V]):
         for row in range(self.rows):
             # Raw bit-generator output is stable across NumPy versions; the distribution methods are not.
             words = Key.root(self.seed).child("count_sketch", row).generator().bit_generator.random_raw(size)
+
+            # The upper 32 bits of a word are scaled to [0, width), and its lowest bit gives the sign.
             buckets = ((words >> np.uint64(32)) * np.uint64(width)) >> np.uint64(32)
-            yield buckets.astype(np.int64), np.where(words & np.uint64(1), np.float32(1), np.float32(-1))
+            signs = np.where(words & np.uint64(1), np.float32(1), np.float32(-1))
+            yield buckets.astype(np.int64), signs
 
 
 @accepts_spellings_of(CountSketch)

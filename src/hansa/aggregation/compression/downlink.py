@@ -66,6 +66,8 @@ class Broadcast(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         update = Update(Tensor(params.flat - self.params.flat), 1.0, {})
         coded, _ = codec.on_client(update, StageContext(context, Draws(me, round, _STAGE)), NOTHING)
         change = Change(round, dict(coded.parts))
+
+        # Deltas that outweigh the model are not worth sending, so the oldest ones are dropped.
         since = self.since
         changes = [*self.changes, change]
         while sum(pending.nbytes for pending in changes) > params.tensor.nbytes:
@@ -116,5 +118,6 @@ def hash_model(params: Params) -> bytes:
 
 def _apply_change(codec: DownlinkCodec, params: Params, change: Change) -> Params:
     layout = params.layout
-    expected = Expected(layout.size, layout.dtype, layout.size - layout.trained, change.round, layout)
+    n_statistics = layout.size - layout.trained
+    expected = Expected(layout.size, layout.dtype, n_statistics, change.round, layout)
     return params + codec.decode(change.parts, expected).array

@@ -13,6 +13,7 @@ Speech DNNs", Interspeech 2014, section 3.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any, Final, TypeAlias
 
@@ -51,7 +52,9 @@ def split_update(value: Single, context: StageContext, state: StageState) -> tup
     trainable = delta.array[:n_trainable]
     statistics = delta.array[n_trainable:]
 
-    return trainable + state[_RESIDUAL_KEY].array if _RESIDUAL_KEY in state else trainable, statistics
+    if _RESIDUAL_KEY in state:
+        trainable = trainable + state[_RESIDUAL_KEY].array
+    return trainable, statistics
 
 
 def clip_to_bound(vector: Array, value: Single) -> Array:
@@ -78,8 +81,10 @@ def compute_residual(vector: Array, sent: Array, context: StageContext) -> Stage
 def build_encoded(value: V, parts: Mapping[str, Tensor], statistics: Array, context: StageContext) -> Encoded[V]:
     """Build an encoded update from ``parts``, which encode the trainable coordinates, and the running statistics."""
     update = unwrap_update(value)
-    uncompressed = {_STATISTICS_KEY: cast_to_model_dtype(statistics, context)} if statistics.size else {}
-    return Encoded({**parts, **uncompressed}, update.weight, update.scalars)
+    all_parts = dict(parts)
+    if statistics.size:
+        all_parts[_STATISTICS_KEY] = cast_to_model_dtype(statistics, context)
+    return Encoded(all_parts, update.weight, update.scalars)
 
 
 def finish_decoding(trained: Array, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
@@ -117,7 +122,8 @@ def read_scales(parts: Mapping[str, Tensor], size: int) -> Array:
     Raises:
         ValueError: they are missing, malformed, negative or not finite.
     """
-    values = read_part(parts, "scales", np.dtype(np.float32), -(-size // BUCKET))
+    n_buckets = math.ceil(size / BUCKET)
+    values = read_part(parts, "scales", np.dtype(np.float32), n_buckets)
     if not (np.isfinite(values).all() and (values >= 0).all()):
         raise ValueError("bucket scales must be finite and non-negative")
     return values

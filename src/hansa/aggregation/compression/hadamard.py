@@ -8,6 +8,7 @@ Source: Suresh, Yu, Kumar and McMahan, "Distributed Mean Estimation with Limited
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import numpy as np
@@ -53,13 +54,17 @@ def restore(rotated: Array, key: Key) -> Array:
 
 def _plan_rotation(vector: Array, key: Key) -> tuple[Array, int, int]:
     """Return the random signs, the segment length, and the number of coordinates in complete segments."""
-    width = min(_MAX_SEGMENT, 1 << (vector.size.bit_length() - 1))
-    count = vector.size + width
+    largest_power_of_two = 1 << (vector.size.bit_length() - 1)
+    width = min(_MAX_SEGMENT, largest_power_of_two)
+    full = vector.size - vector.size % width
 
+    # There is one sign per coordinate, and a second set of signs for the overlapping last segment.
     # Raw bit-generator output is stable across NumPy versions; the distribution methods are not.
-    words = key.generator().bit_generator.random_raw(-(-count // 64))
-    bits = np.unpackbits(words.astype("<u8").view(np.uint8), count=count)
-    return 1 - 2 * bits.astype(vector.dtype), width, vector.size - vector.size % width
+    n_signs = vector.size + width
+    words = key.generator().bit_generator.random_raw(math.ceil(n_signs / 64))
+    bits = np.unpackbits(words.astype("<u8").view(np.uint8), count=n_signs)
+    signs = 1 - 2 * bits.astype(vector.dtype)
+    return signs, width, full
 
 
 def _apply_fwht(vector: Array, width: int) -> None:

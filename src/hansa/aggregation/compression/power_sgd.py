@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Final, Literal, TypeAlias, final
+from typing import ClassVar, Final, NamedTuple, final
 
 import numpy as np
 
@@ -42,8 +42,13 @@ THREAT_MODEL: Final = ThreatModel(
     "The factors give no privacy. The aggregator multiplies each party's factors and reads its update."
 )
 
-Matrices: TypeAlias = Sequence[tuple[slice, int, int]]
-"""The matrices in a flat vector, each as (slice, rows, columns)."""
+
+class _Matrix(NamedTuple):
+    """A weight matrix whose update is factorized, and the ``span`` of the flat vector that holds it."""
+
+    span: slice
+    rows: int
+    columns: int
 
 
 @final
@@ -57,7 +62,6 @@ class PowerSGD(Codec[V, Encoded[V]]):
     effect: ClassVar[str] = "each weight matrix's update is sent as a rank-{rank} approximation, with error feedback"
     is_stateful: ClassVar[bool] = True
     shaped: ClassVar[bool] = True
-
     biased: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
@@ -74,31 +78,36 @@ class PowerSGD(Codec[V, Encoded[V]]):
         clipped = clip_to_bound(vector, value)
 
         matrices, rest = _find_matrices(context.occasion.params.layout, vector.size, self.rank)
+        column_counts = [matrix.columns for matrix in matrices]
         if "q" in state:
-            q_init = state["q"].array
+            previous_q = state["q"].array
         else:
-            count = self.rank * sum(columns for _, _, columns in matrices)
-            q_init = context.draws.public.generator().standard_normal(count).astype(vector.dtype)
+            rng = context.draws.public.generator()
+            previous_q = rng.standard_normal(self.rank * sum(column_counts)).astype(vector.dtype)
 
-        factors: list[tuple[Array, Array]] = []
-        for (span, rows, columns), q_start in zip(
-            matrices, _split_factors(q_init, matrices, 2, self.rank), strict=True
-        ):
-            matrix = clipped[span].reshape(rows, columns)
-            left = cast_to_model_dtype(np.linalg.qr(matrix @ q_start)[0], context).array
-            factors.append((left.ravel(), cast_to_model_dtype(matrix.T @ left, context).array.ravel()))
+        # The empty first entries make the concatenation work for a model without matrices.
+        p_factors = [vector[:0]]
+        q_factors = [vector[:0]]
+        for matrix, q_start in zip(matrices, _split_factors(previous_q, column_counts, self.rank), strict=True):
+            values = clipped[matrix.span].reshape(matrix.rows, matrix.columns)
+            orthonormal, _ = np.linalg.qr(values @ q_start)
+            left = cast_to_model_dtype(orthonormal, context).array
+            right = cast_to_model_dtype(values.T @ left, context).array
+            p_factors.append(left.ravel())
+            q_factors.append(right.ravel())
 
-        p = np.concatenate([vector[:0], *(left for left, _ in factors)])
-        q = np.concatenate([vector[:0], *(right for _, right in factors)])
+        p = np.concatenate(p_factors)
+        q = np.concatenate(q_factors)
         parts = {
-            name: cast_to_model_dtype(array, context) for name, array in (("p", p), ("q", q), ("rest", clipped[rest]))
+            "p": cast_to_model_dtype(p, context),
+            "q": cast_to_model_dtype(q, context),
+            "rest": cast_to_model_dtype(clipped[rest], context),
         }
-        sent = self._reconstruct(p, q, parts["rest"].array, matrices, rest)
+        encoded = build_encoded(value, parts, statistics, context)
 
-        return build_encoded(value, parts, statistics, context), {
-            **compute_residual(vector, sent, context),
-            "q": Tensor(q),
-        }
+        sent = self._reconstruct(p, q, parts["rest"].array, matrices, rest)
+        next_state = {**compute_residual(vector, sent, context), "q": Tensor(q)}
+        return encoded, next_state
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
         if expected.layout is None:
@@ -106,19 +115,21 @@ class PowerSGD(Codec[V, Encoded[V]]):
 
         dtype = dtype_of(expected.dtype)
         matrices, rest = _find_matrices(expected.layout, expected.trained, self.rank)
-        p = read_part(parts, "p", dtype, self.rank * sum(rows for _, rows, _ in matrices))
-        q = read_part(parts, "q", dtype, self.rank * sum(columns for _, _, columns in matrices))
+        p = read_part(parts, "p", dtype, self.rank * sum(matrix.rows for matrix in matrices))
+        q = read_part(parts, "q", dtype, self.rank * sum(matrix.columns for matrix in matrices))
         plain = read_part(parts, "rest", dtype, int(rest.sum()))
 
         return finish_decoding(self._reconstruct(p, q, plain, matrices, rest), parts, expected)
 
-    def _reconstruct(self, p: Array, q: Array, plain: Array, matrices: Matrices, rest: Array) -> Array:
+    def _reconstruct(self, p: Array, q: Array, plain: Array, matrices: Sequence[_Matrix], rest: Array) -> Array:
         """Return the flat vector made of each matrix's P Q^T and the uncompressed coordinates."""
         vector = np.empty(rest.size, plain.dtype)
         vector[rest] = plain
-        pairs = zip(_split_factors(p, matrices, 1, self.rank), _split_factors(q, matrices, 2, self.rank), strict=True)
-        for (span, _, _), (left, right) in zip(matrices, pairs, strict=True):
-            vector[span] = (left @ right.T).ravel()
+
+        p_factors = _split_factors(p, [matrix.rows for matrix in matrices], self.rank)
+        q_factors = _split_factors(q, [matrix.columns for matrix in matrices], self.rank)
+        for matrix, left, right in zip(matrices, p_factors, q_factors, strict=True):
+            vector[matrix.span] = (left @ right.T).ravel()
 
         return vector
 
@@ -151,7 +162,7 @@ def powersgd(rank: int = 2) -> Codec[V, Encoded[V]]:
     return PowerSGD(rank)
 
 
-def _find_matrices(layout: Layout, size: int, rank: int) -> tuple[Matrices, Array]:
+def _find_matrices(layout: Layout, size: int, rank: int) -> tuple[list[_Matrix], Array]:
     """Return the matrices to factorize and a mask of the other coordinates, for a vector of length ``size``.
 
     The vector may hold several copies of the trainable tensors, as with SCAFFOLD's control variates.
@@ -160,19 +171,24 @@ def _find_matrices(layout: Layout, size: int, rank: int) -> tuple[Matrices, Arra
     rest = np.ones(size, bool)
     for begin in range(0, size, max(1, layout.trained)):
         for shape, offset in zip(layout.shapes, layout.offsets, strict=False):
-            rows, columns = (shape[0], math.prod(shape[1:])) if len(shape) > 1 else (1, 1)
-            if offset < layout.trained and rank * (rows + columns) < rows * columns:
+            if len(shape) < 2 or offset >= layout.trained:
+                continue
+
+            rows = shape[0]
+            columns = math.prod(shape[1:])
+            factors_are_smaller = rank * (rows + columns) < rows * columns
+            if factors_are_smaller:
                 span = slice(begin + offset, begin + offset + rows * columns)
-                matrices.append((span, rows, columns))
+                matrices.append(_Matrix(span, rows, columns))
                 rest[span] = False
 
     return matrices, rest
 
 
-def _split_factors(factors: Array, matrices: Matrices, side: Literal[1, 2], rank: int) -> Iterator[Array]:
-    """Yield each matrix's factor: P, shape (rows, rank), if ``side`` is 1, or Q, shape (columns, rank), if it is 2."""
+def _split_factors(factors: Array, lengths: Sequence[int], rank: int) -> Iterator[Array]:
+    """Split concatenated factors into one matrix of shape (length, rank) for each of ``lengths``."""
     begin = 0
-    for matrix in matrices:
-        end = begin + rank * matrix[side]
+    for length in lengths:
+        end = begin + rank * length
         yield factors[begin:end].reshape(-1, rank)
         begin = end

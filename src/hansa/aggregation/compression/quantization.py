@@ -85,7 +85,8 @@ class Quantize(Codec[V, Encoded[V]]):
         if self.rotate:
             trained = hadamard.rotate(trained, _derive_rotation_key(context.occasion.round))
 
-        max_abs = np.maximum.reduceat(np.abs(trained), np.arange(0, trained.size, BUCKET)).astype(np.float32)
+        bucket_starts = np.arange(0, trained.size, BUCKET)
+        max_abs = np.maximum.reduceat(np.abs(trained), bucket_starts).astype(np.float32)
         codes = self._round_stochastically(trained, max_abs, context.draws.public.generator())
         parts = {"codes": Tensor(pack_codes(codes, self.bits)), "scales": Tensor(max_abs)}
         return build_encoded(value, parts, statistics, context), NOTHING
@@ -94,7 +95,10 @@ class Quantize(Codec[V, Encoded[V]]):
         size = expected.trained
         steps = self.steps
         max_abs = read_scales(parts, size)
-        codes = unpack_codes(read_part(parts, "codes", np.dtype(np.uint8), self.bits * -(-size // 8)), self.bits, size)
+
+        bytes_per_plane = math.ceil(size / 8)
+        planes = read_part(parts, "codes", np.dtype(np.uint8), self.bits * bytes_per_plane)
+        codes = unpack_codes(planes, self.bits, size)
         if codes.max() > steps:
             raise ValueError(f"quantization level out of range: got {codes.max()}, the maximum is {steps}")
 
@@ -109,13 +113,17 @@ class Quantize(Codec[V, Encoded[V]]):
         half = self.steps / 2
         codes = np.empty(values.size, np.uint16)
         factors = np.divide(half, max_abs, out=np.zeros(max_abs.size), where=max_abs > 0)
-        for bucket in range(0, max_abs.size, _BUCKETS_PER_CHUNK):
-            chunk = values[bucket * BUCKET : (bucket + _BUCKETS_PER_CHUNK) * BUCKET]
-            levels = expand_buckets(factors[bucket : bucket + _BUCKETS_PER_CHUNK], chunk.size)
+        for first_bucket in range(0, max_abs.size, _BUCKETS_PER_CHUNK):
+            end_bucket = first_bucket + _BUCKETS_PER_CHUNK
+            span = slice(first_bucket * BUCKET, end_bucket * BUCKET)
+            chunk = values[span]
+
+            # This computes (x / m + 1) s / 2 + u in place. Storing it as an integer takes the floor.
+            levels = expand_buckets(factors[first_bucket:end_bucket], chunk.size)
             levels *= chunk
             levels += half
             levels += rng.random(chunk.size)
-            codes[bucket * BUCKET :][: chunk.size] = np.clip(levels, 0, self.steps, out=levels)
+            codes[span] = np.clip(levels, 0, self.steps, out=levels)
 
         return codes
 

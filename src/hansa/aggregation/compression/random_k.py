@@ -75,9 +75,11 @@ class RandomK(Projection[V]):
     def on_client(self, value: V, context: StageContext, state: StageState) -> tuple[V, StageState]:
         vector, statistics = split_update(value, context, state)
         indices, segment_lengths = self._sample_indices(vector.size, context.occasion.round)
-        values = vector[indices] if self.error_feedback else vector[indices] * segment_lengths.astype(vector.dtype)
-        update = unwrap_update(value)
+        values = vector[indices]
+        if not self.error_feedback:
+            values = values * segment_lengths.astype(vector.dtype)  # This makes the estimate unbiased.
 
+        update = unwrap_update(value)
         result: Any = Update(Tensor(np.concatenate([values, statistics])), update.weight, update.scalars)
         if isinstance(value, Bounded):
             bound = self.bound_after(value.bound)
@@ -92,8 +94,9 @@ class RandomK(Projection[V]):
         return result, compute_residual(vector, sent, context)
 
     def restore(self, short: Array, size: int, round: int, state: StageState) -> tuple[Array, StageState]:
+        indices, _ = self._sample_indices(size, round)
         vector = np.zeros(size, short.dtype)
-        vector[self._sample_indices(size, round)[0]] = short
+        vector[indices] = short
         return vector, NOTHING
 
     def _sample_indices(self, size: int, round: int) -> tuple[Array, Array]:
@@ -104,6 +107,8 @@ class RandomK(Projection[V]):
 
         # Raw bit-generator output is stable across NumPy versions; the distribution methods are not.
         words = Key.root(self.seed).child("random_k", round).generator().bit_generator.random_raw(k)
+
+        # The upper 32 bits of each word are scaled to [0, length).
         offsets = ((words >> np.uint64(32)) * lengths.astype(np.uint64)) >> np.uint64(32)
         return ends[:-1] + offsets.astype(np.int64), lengths
 
@@ -116,13 +121,13 @@ def random_k(fraction: float, *, error_feedback: bool = False, seed: int = 0) ->
     can precede :func:`~hansa.aggregation.secure_sum`, which then masks fewer values. Running statistics are sent
     uncompressed.
 
-    ============  =====================================================  ==================================
-    ``error_feedback``  unsent coordinates                                     a preceding clip bound
-    ============  =====================================================  ==================================
-    ``False``     dropped; the sent ones are scaled by ``1 / share``,    grows by ``1 / share``, and so
-                  so the mean is unbiased                                does any DP noise that follows
-    ``True``      added to the party's next update                       holds
-    ============  =====================================================  ==================================
+    ==================  ======================================================  =================================
+    ``error_feedback``  unsent coordinates                                      a preceding clip bound
+    ==================  ======================================================  =================================
+    ``False``           dropped; the sent ones are scaled by ``1 / fraction``,  grows by ``1 / fraction``, and so
+                        so the mean is unbiased                                 does any DP noise that follows
+    ``True``            added to the party's next update                        holds
+    ==================  ======================================================  =================================
 
     Without error feedback the model usually converges faster, and clients are stateless. A small ``fraction`` with large
     steps can diverge; in that case set ``error_feedback``.
@@ -131,7 +136,7 @@ def random_k(fraction: float, *, error_feedback: bool = False, seed: int = 0) ->
     >>> pipeline = hs.clip(1.0) | hs.random_k(0.1) | hs.secure_sum()
 
     Args:
-        fraction: the fraction of coordinates sent, in (0, 1]. One is drawn from every ``1 / share`` consecutive
+        fraction: the fraction of coordinates sent, in (0, 1]. One is drawn from every ``1 / fraction`` consecutive
             coordinates.
         error_feedback: whether to use error feedback.
         seed: the seed of the masks.

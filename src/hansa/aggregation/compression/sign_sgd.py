@@ -13,6 +13,7 @@ ICML 2019, algorithm 1 (the scale and the residual).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Final, final
@@ -51,7 +52,6 @@ class SignSGD(Codec[V, Encoded[V]]):
     ordering_hint: ClassVar[str] = "it takes the signs of an individual party's update"
     effect: ClassVar[str] = "only the sign of each coordinate and a scale per bucket are sent, with error feedback"
     is_stateful: ClassVar[bool] = True
-
     biased: ClassVar[bool] = True
 
     def bound_after(self, before: float | None) -> float | None:
@@ -60,20 +60,24 @@ class SignSGD(Codec[V, Encoded[V]]):
 
     def on_client(self, value: V, context: StageContext, state: StageState) -> tuple[Encoded[V], StageState]:
         vector, statistics = split_update(value, context, state)
-        starts = np.arange(0, vector.size, BUCKET)
-        sums = np.add.reduceat(np.abs(clip_to_bound(vector, value)), starts)
-        means = (sums / np.minimum(BUCKET, vector.size - starts)).astype(np.float32)
+
+        bucket_starts = np.arange(0, vector.size, BUCKET)
+        bucket_sizes = np.minimum(BUCKET, vector.size - bucket_starts)
+        sums = np.add.reduceat(np.abs(clip_to_bound(vector, value)), bucket_starts)
+        means = (sums / bucket_sizes).astype(np.float32)
+
         negative = np.signbit(vector)
         parts = {"signs": Tensor(np.packbits(negative)), "scales": Tensor(means)}
+        encoded = build_encoded(value, parts, statistics, context)
 
-        return build_encoded(value, parts, statistics, context), compute_residual(
-            vector, _scale_signs(negative, means), context
-        )
+        sent = _scale_signs(negative, means)
+        return encoded, compute_residual(vector, sent, context)
 
     def decode(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
         size = expected.trained
         means = read_scales(parts, size)
-        negative = np.unpackbits(read_part(parts, "signs", np.dtype(np.uint8), -(-size // 8)), count=size)
+        packed_signs = read_part(parts, "signs", np.dtype(np.uint8), math.ceil(size / 8))
+        negative = np.unpackbits(packed_signs, count=size)
         return finish_decoding(_scale_signs(negative, means), parts, expected)
 
 

@@ -69,7 +69,7 @@ class Soteria(ClientStage[Update, Update]):
         layout = context.occasion.params.layout
         pruned = np.concatenate([trainable, statistics])
         name = self.layer or find_first_dense_layer(layout)
-        columns = layout.views(pruned)[name]
+        columns = layout.views(pruned)[name]  # a view, so that writing to it prunes the update
         if columns.ndim != 2:
             raise ConfigError(
                 f"soteria: layer {self.layer!r} is not a dense weight matrix: its shape is {columns.shape}"
@@ -79,7 +79,9 @@ class Soteria(ClientStage[Update, Update]):
             columns = columns.T
 
         squared_norms = np.square(columns, dtype=np.float64).sum(0)
-        columns[:, np.argsort(-squared_norms, kind="stable")[: share_of(len(squared_norms), self.fraction)]] = 0
+        n_pruned = share_of(len(squared_norms), self.fraction)
+        largest = np.argsort(-squared_norms, kind="stable")[:n_pruned]
+        columns[:, largest] = 0
         return Update(Tensor(pruned).cast(value.delta.dtype), value.weight, value.scalars), state
 
 

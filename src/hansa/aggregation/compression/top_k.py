@@ -8,6 +8,7 @@ Source: Stich, Cordonnier and Jaggi, "Sparsified SGD with Memory", NeurIPS 2018,
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Final, final
@@ -74,12 +75,16 @@ class TopK(Codec[V, Encoded[V]]):
     def on_client(self, value: V, context: StageContext, state: StageState) -> tuple[Encoded[V], StageState]:
         vector, statistics = split_update(value, context, state)
         clipped = clip_to_bound(vector, value)
+
         k = share_of(vector.size, self.fraction)
-        indices = np.sort(np.argpartition(np.abs(clipped), vector.size - k)[vector.size - k :])
+        n_unsent = vector.size - k
+        indices = np.sort(np.argpartition(np.abs(clipped), n_unsent)[n_unsent:])
         sent = np.zeros_like(vector)
         sent[indices] = clipped[indices]
+
+        counts = np.bincount(indices // _SEGMENT, minlength=_count_segments(vector.size))
         parts = {
-            "counts": Tensor(np.bincount(indices // _SEGMENT, minlength=-(-vector.size // _SEGMENT)).astype("<u4")),
+            "counts": Tensor(counts.astype("<u4")),
             "places": Tensor((indices % _SEGMENT).astype("<u2")),
             "values": cast_to_model_dtype(sent[indices], context),
         }
@@ -96,6 +101,10 @@ class TopK(Codec[V, Encoded[V]]):
         return finish_decoding(vector, parts, expected)
 
 
+def _count_segments(size: int) -> int:
+    return math.ceil(size / _SEGMENT)
+
+
 def _decode_indices(parts: Mapping[str, Tensor], size: int, count: int) -> Array:
     """Decode and validate ``count`` indices into a vector of length ``size``.
 
@@ -103,7 +112,7 @@ def _decode_indices(parts: Mapping[str, Tensor], size: int, count: int) -> Array
         ValueError: they are malformed, not strictly increasing, or out of range.
     """
     offsets = read_part(parts, "places", np.dtype("<u2"), count).astype(np.int64)
-    counts = read_part(parts, "counts", np.dtype("<u4"), -(-size // _SEGMENT)).astype(np.int64)
+    counts = read_part(parts, "counts", np.dtype("<u4"), _count_segments(size)).astype(np.int64)
     if counts.sum() != count:
         raise ValueError(f"top-k index count mismatch: got {counts.sum()}, expected {count}")
 

@@ -53,7 +53,8 @@ class Zstd(Packing[V]):
         _import_zstandard()
 
     def on_client(self, value: Encoded[V], context: StageContext, state: StageState) -> tuple[Encoded[V], StageState]:
-        packed = _import_zstandard().ZstdCompressor(level=self.level).compress(encode(Parts(dict(value.parts))))
+        compressor = _import_zstandard().ZstdCompressor(level=self.level)
+        packed = compressor.compress(encode(Parts(dict(value.parts))))
         return Encoded({"zstd": Tensor(np.frombuffer(packed, np.uint8))}, value.weight, value.scalars), NOTHING
 
     def unpack(self, parts: Mapping[str, Tensor], most: int) -> Mapping[str, Tensor]:

@@ -90,9 +90,10 @@ class DistributedNoise(Codec[Bounded, Discretized]):
             raise NonFinite("the update contains NaN or infinity", remedy="lower the learning rate or check the data")
 
         levels = self._count_levels(delta.size)
-        codes, sensitivity = round_conditionally(
-            delta.astype(np.float64) * (levels / value.bound), levels, subkey(secret, "rounding")
-        )
+        scaled = delta.astype(np.float64) * (levels / value.bound)
+        codes, sensitivity = round_conditionally(scaled, levels, subkey(secret, "rounding"))
+
+        # The shares of the honest clients alone must add up to the full variance.
         std = self.noise_multiplier * sensitivity / math.sqrt(context.honest)
         if std > _MAX_STD:
             raise ConfigError(

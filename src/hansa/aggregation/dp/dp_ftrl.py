@@ -74,24 +74,27 @@ class DPFTRL(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
         if value.bound is None or value.share is None:
             raise ConfigError("dp_ftrl: this protocol does not declare its expected cohort size")
 
-        new_state = {name: tensor.array for name, tensor in state.items()}
-        last_round = int(new_state.pop(_ROUND, np.zeros(1))[0])
+        # The stage's state is the correlation's own state, and the last round for which noise was drawn.
+        noise_state = {name: tensor.array for name, tensor in state.items() if name != _ROUND}
+        last_round = int(state[_ROUND].array[0]) if _ROUND in state else 0
+        current_round = context.occasion.round
+
         noise = np.zeros(value.delta.size)
         secret = context.draws.secret
         normals = (normal(subkey(secret, "draw", index), noise.size) for index in count())
 
         # A round without an aggregate still advances the correlation; its noise is added to the next aggregate.
-        for round in range(last_round + 1, context.occasion.round + 1):
-            round_noise, new_state = self.correlation.step(normals, round, new_state)
+        for round in range(last_round + 1, current_round + 1):
+            round_noise, noise_state = self.correlation.step(normals, round, noise_state)
             noise += round_noise
 
         # The state holds noise in units of the clip norm, so the clip norm may change between rounds.
-        delta = add_noise_on_grid(value.delta, self.noise_multiplier * value.bound * value.share, noise)
-        next_state = {name: Tensor(array) for name, array in new_state.items()}
+        std = self.noise_multiplier * value.bound * value.share
+        delta = add_noise_on_grid(value.delta, std, noise)
 
-        return Noised(replace(value, delta=delta, scalars={})), next_state | {
-            _ROUND: Tensor(np.array([context.occasion.round]))
-        }
+        next_state = {name: Tensor(array) for name, array in noise_state.items()}
+        next_state[_ROUND] = Tensor(np.array([current_round]))
+        return Noised(replace(value, delta=delta, scalars={})), next_state
 
 
 def dp_ftrl(

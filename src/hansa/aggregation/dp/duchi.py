@@ -100,14 +100,20 @@ def randomize_direction(
     # Rescale first: if the squares underflowed, the direction would not be a unit vector, and the output's norm would
     # reveal a tiny input.
     largest = float(np.abs(values).max())
-    x = values.astype(np.float64) / largest if largest > 0 else np.eye(1, size)[0]
+    if largest > 0:
+        x = values.astype(np.float64) / largest
+    else:
+        x = np.eye(1, size)[0]  # A zero vector has no direction, so any unit vector serves.
     direction = x / np.linalg.norm(x)
     norm = largest * float(np.linalg.norm(x))
 
     # A vector inside the ball is a convex combination of two antipodal points on the sphere.
     (coin,) = (np.frombuffer(keystream(subkey(key, "side"), 8), "<u8") * 2.0**-64).tolist()
     sign = 1 if coin < (1 + norm / bound) / 2 else -1
+
     sample = sample_direction(sign * direction, epsilon, cap_fraction, subkey(key, "vector"))
     output_norm = bound / float(expected_alignment(size, epsilon, np.array(cap_fraction)))
 
-    return add_noise_on_grid(np.zeros(size, values.dtype), output_norm / math.sqrt(size), sample * math.sqrt(size))
+    # The output is output_norm * sample. It is written as noise with coordinates of unit size, to round it to the grid.
+    std = output_norm / math.sqrt(size)
+    return add_noise_on_grid(np.zeros(size, values.dtype), std, sample * math.sqrt(size))

@@ -56,6 +56,7 @@ class Gaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
         if value.bound is None or value.share is None:
             raise ConfigError("gaussian: this protocol does not declare its expected cohort size")
 
+        # `share` is one client's weight in the mean, 1 / m, so the mean's sensitivity is bound * share.
         std = self.noise_multiplier * value.bound * value.share
         delta = add_gaussian_noise(value.delta, std, context.draws.secret)
         return Noised(replace(value, delta=delta, scalars={})), NOTHING

@@ -57,10 +57,8 @@ class LocalMechanism(ClientStage[Bounded, Randomized]):
         values = value.update.delta.array
         n_statistics = layout.size - layout.trained
         if n_statistics:  # running statistics stay local; their delta is 0
-            delta = np.append(
-                self.randomized(values[:-n_statistics], value.bound, context.draws.secret),
-                np.zeros(n_statistics, values.dtype),
-            )
+            trainable = self.randomized(values[:-n_statistics], value.bound, context.draws.secret)
+            delta = np.append(trainable, np.zeros(n_statistics, values.dtype))
         else:
             delta = self.randomized(values, value.bound, context.draws.secret)
 
