@@ -52,7 +52,8 @@ class CanaryStage(ClientStage[Update, Update]):
         if not self.is_canary(party):
             return value, state
 
-        delta = _CANARY_NORM * self.is_included(party) * self.direction(party, flat.size)
+        norm = _CANARY_NORM if self.is_included(party) else 0.0
+        delta = norm * self.direction(party, flat.size)
         return Update(Tensor(delta.astype(flat.dtype)), value.weight, value.scalars), state
 
     def is_canary(self, party: str) -> bool:
@@ -123,20 +124,22 @@ def audit_run(
             " use more parties or increase share"
         )
 
-    claim = account(
-        accounting_terms(terms, plan.aggregation).event(get_noise_event(plan.aggregation), len(data)), delta
-    )
+    training = accounting_terms(terms, plan.aggregation).event(get_noise_event(plan.aggregation), len(data))
+    claim = account(training, delta)
     run = simulate(replace(plan, aggregation=canaries | plan.aggregation), data, progress=False).raise_if_failed()
     if run.params is None:
         raise ConfigError("audit_run: this protocol ends without a model")
 
-    change = run.params.flat.astype(np.float64) - check(plan, data).flat
+    initial_params = check(plan, data)
+    change = run.params.flat.astype(np.float64) - initial_params.flat
     scores = np.array([canaries.direction(name, change.size) @ change for name in names])
     included = np.array([canaries.is_included(name) for name in names])
-    order = np.argsort(scores)
-    n_guesses = max(len(names) // 10, min(len(names) // 2, _MIN_GUESSES))
-    correct = int(included[order[-n_guesses:]].sum() + (~included[order[:n_guesses]]).sum())
-    max_epsilon = one_run_bound(len(names), 2 * n_guesses, 2 * n_guesses, delta, confidence)
+
+    per_side = max(len(names) // 10, min(len(names) // 2, _MIN_GUESSES))
+    guesses = 2 * per_side
+    correct = count_correct_guesses(scores, included, per_side)
+    epsilon = one_run_bound(len(names), guesses, correct, delta, confidence)
+    max_epsilon = one_run_bound(len(names), guesses, guesses, delta, confidence)
     unseen = (
         f"an epsilon above {max_epsilon:.2g}: {len(names):,} canaries cannot prove more",
         "intermediate models and other messages",
@@ -144,4 +147,12 @@ def audit_run(
         PREDICTABLE_NOISE,
     )
 
-    return check_claim(one_run_bound(len(names), 2 * n_guesses, correct, delta, confidence), claim, confidence, unseen)
+    return check_claim(epsilon, claim, confidence, unseen)
+
+
+def count_correct_guesses(scores: Array, is_member: Array, per_side: int) -> int:
+    """Guess IN for the ``per_side`` highest scores and OUT for as many lowest, and count the correct guesses."""
+    order = np.argsort(scores)
+    correct_in = is_member[order[-per_side:]].sum()
+    correct_out = (~is_member[order[:per_side]]).sum()
+    return int(correct_in + correct_out)

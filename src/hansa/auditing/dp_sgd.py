@@ -79,18 +79,19 @@ def audit_examples(
     audited: Any = replace(settings, private=privacy, batch_size=1, epochs=1, optimizer=SGD(_LEARNING_RATE))
     release = example_release(audited, _DATASET_SIZE)
     assert release is not None
+
     key = Key.of_secret(Key.root(seed).digest)
     start = learner.init(key, example)
     non_private = replace(settings, private=None)
     without_canary, with_canary = _build_adjacent_datasets(non_private, start, example, privacy.max_grad_norm, key)
+
+    # The attack measures how far an update moves along the canary's negative gradient.
     direction = non_private.gradient(start, Examples(with_canary.x[-1:], with_canary.y[-1:]))
     direction /= -np.linalg.norm(direction)
-    scores_in, scores_out = (
-        _run_trials(learner=audited, start=start, data=data, direction=direction, key=key.child(name), draws=draws)
-        for name, data in (("with", with_canary), ("without", without_canary))
-    )
-    claim = account(release, delta)
+    scores_in = _run_trials(audited, start, with_canary, direction, key.child("with"), draws)
+    scores_out = _run_trials(audited, start, without_canary, direction, key.child("without"), draws)
 
+    claim = account(release, delta)
     return check_claim(two_sample_bound(scores_in, scores_out, delta, confidence), claim, confidence, _LIMITATIONS)
 
 
@@ -107,10 +108,8 @@ def _build_adjacent_datasets(
     for _ in range(_MAX_RESCALINGS):
         for label in (1, 0):  # the model may already fit one of the labels, giving a small gradient
             canary_y[-1] = label
-            if (
-                np.linalg.norm(learner.gradient(start, Examples(canary_x[-1:], canary_y[-1:])))
-                > _CANARY_NORM_RATIO * bound
-            ):
+            gradient = learner.gradient(start, Examples(canary_x[-1:], canary_y[-1:]))
+            if np.linalg.norm(gradient) > _CANARY_NORM_RATIO * bound:
                 return Examples(x, y), Examples(canary_x, canary_y)
         canary_x[-1] *= 10.0
 
@@ -125,9 +124,7 @@ def _run_trials(learner: BatchLearner, start: Params, data: Examples, direction:
     scores: list[float] = []
     for first in range(0, draws, _TRIALS_PER_BATCH):
         keys = [key.child("draw", draw) for draw in range(first, min(first + _TRIALS_PER_BATCH, draws))]
-        work = [LocalWork()] * len(keys)
-        scores += [
-            float(update.delta.array @ direction) for update in learner.fit_many(start, [data] * len(keys), work, keys)
-        ]
+        updates = learner.fit_many(start, [data] * len(keys), [LocalWork()] * len(keys), keys)
+        scores += [float(update.delta.array @ direction) for update in updates]
 
     return np.array(scores)

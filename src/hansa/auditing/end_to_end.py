@@ -14,16 +14,17 @@ import dataclasses
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from hansa.core.examples import Examples
+from hansa.core.examples import Shard
 from hansa.core.learner import uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.privacy.claim import Adjacency, DPClaim, Unit, format_scope
+from hansa.core.protocol import View
 from hansa.core.tensor import Tensor
 from hansa.data import FederatedData
 from hansa.errors import AuditError, ConfigError
@@ -85,6 +86,29 @@ class EndToEndFinding:
         return "\n".join([summary, *(f"not seen: {caveat}" for caveat in self.unseen)])
 
 
+class _PairClaim(NamedTuple):
+    """A plan's claim, and the guarantee that it implies for one pair of datasets."""
+
+    claim: DPClaim
+    epsilon: float
+    delta: float
+    adjacency: Adjacency
+
+
+class _FeatureTable(NamedTuple):
+    """The attacker's observations as numbers.
+
+    Args:
+        outputs: the name of each output.
+        output_of_feature: each feature's index into ``outputs``.
+        features: shape (runs, features).
+    """
+
+    outputs: list[str]
+    output_of_feature: npt.NDArray[np.intp]
+    features: Floats
+
+
 def audit_end_to_end(
     plan: Plan,
     data: FederatedData,
@@ -116,49 +140,69 @@ def audit_end_to_end(
     if runs < _MIN_RUNS or not 0 < confidence < 1:
         raise ConfigError(f"audit_end_to_end: runs must be at least {_MIN_RUNS}, and confidence between 0 and 1")
 
-    worlds = [split_for_audit(plan, world) for world in (data, neighbour)]
-    claim, claimed, delta, adjacency = _select_claim(plan, *worlds)
-    _check_stability(claim.unit, "learner" in plan.protocol.uses, *worlds)
-    observations = [
-        [_observe(plan.with_seed(seed + 2 * run + index), world, claim) for run in range(runs)]
-        for index, world in enumerate(worlds)
-    ]
-    names, owners, features = _tabulate([*observations[0], *observations[1]])
-    one = features[:runs]
-    other = features[runs:]
-    exact = np.flatnonzero((np.ptp(one, axis=0) == 0) & (np.ptp(other, axis=0) == 0) & (one[0] != other[0]))
-    if len(exact):
-        differing = "; ".join(list(dict.fromkeys(names[owner] for owner in owners[exact]))[:3])
-        raise AuditError(
-            f"privacy claim refuted: without noise, these outputs tell the datasets apart in all {2 * runs} runs: {differing}"
-        )
+    data = split_for_audit(plan, data)
+    neighbour = split_for_audit(plan, neighbour)
+    claim, claimed, delta, adjacency = _select_claim(plan, data, neighbour)
+    _check_stability(claim.unit, "learner" in plan.protocol.uses, data, neighbour)
 
-    train = runs // 3
-    weights = _train_attack(one[:train], other[:train])
-    threshold = (one[:train] + other[:train]).mean(axis=0) @ weights / 2
-    guesses = [(world[train:] @ weights > threshold).astype(np.float64) for world in (one, other)]
-    epsilon = two_sample_bound(guesses[0], guesses[1], delta, confidence)
+    # Every run has its own seed.
+    observations = [_observe(plan.with_seed(seed + 2 * run), data, claim) for run in range(runs)]
+    observations += [_observe(plan.with_seed(seed + 2 * run + 1), neighbour, claim) for run in range(runs)]
+    table = _tabulate(observations)
+    _check_noiseless_outputs(table, runs)
+
+    # Train a linear attack on a third of the runs, and let it guess the dataset of the others.
+    on_data = table.features[:runs]
+    on_neighbour = table.features[runs:]
+    n_train = runs // 3
+    weights = _train_attack(on_data[:n_train], on_neighbour[:n_train])
+    threshold = (on_data[:n_train] + on_neighbour[:n_train]).mean(axis=0) @ weights / 2
+    guesses_on_data = (on_data[n_train:] @ weights > threshold).astype(np.float64)
+    guesses_on_neighbour = (on_neighbour[n_train:] @ weights > threshold).astype(np.float64)
+
+    epsilon = two_sample_bound(guesses_on_data, guesses_on_neighbour, delta, confidence)
     if epsilon > claimed:
-        strongest = names[int(np.bincount(owners, np.abs(weights) * features.std(axis=0)).argmax())]
+        influence = np.bincount(table.output_of_feature, np.abs(weights) * table.features.std(axis=0))
+        strongest = table.outputs[int(influence.argmax())]
         raise AuditError(
             f"privacy claim refuted: the empirical epsilon is at least {epsilon:.3g}, but {claimed:.3g} is claimed for "
             f"this pair {format_scope(delta, claim.unit, adjacency)}; the attack relies most on {strongest}"
         )
 
-    ceiling = two_sample_bound(np.ones(runs - train), np.zeros(runs - train), delta, confidence)
+    n_test = runs - n_train
     return EndToEndFinding(
         epsilon=epsilon,
         claimed=claimed,
         delta=delta,
-        ceiling=ceiling,
-        outputs=len(names),
+        ceiling=two_sample_bound(np.ones(n_test), np.zeros(n_test), delta, confidence),
+        outputs=len(table.outputs),
         unseen=_BLIND_SPOTS,
         unit=claim.unit,
         adjacency=adjacency,
     )
 
 
-def _select_claim(plan: Plan, data: FederatedData, neighbour: FederatedData) -> tuple[DPClaim, float, float, Adjacency]:
+def _check_noiseless_outputs(table: _FeatureTable, runs: int) -> None:
+    """Check that no feature is constant on each dataset, and yet differs between the two.
+
+    Raises:
+        AuditError: one is.
+    """
+    on_data = table.features[:runs]
+    on_neighbour = table.features[runs:]
+    is_constant = (np.ptp(on_data, axis=0) == 0) & (np.ptp(on_neighbour, axis=0) == 0)
+    is_revealing = is_constant & (on_data[0] != on_neighbour[0])
+    if not is_revealing.any():
+        return
+
+    names = dict.fromkeys(table.outputs[index] for index in table.output_of_feature[is_revealing])
+    differing = "; ".join(list(names)[:3])
+    raise AuditError(
+        f"privacy claim refuted: without noise, these outputs tell the datasets apart in all {2 * runs} runs: {differing}"
+    )
+
+
+def _select_claim(plan: Plan, data: FederatedData, neighbour: FederatedData) -> _PairClaim:
     """Return the claim for the plan's smallest unit, with its epsilon, delta and adjacency for this pair of datasets."""
     claims = list_claims(plan, len(data), [*data.sizes.tolist(), *neighbour.sizes.tolist()])
     claim = next((claim for claim in claims if claim.unit == plan.dp_unit), None)
@@ -170,17 +214,21 @@ def _select_claim(plan: Plan, data: FederatedData, neighbour: FederatedData) -> 
     changes = np.abs(_count_rows(data) - _count_rows(neighbour))
     if np.count_nonzero(changes) > 1 or (claim.unit == "example" and changes.sum() > 1):
         raise ConfigError(f"the datasets are not neighbours: the sizes of their parties differ by {changes.sum()} rows")
-    if claim.adjacency == "replace-one" or (claim.unit == "example" and changes.any()):
-        return claim, claim.epsilon, claim.delta, claim.adjacency
+
+    adds_or_removes_example = claim.unit == "example" and changes.any()
+    if claim.adjacency == "replace-one" or adds_or_removes_example:
+        return _PairClaim(claim, claim.epsilon, claim.delta, claim.adjacency)
     if claim.replace_epsilon is not None:
-        return claim, claim.replace_epsilon, claim.delta, "replace-one"
+        return _PairClaim(claim, claim.replace_epsilon, claim.delta, "replace-one")
 
     # A replacement is a removal and an addition, so group privacy applies (Dwork and Roth, 2014, section 2.3).
-    return claim, 2 * claim.epsilon, min(1.0, (1 + math.exp(min(claim.epsilon, 100.0))) * claim.delta), "replace-one"
+    group_delta = (1 + math.exp(min(claim.epsilon, 100.0))) * claim.delta
+    return _PairClaim(claim, 2 * claim.epsilon, min(1.0, group_delta), "replace-one")
 
 
 def _count_rows(data: FederatedData) -> npt.NDArray[np.int64]:
-    return np.array([len(shard.train) + len(shard.test) for shard in map(data.shard, range(len(data)))])
+    shards = (data.shard(party) for party in range(len(data)))
+    return np.array([len(shard.train) + len(shard.test) for shard in shards])
 
 
 def _check_stability(unit: str, trains: bool, data: FederatedData, neighbour: FederatedData) -> None:
@@ -193,11 +241,12 @@ def _check_stability(unit: str, trains: bool, data: FederatedData, neighbour: Fe
     gained = 0
     parties = 0
     for party in range(len(data)):
-        shards = data.shard(party), neighbour.shard(party)
-        one, other = (_count_examples([shard.train] if trains else [shard.train, shard.test]) for shard in shards)
-        lost = lost + (one - other).total()
-        gained = gained + (other - one).total()
-        parties = parties + (one != other)
+        examples = _count_examples(data.shard(party), include_test=not trains)
+        neighbour_examples = _count_examples(neighbour.shard(party), include_test=not trains)
+        lost += (examples - neighbour_examples).total()
+        gained += (neighbour_examples - examples).total()
+        if examples != neighbour_examples:
+            parties += 1
 
     if parties > 1 or (unit == "example" and max(lost, gained) > 1):
         raise AuditError(
@@ -206,7 +255,9 @@ def _check_stability(unit: str, trains: bool, data: FederatedData, neighbour: Fe
         )
 
 
-def _count_examples(parts: Sequence[Examples]) -> Counter[bytes]:
+def _count_examples(shard: Shard, *, include_test: bool) -> Counter[bytes]:
+    """Return the multiset of a shard's examples."""
+    parts = [shard.train, shard.test] if include_test else [shard.train]
     return Counter(x.tobytes() + y.tobytes() for part in parts for x, y in zip(part.x, part.y, strict=True))
 
 
@@ -215,44 +266,63 @@ def _observe(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     servers = [name for name, role in roles.items() if not role.multi_party]
     run = simulate(plan, data, record=(*servers, *data.names), progress=False)
-    trusted = claim.mechanism.startswith(("central", "DP-FTRL"))
+
     outputs: dict[str, Any] = {"status": run.status, "cause": run.cause, "model": run.params}
     outputs |= {f"result of {name}": run.results.get(name) for name in servers}
-
     for record in run.history:
         metrics = {name: value for name, value in record.metrics.items() if not name.startswith(_TEST_METRICS)}
-        fields = ("note", "verdicts", "invited", "credits")
-        outputs[f"round {record.round}"] = metrics | {name: getattr(record, name) for name in fields}
+        fields = {name: getattr(record, name) for name in ("note", "verdicts", "invited", "credits")}
+        outputs[f"round {record.round}"] = metrics | fields
 
-    counts = Counter[str]()
-    for receiver in run.journals:
-        for sender, message in run.view(receiver).messages:
-            if not (trusted and receiver in servers) and message.tag.partition("/")[0] not in _METRIC_MESSAGES:
-                link = f"{type(message).__name__} from {sender} to {receiver}"
-                counts[link] += 1
-                if counts[link] <= _MESSAGES_PER_LINK:
-                    outputs[f"{link} #{counts[link]}"] = message
+    # A server that is trusted to add the noise receives updates without any.
+    is_server_trusted = claim.mechanism.startswith(("central", "DP-FTRL"))
+    receivers = [name for name in run.journals if not (is_server_trusted and name in servers)]
+    outputs |= _collect_messages({name: run.view(name) for name in receivers})
+
+    # Under DP-SGD, the numbers of training examples are public.
+    public_counts = {*data.sizes.tolist(), int(data.sizes.sum())} if uses_dp_sgd(plan.learner) else set()
+    observation = {}
+    for name, output in outputs.items():
+        for path, values in _flatten(name, output):
+            is_count = path.endswith((".examples", ".weight")) and values.size == 1
+            if not (is_count and values.item() in public_counts):
+                observation[path] = values
+
+    return observation
+
+
+def _collect_messages(views: Mapping[str, View]) -> dict[str, Any]:
+    """Return the first messages on each link and the number of all, except for those that carry metrics."""
+    outputs: dict[str, Any] = {}
+    counts: Counter[str] = Counter()
+    for receiver, view in views.items():
+        for sender, message in view.messages:
+            if message.tag.partition("/")[0] in _METRIC_MESSAGES:
+                continue
+
+            link = f"{type(message).__name__} from {sender} to {receiver}"
+            counts[link] += 1
+            if counts[link] <= _MESSAGES_PER_LINK:
+                outputs[f"{link} #{counts[link]}"] = message
 
     outputs["number of"] = counts
-    public = {*data.sizes.tolist(), int(data.sizes.sum())} if uses_dp_sgd(plan.learner) else set()
-
-    return {
-        path: values
-        for name, output in outputs.items()
-        for path, values in _flatten(name, output)
-        if not (path.endswith((".examples", ".weight")) and values.size == 1 and values.item() in public)
-    }
+    return outputs
 
 
 def _flatten(path: str, value: Any) -> Iterator[tuple[str, npt.NDArray[np.float32]]]:
     """Yield the leaves of a message, record or result."""
-    if isinstance(value, Params | Tensor):
-        value = value.flat if isinstance(value, Params) else value.array
+    if isinstance(value, Params):
+        value = value.flat
+    elif isinstance(value, Tensor):
+        value = value.array
+
     if isinstance(value, np.ndarray | np.number | int | float) and np.asarray(value).dtype.kind in "biuf":
-        elements = np.ravel(value)[:: 1 + np.size(value) // _MAX_ELEMENTS]
+        stride = 1 + np.size(value) // _MAX_ELEMENTS
+        elements = np.ravel(value)[::stride]
         # The clip keeps NaN and overflow as visible outliers whose squares still fit in float32.
         finite = np.nan_to_num(elements.astype(np.float64), nan=-1e15).clip(-1e15, 1e15)
-        yield f"{path} of shape {np.shape(value)}" if np.ndim(value) else path, finite.astype(np.float32)
+        name = f"{path} of shape {np.shape(value)}" if np.ndim(value) else path
+        yield name, finite.astype(np.float32)
     elif isinstance(value, bytes | memoryview):
         yield f"length of {path}", np.array([len(value)], np.float32)
     elif isinstance(value, str):
@@ -268,8 +338,8 @@ def _flatten(path: str, value: Any) -> Iterator[tuple[str, npt.NDArray[np.float3
         yield from _flatten(path, {field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
 
 
-def _tabulate(observations: Sequence[Observation]) -> tuple[list[str], npt.NDArray[np.intp], Floats]:
-    """Return the outputs' names, each feature's index into them, and the features of shape (runs, features).
+def _tabulate(observations: Sequence[Observation]) -> _FeatureTable:
+    """Turn the observations of all runs into features.
 
     An output gives three kinds of feature: its presence, its values, and their log magnitudes. The latter expose a leak
     whose sign follows the initial model, which differs between runs.
@@ -281,15 +351,16 @@ def _tabulate(observations: Sequence[Observation]) -> tuple[list[str], npt.NDArr
         present = np.array([[name in observation] for observation in observations], np.float64)
         blocks.append(np.hstack([present, values, np.log(np.abs(values) + 1e-30)]))
 
-    return list(sizes), np.repeat(np.arange(len(blocks)), [block.shape[1] for block in blocks]), np.hstack(blocks)
+    output_of_feature = np.repeat(np.arange(len(blocks)), [block.shape[1] for block in blocks])
+    return _FeatureTable(list(sizes), output_of_feature, np.hstack(blocks))
 
 
-def _train_attack(one: Floats, other: Floats) -> Floats:
+def _train_attack(on_data: Floats, on_neighbour: Floats) -> Floats:
     """Return the weights of a diagonal linear discriminant, on all features or only on the significant ones."""
-    difference = one.mean(axis=0) - other.mean(axis=0)
-    variance = one.var(axis=0) + other.var(axis=0)
+    difference = on_data.mean(axis=0) - on_neighbour.mean(axis=0)
+    variance = on_data.var(axis=0) + on_neighbour.var(axis=0)
     variance = np.maximum(variance, np.maximum(1e-4 * difference**2, 1e-60))
-    t = np.abs(difference) / np.sqrt(variance / len(one))
+    t = np.abs(difference) / np.sqrt(variance / len(on_data))
 
     # Among d features without signal, the largest t statistic is near sqrt(2 ln d).
     significant = t > 1.5 * math.sqrt(2 * math.log(len(t)))

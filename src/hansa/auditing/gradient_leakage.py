@@ -123,15 +123,16 @@ class Leak:
         Raises:
             MissingExtra: the extra ``audit`` is not installed.
         """
-        shape = infer_image_shape(self.best[0].original.shape) if self.best and self.psnr else None
+        if not self.best or not self.psnr:
+            return None
+        shape = infer_image_shape(self.best[0].original.shape)
         if shape is None:
             return None
 
-        rows = [
-            [reconstruction.original for reconstruction in self.best],
-            *([reconstruction.found[attack] for reconstruction in self.best] for attack in self.psnr),
-        ]
-        return render_grid([[image.reshape(shape) for image in row] for row in rows])
+        rows = [[reconstruction.original.reshape(shape) for reconstruction in self.best]]
+        for attack in self.psnr:
+            rows.append([reconstruction.found[attack].reshape(shape) for reconstruction in self.best])
+        return render_grid(rows)
 
     def __str__(self) -> str:
         behind = f"{self.baseline_psnr.size:,} examples behind"
@@ -146,7 +147,8 @@ class Leak:
             index = int((ratios - self.baseline_psnr).argmax())
             summary = f"best PSNR {ratios[index]:.0f} dB (mean-example baseline {self.baseline_psnr[index]:.0f} dB)"
             best_ssim = self._compute_best_ssim(attack)
-            summary += "" if best_ssim is None else f"; SSIM {best_ssim:.2f}"
+            if best_ssim is not None:
+                summary += f"; SSIM {best_ssim:.2f}"
             lines.append(f"{attack}: {self.shows(attack).sum():,} examples recovered, {summary}")
 
         if self.labels is not None:
@@ -250,7 +252,7 @@ def _build_imprinted_model(plan: Plan, data: FederatedData) -> Params:
     Raises:
         ConfigError: the model's first two layers are not dense.
     """
-    examples = data.example.base[0]
+    examples, _ = data.example.base
     brightness = examples.reshape(len(examples), -1).mean(1, dtype=np.float64)
     distribution = NormalDist(float(brightness.mean()), float(brightness.std()) or 1.0)
     model = imprinted(check(plan, data), data.example.shape, distribution)
@@ -276,53 +278,58 @@ class _Attacker:
     def __init__(
         self, learner: Learner, data: FederatedData, inversions: Mapping[str, Inversion], unseen: Sequence[str]
     ) -> None:
-        features = data.example.base[0]
+        features, targets = data.example.base
         self.learner = learner
         self.inversions = inversions
-        self.classes = data.example.base[1].dtype.kind in "iu"
+        self.has_classes = targets.dtype.kind in "iu"
         self.low = float(features.min())
         self.high = float(features.max())
         self.mean = features.mean(0, dtype=np.float64)
+
         self.psnr: dict[str, list[Array]] = {name: [] for name in inversions}
-        self.blind = list[Array]()
-        self.best = list[Reconstruction]()
-        self.labels = np.zeros(3, np.int64)
-        """Label counts: recovered, matched by the uniform baseline, and total."""
-        self.tried = set[str]()
-        self.limitations = dict.fromkeys(unseen)
+        self.baseline_psnr: list[Array] = []
+        self.best: list[Reconstruction] = []
+        self.applicable: set[str] = set()  # the attacks that have returned candidates
+        self.limitations = dict.fromkeys(unseen)  # an ordered set
+
+        self.n_labels = 0
+        self.n_recovered_labels = 0
+        self.n_baseline_labels = 0  # those that a guess of uniform classes matches
 
     @property
     def span(self) -> float:
         return (self.high - self.low) or 1.0
 
-    def attack(self, seen: ObservedUpdate, shards: Sequence[tuple[str, Examples]], key: Key) -> None:
+    def attack(self, update: ObservedUpdate, shards: Sequence[tuple[str, Examples]], key: Key) -> None:
         """Attack one update, and compare the candidates with the examples that produced it."""
-        labels = _infer_labels(self.learner, seen, self.mean.shape) if self.classes else None
+        labels = _infer_labels(self.learner, update, self.mean.shape) if self.has_classes else None
         if labels is not None:
             truth = np.concatenate([part.y for _, part in shards])
-            baseline = np.arange(seen.examples) % len(list(seen.slopes().values())[-1])
-            self.labels += _count_common_labels(truth, labels), _count_common_labels(truth, baseline), seen.examples
+            *_, last_bias_gradient = update.slopes().values()
+            uniform_labels = np.arange(update.examples) % len(last_bias_gradient)
+            self.n_labels += update.examples
+            self.n_recovered_labels += _count_common_labels(truth, labels)
+            self.n_baseline_labels += _count_common_labels(truth, uniform_labels)
 
         knowledge = Knowledge(self.learner, self.mean.shape, labels)
-        candidates = {name: self._run(name, seen, knowledge, key.child(name)) for name in self.inversions}
+        candidates = {name: self._run(name, update, knowledge, key.child(name)) for name in self.inversions}
         for name, part in shards:
             if len(part):
                 self._compare(name, part.x, candidates)
 
-    def _run(self, name: str, seen: ObservedUpdate, knowledge: Knowledge, key: Key) -> Array:
+    def _run(self, name: str, update: ObservedUpdate, knowledge: Knowledge, key: Key) -> Array:
         """Return an attack's candidates, or the mean example if it has none."""
         try:
-            candidates = self.inversions[name](seen, knowledge, key)
+            candidates = self.inversions[name](update, knowledge, key)
         except (ConfigError, MissingExtra) as error:
             self.limitations[str(error)] = None
             candidates = np.zeros(0)
 
-        if len(candidates):
-            self.tried.add(name)
+        if not len(candidates):
+            return self.mean[None]
 
-        if len(candidates):
-            return np.nan_to_num(candidates).clip(self.low, self.high)
-        return self.mean[None]
+        self.applicable.add(name)
+        return np.nan_to_num(candidates).clip(self.low, self.high)
 
     def _compare(self, party: str, originals: Array, candidates: Mapping[str, Array]) -> None:
         """Record each attack's PSNR on each of a party's examples."""
@@ -332,7 +339,7 @@ class _Attacker:
         for name, ratios in psnr_by_attack.items():
             self.psnr[name].append(ratios)
 
-        self.blind.append(baseline)
+        self.baseline_psnr.append(baseline)
         gain = np.max([ratios - baseline for ratios in psnr_by_attack.values()], axis=0)
         for index in np.argsort(-gain)[:_MAX_SHOWN].tolist():
             closest = {name: results[index] for name, results in nearest.items()}
@@ -340,42 +347,41 @@ class _Attacker:
 
         self.best = sorted(self.best, key=lambda reconstruction: -reconstruction.gain)[:_MAX_SHOWN]
 
-    def summarize(self, seen: Sequence[ObservedUpdate]) -> Leak:
+    def summarize(self, updates: Sequence[ObservedUpdate]) -> Leak:
         """Return the accumulated result."""
-        n_correct, n_baseline, n_labels = self.labels.tolist()
         return Leak(
-            group_size=len(seen[0].parties),
-            updates=len(seen),
-            psnr={name: np.concatenate(ratios) for name, ratios in self.psnr.items() if name in self.tried},
-            baseline_psnr=np.concatenate(self.blind),
+            group_size=len(updates[0].parties),
+            updates=len(updates),
+            psnr={name: np.concatenate(ratios) for name, ratios in self.psnr.items() if name in self.applicable},
+            baseline_psnr=np.concatenate(self.baseline_psnr),
             best=self.best,
             span=self.span,
-            labels=n_correct / n_labels if n_labels else None,
-            guessed=n_baseline / n_labels if n_labels else None,
+            labels=self.n_recovered_labels / self.n_labels if self.n_labels else None,
+            guessed=self.n_baseline_labels / self.n_labels if self.n_labels else None,
             limitations=list(self.limitations),
         )
 
 
-def _infer_labels(learner: Learner, seen: ObservedUpdate, shape: tuple[int, ...]) -> Array | None:
+def _infer_labels(learner: Learner, update: ObservedUpdate, shape: tuple[int, ...]) -> Array | None:
     """Return the labels recovered from the last layer, or None if it is not a classification layer."""
-    *_, last = seen.slopes().values()
+    *_, last = update.slopes().values()
     if not isinstance(learner, SupportsPredict) or last.ndim != 1 or len(last) < 2:
         return None
 
-    scores = learner.predict(seen.params, np.zeros((1, *shape), np.float32))
+    scores = learner.predict(update.params, np.zeros((1, *shape), np.float32))
     if scores.shape != (1, len(last)):
         return None
 
     exp_logits = np.exp(scores[0].astype(np.float64) - scores.max())
-    return recover_labels(seen, exp_logits / exp_logits.sum())
+    return recover_labels(update, exp_logits / exp_logits.sum())
 
 
 def _count_common_labels(truth: Array, guess: Array) -> int:
     """Return the size of the multiset intersection of two label arrays."""
     n_classes = int(max(truth.max(), guess.max())) + 1
-    return int(
-        np.minimum(*(np.bincount(labels.astype(np.int64), minlength=n_classes) for labels in (truth, guess))).sum()
-    )
+    true_counts = np.bincount(truth.astype(np.int64), minlength=n_classes)
+    guessed_counts = np.bincount(guess.astype(np.int64), minlength=n_classes)
+    return int(np.minimum(true_counts, guessed_counts).sum())
 
 
 def infer_image_shape(shape: tuple[int, ...]) -> tuple[int, ...] | None:
@@ -388,5 +394,10 @@ def infer_image_shape(shape: tuple[int, ...]) -> tuple[int, ...] | None:
     """
     if len(shape) == 2 or (len(shape) == 3 and shape[0] in (1, 3)):
         return shape
-    side = math.isqrt(shape[0]) if len(shape) == 1 else 0
-    return (side, side) if side >= _MIN_IMAGE_SIDE and (side * side,) == shape else None
+    if len(shape) != 1:
+        return None
+
+    side = math.isqrt(shape[0])
+    if side >= _MIN_IMAGE_SIDE and side * side == shape[0]:
+        return (side, side)
+    return None

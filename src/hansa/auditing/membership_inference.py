@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.attacks import gradient_cosine, likelihood_ratio, log_odds
+from hansa.auditing.canaries import count_correct_guesses
 from hansa.auditing.server_view import observe_first_round, require_synchronous
 from hansa.core.examples import Examples
 from hansa.core.learner import BatchLearner, Learner, SupportsGradients, example_release
@@ -95,19 +96,19 @@ class Membership:
 
         # Break ties at the threshold at random, to meet the false positive rate exactly.
         remaining_fpr = false - (negatives > threshold).mean()
-        return float(
-            (positives > threshold).mean()
-            + (positives == threshold).mean() * remaining_fpr / (negatives == threshold).mean()
-        )
+        tied_fpr = (negatives == threshold).mean()
+        tied_tpr = (positives == threshold).mean()
+        return float((positives > threshold).mean() + tied_tpr * remaining_fpr / tied_fpr)
 
     def __str__(self) -> str:
-        lines = [
-            f"{attack}: TPR {self.rate(attack):.1%} at 1% FPR, {self.rate(attack, 0.1):.0%} at 10% FPR"
-            for attack in self.scores
-        ]
-        header = "true positive rate (TPR) at a fixed false positive rate (FPR); random guessing has TPR = FPR"
-        bound = [] if self.finding is None else [f"one run: {self.finding}"]
-        return "\n".join([header, *lines, *bound, *(f"not seen: {sentence}" for sentence in self.unseen)])
+        lines = ["true positive rate (TPR) at a fixed false positive rate (FPR); random guessing has TPR = FPR"]
+        for attack in self.scores:
+            lines.append(f"{attack}: TPR {self.rate(attack):.1%} at 1% FPR, {self.rate(attack, 0.1):.0%} at 10% FPR")
+        if self.finding is not None:
+            lines.append(f"one run: {self.finding}")
+
+        lines += [f"not seen: {sentence}" for sentence in self.unseen]
+        return "\n".join(lines)
 
 
 def audit_membership(
@@ -155,6 +156,7 @@ def audit_membership(
     halves = [RandomHalf(data, key.child("half", number)) for number in range(runs)]
     losses = []
     cosines = []
+    cosine_members = []
     for number, half in enumerate(halves):
         # Simulations are deterministic, so each run needs its own seed to get independent noise.
         reseeded = replace(plan, seed=int(key.child("run", number).generator().integers(2**31)))
@@ -162,17 +164,23 @@ def audit_membership(
         if params is None:
             raise ConfigError("audit_membership: this protocol ends without a model")
         losses.append(compute_example_losses(plan.learner, params, [data.shard(party).train for party in parties]))
-        cosines.append(_score_by_cosine(reseeded, half, _MAX_CANDIDATES // runs))
 
+        run_cosines, run_members = _score_by_cosine(reseeded, half, _MAX_CANDIDATES // runs)
+        cosines.append(run_cosines)
+        cosine_members.append(run_members)
+
+    # These have one row per run, and one column per candidate.
     members = np.array([np.concatenate([half.get_members(party) for party in parties]) for half in halves])
-    confidences = log_odds(np.array(losses)) if data.example.y.dtype.kind in "iu" else -np.array(losses)
+    has_classes = data.example.y.dtype.kind in "iu"
+    confidences = log_odds(np.array(losses)) if has_classes else -np.array(losses)
     ratios = likelihood_ratio(confidences, members)
 
     scores = {THRESHOLD: confidences.ravel(), RATIO: ratios.ravel()}
     memberships = {THRESHOLD: members.ravel(), RATIO: members.ravel()}
     unseen = [sentence.format(runs=runs - 1) for sentence in _LIMITATIONS]
     if isinstance(plan.learner, SupportsGradients):
-        scores[COSINE], memberships[COSINE] = (np.concatenate(part) for part in zip(*cosines, strict=True))
+        scores[COSINE] = np.concatenate(cosines)
+        memberships[COSINE] = np.concatenate(cosine_members)
     else:
         unseen.append(f"leakage through gradients: {type(plan.learner).__name__} does not expose them")
 
@@ -183,7 +191,7 @@ def audit_membership(
 
 def _sample_parties(data: FederatedData, key: Key) -> list[int]:
     """Sample the parties whose examples are the candidates, up to :data:`_MAX_CANDIDATES` examples."""
-    parties = list[int]()
+    parties: list[int] = []
     count = 0
     for party in key.child("parties").generator().permutation(len(data)).tolist():
         size = len(data.shard(party).train)
@@ -209,30 +217,34 @@ def compute_example_losses(learner: Learner, params: Params, parts: Sequence[Exa
 
 def _score_by_cosine(plan: Plan, half: RandomHalf, limit: int) -> tuple[Array, Mask]:
     """Return gradient cosine scores from the first round and the membership mask, stopping after ``limit`` examples."""
-    scores = list[Array]()
-    members = list[Mask]()
     learner = plan.learner
     if getattr(learner, "private", None) is not None:
         learner = replace(learner, private=None)  # type: ignore[type-var]  # the attacker's gradients have no DP noise
 
-    indices = {name: index for index, name in enumerate(half.data.names)}
+    scores = [np.zeros(0)]
+    members = [np.zeros(0, bool)]
     if isinstance(learner, SupportsGradients):
-        for seen in observe_first_round(plan, half.population):
-            for party in map(indices.__getitem__, seen.parties):
-                if sum(map(len, scores)) < limit:
-                    scores.append(gradient_cosine(seen, learner, half.data.shard(party).train))
+        indices = {name: index for index, name in enumerate(half.data.names)}
+        n_scored = 0
+        for update in observe_first_round(plan, half.population):
+            for name in update.parties:
+                party = indices[name]
+                if n_scored < limit:
+                    scores.append(gradient_cosine(update, learner, half.data.shard(party).train))
                     members.append(half.get_members(party))
+                    n_scored += len(scores[-1])
 
-    return np.concatenate([[], *scores]), np.concatenate([np.zeros(0, bool), *members])
+    return np.concatenate(scores), np.concatenate(members)
 
 
 def _derive_claim(plan: Plan, data: FederatedData, delta: float) -> Guarantee | None:
     """Return the tightest example-level DP guarantee that the plan implies, or None if it has none."""
     terms = plan.protocol.terms()
-    guarantees = list[Guarantee]()
     if terms.rounds is None:
         return None
 
+    # Client-level DP from the aggregation's noise.
+    guarantees: list[Guarantee] = []
     for stage in stages(plan.aggregation):
         if isinstance(stage, Mechanism):
             client_level = account(accounting_terms(terms, plan.aggregation).event(stage.guarantee(), len(data)), delta)
@@ -243,7 +255,9 @@ def _derive_claim(plan: Plan, data: FederatedData, delta: float) -> Guarantee | 
                 group_delta = min(delta * (1 + math.exp(client_level.epsilon)), 0.5)
                 guarantees.append(Guarantee(2 * client_level.epsilon, group_delta, "add or remove", "example"))
 
-    releases = [entry for size in set(data.sizes.tolist()) if size and (entry := example_release(plan.learner, size))]
+    # Example-level DP from the learner's DP-SGD, at the party where it is weakest.
+    by_size = (example_release(plan.learner, size) for size in set(data.sizes.tolist()) if size)
+    releases = [release for release in by_size if release]
     if releases:
         # Epsilon grows with q sqrt(T).
         worst = max(releases, key=lambda entry: entry.probability * entry.steps**0.5)
@@ -258,7 +272,7 @@ def _test_claim(scores: Array, members: Mask, claim: Guarantee, confidence: floa
     Raises:
         AuditError: the bound refutes the claim.
     """
-    order = np.argsort(scores)
     decile = max(1, len(scores) // 10)
-    correct = int(members[order[-decile:]].sum() + (~members[order[:decile]]).sum())
-    return check_claim(one_run_bound(len(scores), 2 * decile, correct, claim.delta, confidence), claim, confidence)
+    correct = count_correct_guesses(scores, members, per_side=decile)
+    epsilon = one_run_bound(len(scores), 2 * decile, correct, claim.delta, confidence)
+    return check_claim(epsilon, claim, confidence)

@@ -99,37 +99,36 @@ def audit_property(plan: Plan, data: FederatedData, *, runs: int = 16, seed: int
     if data.example.y.dtype.kind not in "iu":
         raise ConfigError("audit_property needs a classification task, but the data have no classes")
 
-    label, common = _choose_label(data)
-    view = None
+    label, is_common = _choose_label(data)
     cohort = min(len(data), _MAX_PARTIES)
+
+    update_auc = None
     if not plan.aggregation.is_secure:
         updates = observe_first_round(replace(plan, protocol=replace(protocol, cohort=cohort)), data)
         indices = {name: index for index, name in enumerate(data.names)}
-        has_property = np.array([common[indices[update.parties[0]]] for update in updates])
-        view = _cross_validate_auc(np.array([update.delta for update in updates]), has_property)
+        has_property = np.array([is_common[indices[update.parties[0]]] for update in updates])
+        update_auc = _cross_validate_auc(np.array([update.delta for update in updates]), has_property)
 
-    key = Key.root(seed).child("property")
-    models = list[Array]()
+    model_auc = _attack_final_models(plan, data, label, runs, Key.root(seed).child("property"))
+    return PropertyLeak(label=label, view=update_auc, model=model_auc, runs=runs, parties=cohort)
+
+
+def _attack_final_models(plan: Plan, data: FederatedData, label: int, runs: int, key: Key) -> float:
+    """Return the AUC for telling models trained on all examples of a class from those trained on half of them."""
+    has_all_examples = np.arange(runs) % 2 == 1
+    models = []
     for number in range(runs):
         reseeded = replace(plan, seed=int(key.child("run", number).generator().integers(2**31)))
-        if number % 2:
-            population = data
-        else:
+        population = data
+        if not has_all_examples[number]:
             population = TransformedData(data, partial(_halve_class, label, key.child("half", number)), resized=True)
 
         params = simulate(reseeded, population, progress=False).raise_if_failed().params
         if params is None:
             raise ConfigError("audit_property: this protocol ends without a model")
-
         models.append(params.flat[: params.layout.trained])
 
-    return PropertyLeak(
-        label=label,
-        view=view,
-        model=_cross_validate_auc(np.array(models), np.arange(runs) % 2 == 1),
-        runs=runs,
-        parties=cohort,
-    )
+    return _cross_validate_auc(np.array(models), has_all_examples)
 
 
 def _halve_class(label: int, key: Key, party: int, examples: Examples) -> Examples:
@@ -156,11 +155,12 @@ def _choose_label(data: FederatedData) -> tuple[int, Array]:
 
 def _cross_validate_auc(vectors: Array, has_property: Array) -> float:
     """Return the discriminant's AUC under stratified two-fold cross-validation."""
-    scores = np.zeros(len(vectors))
+    # Every second vector of each side is in the first fold.
     fold = np.zeros(len(vectors), bool)
     for side in (has_property, ~has_property):
         fold[np.flatnonzero(side)[::2]] = True
 
+    scores = np.zeros(len(vectors))
     for train in (fold, ~fold):
         scores[~train] = property_scores(vectors[~train], vectors[train & has_property], vectors[train & ~has_property])
 

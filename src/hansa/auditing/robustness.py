@@ -139,11 +139,14 @@ def audit_attacks(
         )
 
     yield AttackOutcome("none", metric, {name: run.metrics[f"test_{metric}"] for name, run in clean_runs.items()})
+
+    if attacks is None:
+        attacks = select_attacks(plan, data)
     clean_params = next(iter(clean_runs.values())).params
-    for title, attack in (select_attacks(plan, data) if attacks is None else attacks).items():
+    for title, attack in attacks.items():
         backdoor = attack if isinstance(attack, BackdoorAttack) else None
-        scores = dict[str, float]()
-        success_rates = dict[str, float]()
+        scores: dict[str, float] = {}
+        success_rates: dict[str, float] = {}
         for name, variant in plans.items():
             run = simulate(variant, data, attacks=(attack,), progress=False)
             scores[name] = run.metrics[f"test_{metric}"] if run.status == "completed" else math.nan

@@ -69,7 +69,6 @@ def observe_first_round(plan: Plan, data: FederatedData, model: Params | None = 
     """
     protocol = require_synchronous(plan)
     aggregation = plan.aggregation
-    hides = plan.aggregation.is_secure
     size = aggregation.group_size
     if size is not None:
         raise ConfigError(
@@ -77,26 +76,32 @@ def observe_first_round(plan: Plan, data: FederatedData, model: Params | None = 
             f" audit the plan with 'secure_sum' and a cohort of {size} instead"
         )
 
+    # The server sees no individual updates under secure aggregation, so a last stage records their aggregate.
     one_round = replace(
         plan,
         protocol=replace(protocol, rounds=1),
-        aggregation=aggregation | RecordAggregate() if hides else aggregation,
+        aggregation=aggregation | RecordAggregate() if aggregation.is_secure else aggregation,
     )
     inputs = {} if model is None else {"model": ForgedRun({SERVER: AlteredModel(model)})}
     run = simulate(one_round, data, inputs=inputs, record=(SERVER,), progress=False).raise_if_failed()
-    first = next(journal.saved for journal in run.journals[SERVER] if isinstance(journal.saved, RoundState))
-    view = run.view(SERVER)
-    last = run.states[SERVER]
-    assert isinstance(last, RoundState)
 
-    if not hides:
-        updates = single_updates(view, {1: first.params}, aggregation)
-    else:
+    view = run.view(SERVER)
+    initial_state = next(journal.saved for journal in run.journals[SERVER] if isinstance(journal.saved, RoundState))
+    sent_params = initial_state.params
+    final_state = run.states[SERVER]
+    assert isinstance(final_state, RoundState)
+
+    if aggregation.is_secure:
         kinds = tuple(kind for kind in aggregation.messages if kind is not Withdraw)
         senders = dict.fromkeys(sender for sender, message in view.messages if isinstance(message, kinds))
         parties = tuple(name for name in senders if name in data.names)  # skips the second server of a two-server sum
-        delta = last.memory[f"{len(stages(aggregation))}/delta"].array[: first.params.layout.trained]
-        updates = [ObservedUpdate(parties=parties, round=1, params=first.params, delta=delta, examples=1)]
+
+        # A stage's state is stored under its position in the pipeline.
+        recorder_position = len(stages(aggregation))
+        delta = final_state.memory[f"{recorder_position}/delta"].array[: sent_params.layout.trained]
+        updates = [ObservedUpdate(parties=parties, round=1, params=sent_params, delta=delta, examples=1)]
+    else:
+        updates = single_updates(view, {1: sent_params}, aggregation)
 
     if not updates:
         raise ConfigError("no party contributed to the first round; increase the cohort")

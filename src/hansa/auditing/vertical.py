@@ -34,7 +34,7 @@ from hansa.plan import Plan
 from hansa.simulation.parties import assign_for_plan
 from hansa.simulation.simulate import simulate
 from hansa.vertical.engine.aligned_rows import count_train_rows
-from hansa.vertical.engine.metrics import compute_metrics
+from hansa.vertical.engine.metrics import Targets, compute_metrics
 from hansa.vertical.inference.batch import JointPrediction
 from hansa.vertical.linear.design import encode_features
 from hansa.vertical.linear.glm import FEATURE_FRAC_BITS
@@ -47,6 +47,7 @@ _KNOWN_LABELS: Final = 100
 _MAX_LATTICE_ROWS: Final = 128
 """The largest batch that BKZ reduces in seconds."""
 _FALSE_ALARM: Final = 1e-6
+"""The probability with which the audit may wrongly refute that ``label_epsilon`` covers the metrics."""
 
 
 @final
@@ -98,15 +99,17 @@ class VerticalLeak:
 
     def __str__(self) -> str:
         lines = [f"defence: {self.defence}"]
-        lines += [f"{'weaker' if rank else 'strongest'}: {attack}" for rank, attack in enumerate(self.attacks)]
+        for rank, attack in enumerate(self.attacks):
+            prefix = "strongest" if rank == 0 else "weaker"
+            lines.append(f"{prefix}: {attack}")
 
         if self.exact_metrics is not None:
-            lines.append(
-                f"metrics that hosts can fetch: {'' if self.exact_metrics else 'not '}those of the true test labels"
-            )
+            negation = "" if self.exact_metrics else "not "
+            lines.append(f"metrics that hosts can fetch: {negation}those of the true test labels")
 
         lines += [f"refuted: {claim}" for claim in self.refuted]
-        return "\n".join([*lines, *(f"not seen: {caveat}" for caveat in self.unseen)])
+        lines += [f"not seen: {caveat}" for caveat in self.unseen]
+        return "\n".join(lines)
 
 
 def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
@@ -131,18 +134,20 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
         )
 
     by_role = assign_for_plan(plan, data)
+    guest = by_role["guest"].shard(0).train
     hosts = {name: by_role["host"].shard(index).train for index, name in enumerate(by_role["host"].names)}
     run: Any = simulate(plan, data, record=("guest", *hosts), progress=False).raise_if_failed()
-    rows = run.results[next(iter(hosts))].alignment.common
-    guest = run.results["guest"]
-    aligned = (guest.own if isinstance(protocol, SecureBoost) else guest).alignment.rows.array
-    y = by_role["guest"].shard(0).train.y[aligned]
-    n_train = count_train_rows(rows, protocol.test)
-    attacks = list[VerticalAttack]()
 
-    refuted = list[str]()
+    # The guest's rows in the aligned order: the training rows first, and then the test rows.
+    guest_part = run.results["guest"].own if isinstance(protocol, SecureBoost) else run.results["guest"]
+    aligned = guest_part.alignment.rows.array
+    n_rows = len(aligned)
+    n_train = count_train_rows(n_rows, protocol.test)
+    y_train = guest.y[aligned[:n_train]]
+
+    attacks: list[VerticalAttack] = []
+    refuted = []
     unseen = ["parties that deviate from the protocol"]
-    binary = set(y[:n_train].tolist()) == {0, 1}
     if isinstance(protocol, SecureBoost):
         defence = f"bin_noise = {protocol.bin_noise:g}"
         attacks += _reconstruct_bins(run, hosts, n_train)
@@ -150,40 +155,49 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
     elif isinstance(protocol, SplitLearning):
         defence = f"label_defense = {protocol.label_defense}"
         unseen.append("model completion, and the guest's inversion of the embeddings")
-
-        if binary and len(set(y[: _count_known(n_train)].tolist())) == 2 == len(
-            set(y[_count_known(n_train) : n_train].tolist())
-        ):
+        if _allows_gradient_attacks(y_train):
             for host in hosts:
-                attacks += attack_gradients(run.view(host), run.results[host], y[:n_train])
+                attacks += attack_gradients(run.view(host), run.results[host], y_train)
         else:
             unseen.append("gradient attacks, which need binary labels, with both classes among the known rows")
     else:
         defence = "target noise"
-        batch = n_train if protocol.batch_size is None else n_train // max(1, n_train // protocol.batch_size)
-        reason = _explain_no_lattice(protocol, y[:batch])
+        n_batches = 1 if protocol.batch_size is None else max(1, n_train // protocol.batch_size)
+        batch = n_train // n_batches
+        reason = _explain_no_lattice(protocol, y_train[:batch])
         if reason:
             unseen.append(f"the lattice attack: {reason}")
         else:
             assert isinstance(protocol, VerticalRegression)
-            attacks.append(
-                _attack_first_gradient(plan, protocol, data, hosts, by_role["guest"].shard(0).train, batch, rows)
-            )
-            if attacks[-1].score == 1:
+            attack = _attack_first_gradient(plan, protocol, data, hosts, guest, batch=batch, rows=n_rows)
+            attacks.append(attack)
+            if attack.score == 1:
                 refuted.append("hosts cannot solve their gradients for all labels")
 
-    weights = by_role["guest"].shard(0).train.weights
-    test_weights = None if weights is None else weights[aligned[n_train:]]
-    exact = _has_exact_metrics(run, data, aligned[n_train:], y[n_train:], test_weights) if n_train < rows else None
-    if exact and _must_flip(protocol.label_epsilon, rows - n_train):
+    test_rows = aligned[n_train:]
+    exact_metrics = None
+    if len(test_rows):
+        test_weights = None if guest.weights is None else guest.weights[test_rows]
+        exact_metrics = _has_exact_metrics(run, data, test_rows, guest.y[test_rows], test_weights)
+    if exact_metrics and _must_flip(protocol.label_epsilon, len(test_rows)):
         refuted.append("label_epsilon covers the metrics")
+
     if protocol.label_epsilon is not None:
         defence += f", label_epsilon = {protocol.label_epsilon:g}"
-
     ranked = sorted(attacks, key=lambda attack: attack.baseline - attack.score)
     return VerticalLeak(
-        defence=defence, attacks=tuple(ranked), exact_metrics=exact, refuted=tuple(refuted), unseen=tuple(unseen)
+        defence=defence,
+        attacks=tuple(ranked),
+        exact_metrics=exact_metrics,
+        refuted=tuple(refuted),
+        unseen=tuple(unseen),
     )
+
+
+def _allows_gradient_attacks(y: Array) -> bool:
+    """Return whether the labels are binary, with both classes among the rows that a host knows and among the others."""
+    n_known = _count_known(len(y))
+    return set(y[:n_known].tolist()) == {0, 1} and set(y[n_known:].tolist()) == {0, 1}
 
 
 def attack_gradients(view: View, part: NetworkPart, y: Array) -> list[VerticalAttack]:
@@ -197,29 +211,24 @@ def attack_gradients(view: View, part: NetworkPart, y: Array) -> list[VerticalAt
         y: the true binary labels of the training rows, in the aligned order.
     """
     names = ("norm", "direction", "unsigned direction", "spectral")
-    count = _count_known(len(y))
-    known = np.arange(count)
+    n_known = _count_known(len(y))
+    known_labels = y[:n_known]
+
+    def measure_aucs(rankings: Array) -> Array:
+        # An attacker can reverse its ranking, so an AUC below 1/2 counts as its complement.
+        aucs = np.array([roc_auc(y[n_known:], ranking[n_known:]) for ranking in rankings])
+        return np.maximum(aucs, 1 - aucs)
 
     totals = np.zeros((len(names), 1))
-    aucs = []
-    contrast = np.where(y[known] == 1, 1 / y[known].sum(), -1 / (1 - y[known]).sum())
+    aucs_by_epoch = []
     for epoch in range(1, part.epoch + 1):
-        rows, gradients = map(np.concatenate, zip(*observed_gradients(view, part, epoch=epoch), strict=True))
-        gradients = gradients[np.argsort(rows)].astype(np.float64)
-        spectral = label_inference.spectral_attack(gradients)
-        scores = np.stack(
-            [
-                label_inference.norm_attack(gradients),
-                contrast @ np.stack([label_inference.direction_attack(gradients, row) for row in range(count)]),
-                label_inference.unsigned_direction_attack(gradients, known, y[known]),
-                spectral * np.copysign(1, contrast @ spectral[known]),
-            ]
-        )
+        batch_rows, batch_gradients = zip(*observed_gradients(view, part, epoch=epoch), strict=True)
+        row_order = np.argsort(np.concatenate(batch_rows))
+        gradients = np.concatenate(batch_gradients)[row_order].astype(np.float64)
+
+        scores = _score_gradients(gradients, known_labels)
         totals = totals + scores
-        both = np.array(
-            [[roc_auc(y[count:], ranking[count:]) for ranking in rankings] for rankings in (scores, totals)]
-        )
-        aucs.append(np.maximum(both, 1 - both).max(axis=0))
+        aucs_by_epoch.append(np.maximum(measure_aucs(scores), measure_aucs(totals)))
 
     return [
         VerticalAttack(
@@ -231,8 +240,27 @@ def attack_gradients(view: View, part: NetworkPart, y: Array) -> list[VerticalAt
             baseline=0.5,
             epoch=int(auc.argmax()) + 1,
         )
-        for name, auc in zip(names, np.array(aucs).T, strict=True)
+        for name, auc in zip(names, np.array(aucs_by_epoch).T, strict=True)
     ]
+
+
+def _score_gradients(gradients: Array, known_labels: Array) -> Array:
+    """Return the four attacks' scores of each row, shape (4, rows). The first rows have the ``known_labels``."""
+    known = np.arange(len(known_labels))
+
+    # A product with the contrast is the mean over the known positives minus the mean over the known negatives.
+    contrast = np.where(known_labels == 1, 1 / known_labels.sum(), -1 / (1 - known_labels).sum())
+    directions = np.stack([label_inference.direction_attack(gradients, row) for row in range(len(known))])
+    spectral = label_inference.spectral_attack(gradients)
+
+    return np.stack(
+        [
+            label_inference.norm_attack(gradients),
+            contrast @ directions,
+            label_inference.unsigned_direction_attack(gradients, known, known_labels),
+            spectral * np.copysign(1, contrast @ spectral[known]),  # the sign of a singular vector is arbitrary
+        ]
+    )
 
 
 def _count_known(rows: int) -> int:
@@ -312,16 +340,24 @@ def _has_exact_metrics(
     scoring = Plan(JointPrediction(), inputs={"model": "run:training"})
     predictions: Any = simulate(scoring, data, inputs={"model": run}, progress=False).raise_if_failed().results["guest"]
     order = np.argsort(predictions.rows.array)
-    predicted = predictions.values.array[order[np.searchsorted(predictions.rows.array, test_rows, sorter=order)]]
+    positions = order[np.searchsorted(predictions.rows.array, test_rows, sorter=order)]
+    predicted = predictions.values.array[positions]
+
     part = run.results["guest"]
     is_network = isinstance(part, NetworkPart)
-    exact = compute_metrics(
-        ("numbers" if y.dtype.kind == "f" else "classes") if is_network else part.predicts, y, predicted, weights
-    )
+    kind: Targets
+    if not is_network:
+        kind = part.predicts
+    elif y.dtype.kind == "f":
+        kind = "numbers"
+    else:
+        kind = "classes"
+
+    exact = compute_metrics(kind, y, predicted, weights)
     if is_network and "test_log_loss" in exact and getattr(part.network.top, "loss", None) == "cross_entropy":
         exact["test_loss"] = exact["test_log_loss"]
 
     shared = exact.keys() & run.metrics.keys()
     if shared <= {"test_accuracy"}:  # equal accuracies may be a coincidence
         return None
-    return all(np.isclose(run.metrics[name], exact[name], 1e-4, equal_nan=True) for name in shared)
+    return all(np.isclose(run.metrics[name], exact[name], rtol=1e-4, equal_nan=True) for name in shared)
