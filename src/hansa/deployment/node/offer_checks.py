@@ -7,6 +7,7 @@ after the owner's approval, or start with so few that the aggregate is one party
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from itertools import chain
 from typing import Final
 
 from hansa.deployment.bundles.admission import require_acceptable
@@ -40,18 +41,21 @@ def require_new(offer: Offer, previous: Offer | None, state: str, waiting: int) 
     if state in ("approved", "accepted", "started"):
         raise MessageRefused(f"run {offer.run} is in progress on this node; it must end before it is offered again")
 
+    if previous is None:
+        if waiting >= MAX_WAITING_RUNS:
+            raise MessageRefused(f"offer queue full: {waiting} runs are already waiting on this node")
+        return
+
     # Otherwise the owner could review the first offer and approve the second under the same run ID.
-    if previous is not None and _approved_terms(offer) != _approved_terms(previous):
+    if _approved_terms(offer) != _approved_terms(previous):
         raise MessageRefused(
             f"run {offer.run} was previously offered with a different plan, submitter or dataset; submit a new run"
         )
-    if previous is not None and (offer.inputs != previous.inputs or _moves_party(offer, previous)):
+    if offer.inputs != previous.inputs or _moves_party(offer, previous):
         raise MessageRefused(
             f"run {offer.run} was previously offered with other input runs, or with a party on another machine; "
             "submit a new run"
         )
-    if previous is None and waiting >= MAX_WAITING_RUNS:
-        raise MessageRefused(f"offer queue full: {waiting} runs are already waiting on this node")
 
 
 def _approved_terms(offer: Offer) -> tuple[str, ...]:
@@ -80,16 +84,27 @@ def require_consistent(offer: Offer, plan: Described, me: str) -> None:
     if set(offer.inputs) != set(plan.earlier):
         raise MessageRefused("invalid offer: its input runs differ from the plan's inputs")
 
-    parties = [party for names in offer.roles.values() for party in names]
+    _require_valid_roles(offer, plan)
+    _require_valid_machines(offer, plan, me)
+    _require_known_contacts(offer, plan, me)
+
+
+def _require_valid_roles(offer: Offer, plan: Described) -> None:
+    """Check that each party has one role and one machine, and the name that its role requires."""
+    parties = list(chain.from_iterable(offer.roles.values()))
     if len(set(parties)) != len(parties) or set(parties) != set(offer.hosts):
         raise MessageRefused("invalid offer: each party must have exactly one role and one machine")
 
     for role, names in offer.roles.items():
-        if not plan.roles[role].many and names != (role,):
+        if plan.roles[role].many:
+            if any(party in plan.roles or offer.hosts[party] != party for party in names):
+                raise MessageRefused("invalid offer: a data-owning party must run on its own machine")
+        elif names != (role,):
             raise MessageRefused(f"invalid offer: role {role} must be held by a single party of the same name")
-        if plan.roles[role].many and any(party in plan.roles or offer.hosts[party] != party for party in names):
-            raise MessageRefused("invalid offer: a data-owning party must run on its own machine")
 
+
+def _require_valid_machines(offer: Offer, plan: Described, me: str) -> None:
+    """Check that the machines have valid names, keep apart the parties that must be apart, and include this node."""
     try:
         for host in set(offer.hosts.values()) - {HUB}:
             party_name(host)
@@ -98,20 +113,26 @@ def require_consistent(offer: Offer, plan: Described, me: str) -> None:
 
     colocated = plan.together(offer.hosts)
     if colocated is not None:
-        raise MessageRefused(f"invalid offer: {colocated[0]} and {colocated[1]} must run on separate machines")
+        first, second = colocated
+        raise MessageRefused(f"invalid offer: {first} and {second} must run on separate machines")
     if me not in offer.hosts.values():
         raise MessageRefused("invalid offer: no party runs on this node")
 
-    partners = plan.partners(plan.roles_at(me, offer.hosts), offer.hosts)
+
+def _require_known_contacts(offer: Offer, plan: Described, me: str) -> None:
+    """Check that the offer identifies every machine and party that this node exchanges messages with."""
+    local_roles = plan.roles_at(me, offer.hosts)
+    partners = plan.partners(local_roles, offer.hosts)
     if set(offer.certificates) != (partners | {HUB}) - {me}:
         raise MessageRefused(
             "invalid offer: it must include the certificates of exactly the machines that this node communicates with"
         )
 
-    # The node must know all parties of the roles with which it exchanges messages.
-    contact_roles = plan.contacts(plan.roles_at(me, offer.hosts))
-    if any(role in contact_roles or role not in plan.roles or not plan.roles[role].many for role in offer.others):
-        raise MessageRefused("invalid offer: it must name all parties that this node communicates with")
+    contact_roles = plan.contacts(local_roles)
+    for role in offer.others:  # the roles whose parties are only counted
+        may_stay_unnamed = role in plan.roles and plan.roles[role].many and role not in contact_roles
+        if not may_stay_unnamed:
+            raise MessageRefused("invalid offer: it must name all parties that this node communicates with")
 
 
 def require_as_offered(start: Start, offer: Offer, me: str) -> None:
@@ -130,16 +151,20 @@ def require_as_offered(start: Start, offer: Offer, me: str) -> None:
     if any(count > offer.others.get(role, 0) for role, count in start.others.items()):
         raise MessageRefused("invalid start: more parties than were offered")
 
-    starting_parties = {party for names in start.roles.values() for party in names}
-    if not {party for party, host in offer.hosts.items() if host == me} <= starting_parties:
+    starting_parties = set(chain.from_iterable(start.roles.values()))
+    local_parties = {party for party, host in offer.hosts.items() if host == me}
+    if not local_parties <= starting_parties:
         raise MessageRefused("invalid start: it omits a party of this node")
-    if not set(start.addresses) | set(start.epochs) <= set(offer.hosts.values()):
+
+    named_machines = set(start.addresses) | set(start.epochs)
+    if not named_machines <= set(offer.hosts.values()):
         raise MessageRefused("invalid start: it has addresses or epochs of unknown machines")
 
 
 def select_policy(settings: NodeSettings, offer: Offer, plan: Described | None) -> Policy:
     """Return the policy that applies to an offer; ``plan`` is None if it could not be parsed, and so will be refused."""
-    return settings.policy.select(offer.data, offer.submitter, "" if plan is None else plan.summary.protocol)
+    protocol = "" if plan is None else plan.summary.protocol
+    return settings.policy.select(offer.data, offer.submitter, protocol)
 
 
 def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer | Start) -> None:
@@ -148,14 +173,23 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
     Raises:
         PolicyRefused: the policy forbids the run.
     """
-    servers = {offer.hosts[role] for role, kind in plan.roles.items() if not kind.owns and not kind.many}
-    named = tuple(party for role, names in roster.roles.items() if plan.roles[role].owns for party in names)
-
     # Placeholders let the policy count the unnamed data owners; they are not valid party names.
-    others = tuple(f"({number})" for number in range(sum(roster.others.values())))
+    placeholders = [f"({number})" for number in range(sum(roster.others.values()))]
+    data_owners = (*_list_data_owners(plan, roster), *placeholders)
+
+    servers = {offer.hosts[role] for role, kind in plan.roles.items() if not kind.owns and not kind.many}
     for server in servers or {""}:
-        request = RunRequest(offer.run, offer.digest, offer.submitter, offer.data, named + others, server)
+        request = RunRequest(offer.run, offer.digest, offer.submitter, offer.data, data_owners, server)
         check(policy, plan.summary, request)
+
+
+def _list_data_owners(plan: Described, roster: Offer | Start) -> list[str]:
+    """Return the named parties whose role owns data."""
+    owners: list[str] = []
+    for role, parties in roster.roles.items():
+        if plan.roles[role].owns:
+            owners += parties
+    return owners
 
 
 def require_bundle_allowed(settings: NodeSettings, offer: Offer, plan: Described) -> None:
@@ -187,8 +221,7 @@ def require_listed_peers(
     if not policy.peers:
         return
 
-    owner_hosts = {
-        offer.hosts[party] for role, names in offer.roles.items() if plan.roles[role].owns for party in names
-    }
-    exempt = {me} | ({HUB} - owner_hosts)
-    check_peers(policy, fingerprint({name: pem for name, pem in offer.certificates.items() if name not in exempt}))
+    hub_owns_data = any(offer.hosts[party] == HUB for party in _list_data_owners(plan, offer))
+    exempt = {me} if hub_owns_data else {me, HUB}
+    certificates = {name: pem for name, pem in offer.certificates.items() if name not in exempt}
+    check_peers(policy, fingerprint(certificates))

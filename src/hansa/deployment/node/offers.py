@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 from msgspec.structs import replace
 
@@ -40,6 +40,7 @@ from hansa.deployment.node.sealed_channel import SealedChannel
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
+from hansa.deployment.store.tables.node_runs import NodeRun
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.packets import Answer, Offer, OfferWithLineage, Standby
 from hansa.deployment.wire.reasons import AwaitingApproval, Busy, DatasetNotBound, LoadingData, OnStandby
@@ -51,6 +52,8 @@ from hansa.privacy.statement import Statement
 
 READING_NOTICE: Final = 20.0
 """Seconds after which a node tells the hub that it is still loading its data; below the hub's default join window."""
+_MAX_AUDITED_HOSTS: Final = 16
+"""Maximum number of parties whose machine the audit record of an offer names."""
 
 
 @final
@@ -83,6 +86,15 @@ class PendingOffer:
     before: str = ""
     statement: Statement | None = None
     facts: RunFacts | None = None
+
+
+class DatasetSpend(NamedTuple):
+    """A dataset's composed epsilon, the policy's limit on it, and a description of what the epsilon covers."""
+
+    data: str
+    epsilon: float
+    limit: float
+    scope: str
 
 
 @final
@@ -160,9 +172,12 @@ class Offers:
             return
 
         state = self._runs.state(offer.run)
+        previous = self._runs.offer(offer.run) if state else None
         waiting = len(self._runs.all(("offered", "examined", "pending")))
-        require_new(offer, self._runs.offer(offer.run) if state else None, state, waiting)
+        require_new(offer, previous, state, waiting)
+
         self._runs.add(offer, self._clock())
+        hosted_parties = ((party, host) for party, host in offer.hosts.items() if party != host)
         self._audit.append(
             "asked",
             run=offer.run,
@@ -171,53 +186,55 @@ class Offers:
             data=offer.data,
             attempt=offer.attempt,
             name=offer.name,
-            hosts=dict(islice(((p, host) for p, host in offer.hosts.items() if p != host), 16)),
+            hosts=dict(islice(hosted_parties, _MAX_AUDITED_HOSTS)),
         )
         self.consider_next()
 
     def pending(self) -> list[PendingOffer]:
         """Return the runs awaiting the owner's decision."""
-        pending_offers = []
-        for run in self._runs.all(("pending",)):
-            offer = self._runs.offer(run.run)
-            described = self._runs.described(run.run)
-            cost = "" if described is None else self._budgets.cost(offer, described.summary, described.statement)
-            facts = collect_facts(self._name, run, self._runs, self._settings(), self._budgets) if described else None
+        return [self._describe_pending(run) for run in self._runs.all(("pending",))]
 
-            pending_offer = PendingOffer(
-                run.run,
-                offer.name,
-                offer.submitter,
-                offer.data,
-                run.state,
-                run.reason,
-                offer.plan,
-                privacy=cost,
-                before=self._runs.offer(facts.related.run).plan if facts and facts.related else "",
-                statement=None if described is None else described.statement,
-                facts=facts,
+    def _describe_pending(self, run: NodeRun) -> PendingOffer:
+        offer = self._runs.offer(run.run)
+        pending = PendingOffer(
+            run=run.run,
+            name=offer.name,
+            submitter=offer.submitter,
+            data=offer.data,
+            state=run.state,
+            reason=run.reason,
+            plan=offer.plan,
+        )
+
+        described = self._runs.described(run.run)
+        if described is not None:
+            cost = self._budgets.cost(offer, described.summary, described.statement)
+            facts = collect_facts(self._name, run, self._runs, self._settings(), self._budgets)
+            related_plan = self._runs.offer(facts.related.run).plan if facts.related else ""
+            pending = dataclasses.replace(
+                pending, privacy=cost, before=related_plan, statement=described.statement, facts=facts
             )
-            if self._policy_for(offer).approvers:
-                approvals = self._approvals.valid(offer)
-                missing = self._approvals.missing(offer)
-                pending_offer = dataclasses.replace(
-                    pending_offer, text=self._approvals.text(offer), approvals=tuple(approvals), missing=tuple(missing)
-                )
 
-            pending_offers.append(pending_offer)
+        if self._policy_for(offer).approvers:
+            approvals = tuple(self._approvals.valid(offer))
+            missing = tuple(self._approvals.missing(offer))
+            pending = dataclasses.replace(
+                pending, text=self._approvals.text(offer), approvals=approvals, missing=missing
+            )
 
-        return pending_offers
+        return pending
 
-    def spent(self) -> list[tuple[str, float, float, str]]:
-        """Return ``(dataset, composed epsilon, limit, what that epsilon covers)`` for each dataset with a privacy limit."""
+    def spent(self) -> list[DatasetSpend]:
+        """Return the privacy loss of each dataset that has a privacy limit."""
         settings = self._settings()
-        limits = {data: settings.policy.limit_of(data) for data in sorted(settings.data)}
-
-        return [
-            (data, self._budgets.spent(data), limit, self._budgets.balance(data).qualify())
-            for data, limit in limits.items()
-            if limit is not None
-        ]
+        spends = []
+        for data in sorted(settings.data):
+            limit = settings.policy.limit_of(data)
+            if limit is not None:
+                spends.append(
+                    DatasetSpend(data, self._budgets.spent(data), limit, self._budgets.balance(data).qualify())
+                )
+        return spends
 
     def approve(self, run: str, signature: str = "", *, by: str = "owner") -> tuple[str, ...]:
         """Record an approval, and return the approvers still missing. The run is accepted once there are none.
@@ -259,9 +276,12 @@ class Offers:
         self._answer(self._runs.offer(run), "refused", reason)
 
     def _require_pending(self, run: str) -> None:
-        if self._runs.state(run) != "pending":
-            reason = next((ended.reason for ended in self._runs.all(("ended",)) if ended.run == run), "")
-            raise ConfigError(f"no run {run!r} is awaiting approval; {reason or 'see: hansa pending'}")
+        if self._runs.state(run) == "pending":
+            return
+
+        end_reasons = {ended.run: ended.reason for ended in self._runs.all(("ended",))}
+        hint = end_reasons.get(run) or "see: hansa pending"
+        raise ConfigError(f"no run {run!r} is awaiting approval; {hint}")
 
     def _accept(self, run: str) -> None:
         admission.record_approval(self._runs.bundles, self._runs.offer(run), self._runs.described(run))
@@ -282,8 +302,8 @@ class Offers:
     def stand_by(self, message: Standby) -> None:
         """Release an accepted run's slot and privacy budget reservation while it waits for others, or renew them."""
         run = message.run
-        state = self._runs.state(message.run)
-        if self._runs.attempt(run) != message.attempt or state != ("accepted" if message.waiting else "approved"):
+        expected_state = "accepted" if message.waiting else "approved"
+        if self._runs.attempt(run) != message.attempt or self._runs.state(run) != expected_state:
             return
 
         if message.waiting:
@@ -294,72 +314,96 @@ class Offers:
 
     def consider_next(self) -> None:
         """Evaluate queued offers while the node has free run slots."""
-        free_slots = self._settings().limits.max_concurrent_runs - len(
-            self._runs.all(("examined", "accepted", "started"))
-        )
+        used_slots = len(self._runs.all(("examined", "accepted", "started")))
+        free_slots = self._settings().limits.max_concurrent_runs - used_slots
+
         for run in self._runs.all(("approved", "offered")):
             if isinstance(run.code, OnStandby):
                 continue
-            if free_slots > 0 and run.state == "approved":
+
+            if free_slots <= 0:
+                self._report_busy(run)
+            elif run.state == "approved":
                 self._answer(self._runs.offer(run.run), "accepted", "")
-                free_slots -= self._runs.state(run.run) == "accepted"  # the budget may be spent by now
-            elif free_slots > 0:
+                if self._runs.state(run.run) == "accepted":  # it is refused if the budget is spent by now
+                    free_slots -= 1
+            else:
                 free_slots -= 1
                 self._runs.set_state(run.run, "examined")
                 self._spawn(self._consider(run.run))
-            elif not isinstance(run.code, Busy):
-                # Without an answer the hub would count this node as absent, or its owner as undecided.
-                self._set_state(run.run, run.state, Busy())
-                self._egress.send_to_hub(_make_pending_answer(self._runs.offer(run.run), Busy()))
+
+    def _report_busy(self, run: NodeRun) -> None:
+        """Tell the hub once that a run waits for a slot, or it would count this node as absent or its owner as undecided."""
+        if not isinstance(run.code, Busy):
+            self._set_state(run.run, run.state, Busy())
+            self._egress.send_to_hub(_make_pending_answer(self._runs.offer(run.run), Busy()))
 
     def _set_state(self, run: str, state: str, reason: Code | str) -> None:
-        self._runs.set_state(run, state, str(reason), code=reason if isinstance(reason, Code) else None)
+        code = reason if isinstance(reason, Code) else None
+        self._runs.set_state(run, state, str(reason), code=code)
 
     async def _consider(self, run: str) -> None:
+        """Examine an offer that has a slot, and answer it unless it was withdrawn or its terms changed meanwhile."""
         offer = self._runs.offer(run)
-        reason: Code | str = ""
         if self.settle_settings is not None:
             await self.settle_settings()
 
         settings = self._settings()
+        refusal = await self._find_refusal(offer)
+
+        if self._is_current(offer) and _select_terms(settings, offer) != _select_terms(self._settings(), offer):
+            self._runs.set_state(run, "offered")  # the settings were reloaded, so the offer is examined again
+
+        if self._is_current(offer):
+            self._decide(offer, refusal, settings)
+        self.consider_next()
+
+    async def _find_refusal(self, offer: Offer) -> Code | str:
+        """Examine an offer, and return the reason to refuse it; empty if there is none."""
         try:
             await self._examine(offer)
         except DataError as error:
             # The error message may contain file paths, which only the owner may see.
-            self._log.warning("data cannot be used", run=run, data=offer.data, reason=str(error))
-            reason = f"its dataset {offer.data!r} cannot be used; see the node's log"
+            self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=str(error))
+            return f"its dataset {offer.data!r} cannot be used; see the node's log"
         except HansaError as error:
-            reason = _to_reason(error)
+            return _to_reason(error)
+        return ""
 
-        if self._is_current(offer) and _select_terms(settings, offer) != _select_terms(self._settings(), offer):
-            self._runs.set_state(run, "offered")  # reloaded meanwhile
-
-        if not self._is_current(offer):
-            self.consider_next()
+    def _decide(self, offer: Offer, refusal: Code | str, settings: NodeSettings) -> None:
+        """Audit the outcome of an examination, and refuse the offer, accept it or leave it to the owner."""
+        run = offer.run
+        if refusal:
+            self._audit.append("judged", run=run, plan=offer.digest, refused=True, reason=str(refusal), shape=None)
+            self._answer(offer, "refused", refusal)
             return
 
-        policy = self._policy_for(offer)
-        manual = policy.approval == "manual" and bool(policy.approvers or not self._runs.is_preapproved(offer))
-        if not reason and (described := self._runs.described(run)) is not None and described.bundle:
-            why = admission.explain_review(
-                settings.bundles, self._runs.bundles, offer, described, code=policy.allowlist
-            )
-            self._audit.append("code-judged", run=run, plan=offer.digest, code=described.bundle, needs_approval=why)
-            manual = manual or bool(why)
+        needs_approval = self._needs_approval(offer, settings)
+        shape = self._runs.shape(run)  # an acceptance sends it to the hub
+        shape_text = None if shape is None else str(shape)
+        self._audit.append("judged", run=run, plan=offer.digest, refused=False, reason="", shape=shape_text)
 
-        shape = None if reason else self._runs.shape(run)  # an acceptance sends it to the hub
-        self._audit.append(
-            "judged", run=run, plan=offer.digest, refused=bool(reason), reason=str(reason), shape=shape and str(shape)
-        )
-
-        if reason:
-            self._answer(offer, "refused", reason)
-        elif manual:
+        if needs_approval:
             self._answer(offer, "pending", AwaitingApproval(run))
         else:
             self._answer(offer, "accepted", "")
 
-        self.consider_next()
+    def _needs_approval(self, offer: Offer, settings: NodeSettings) -> bool:
+        """Return whether the policy or the offer's code bundle requires the owner's approval; audit the latter."""
+        policy = self._policy_for(offer)
+        is_manual = policy.approval == "manual" and (bool(policy.approvers) or not self._runs.is_preapproved(offer))
+
+        described = self._runs.described(offer.run)
+        if described is None or not described.bundle:
+            return is_manual
+
+        review_reason = admission.explain_review(
+            settings.bundles, self._runs.bundles, offer, described, code=policy.allowlist
+        )
+        self._audit.append(
+            "code-judged", run=offer.run, plan=offer.digest, code=described.bundle, needs_approval=review_reason
+        )
+        return is_manual or bool(review_reason)
 
     async def _examine(self, offer: Offer) -> None:
         """Check an offer against its plan, the policy and the local data. Discard the results if it is withdrawn meanwhile.
@@ -367,16 +411,11 @@ class Offers:
         Raises:
             HansaError: the reason for refusing the run.
         """
-        # The protocol, which selects among the grants, is known only after parsing.
-        grants = self._settings().policy.list_grants(offer.data, offer.submitter)
-        described = await self._workers.describe(
-            offer.plan, tuple({name for grant in grants for name in importable(grant)})
-        )
+        described = await self._parse_plan(offer)
         if not self._is_current(offer):
             return
 
-        described = replace(described, cast={party: role for role, names in offer.roles.items() for party in names})
-        self._runs.keep_described(offer.run, self._trace(offer, described))
+        self._runs.keep_described(offer.run, self._add_lineage(offer, described))
         require_consistent(offer, described, self._name)
 
         if versions.required_protocol(described) > packets.OLDEST:
@@ -390,51 +429,52 @@ class Offers:
         require_bundle_allowed(settings, offer, described)
         require_allowed(settings.policy, offer, described, offer)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
-        owns = any(described.roles[role].owns for role in described.roles_at(self._name, offer.hosts))
-        if owns and offer.data not in settings.data:
-            raise ConfigError.from_code(DatasetNotBound(offer.data))
 
-        safeguards = described.summary.safeguards
-        if owns and safeguards:
-            for program in safeguards.programs:
-                if program not in settings.programs:
-                    raise ConfigError(
-                        f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
-                        " with a command"
-                    )
+        owns_data = any(described.roles[role].owns for role in described.roles_at(self._name, offer.hosts))
+        if owns_data:
+            _require_bindings(settings, offer, described)
 
         self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
         await self._attested_hub.verify_plan(offer.run, offer.digest)
 
-        if owns:
+        if owns_data:
             self._budgets.require_budget(offer, described.summary)
-            table = settings.data[offer.data].plain(described.codebook)
-            if described.dp_unit:
-                table |= {SCREEN: described.dp_unit, DECLARED_ONLY: settings.policy.limit_of(offer.data) is not None}
+            await self._examine_data(offer, described, settings, policy)
 
-            table |= signatures.make_entries(self._home, offer.run, offer.inputs)
-            table[PLAN] = [offer.plan, list(importable(policy))]
-            data = await self._measure(offer, table)
-            if isinstance(data.refusal, tuple):
-                self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=data.refusal[1])
-                raise ConfigError(data.refusal[0])
+    async def _parse_plan(self, offer: Offer) -> Described:
+        """Have a worker describe the offered plan, and add each party's role from the offer."""
+        # The protocol, which selects among the grants, is known only after parsing.
+        allowed_code: set[str] = set()
+        for grant in self._settings().policy.list_grants(offer.data, offer.submitter):
+            allowed_code.update(importable(grant))
+        described = await self._workers.describe(offer.plan, tuple(allowed_code))
 
-            smallest_batch = data.smallest_batch if isinstance(data.smallest_batch, int) else None
-            if data.lazy is True:
-                check_lazy_batches(policy, described.summary, smallest_batch)
+        role_by_party = {party: role for role, names in offer.roles.items() for party in names}
+        return replace(described, cast=role_by_party)
 
-            rows = None if smallest_batch else data.train_rows  # the party's own loader ignores the plan's batch_size
-            check_local_data(policy, described.summary, offer.data, rows, data.labelled)
-            if described.summary.hides_rows:
-                require_independent_rows(data.mixed_by or (data.unstable_split if described.summary.learner else ""))
+    async def _examine_data(self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy) -> None:
+        """Load the run's dataset, check it against the policy, and store its shape and what the run reads of it."""
+        table = settings.data[offer.data].plain(described.codebook)
+        if described.dp_unit:
+            table |= {SCREEN: described.dp_unit, DECLARED_ONLY: settings.policy.limit_of(offer.data) is not None}
+        table |= signatures.make_entries(self._home, offer.run, offer.inputs)
+        table[PLAN] = [offer.plan, list(importable(policy))]
 
-            shape = data.shape.without_spelling()
-            if shape != data.shape and (await self._hub_version()).protocol > 1:
-                shape = data.shape
+        measured = await self._measure(offer, table)
+        if isinstance(measured.refusal, tuple):
+            public_reason, private_reason = measured.refusal
+            self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=private_reason)
+            raise ConfigError(public_reason)
+        _require_data_allowed(policy, offer, described, measured)
 
-            if self._is_current(offer):
-                self._runs.keep_shape(offer.run, shape)
-                self._runs.keep_described(offer.run, replace(self._trace(offer, described), data_use=data.use))
+        # A hub of protocol 1 cannot decode the spelling.
+        shape = measured.shape.without_spelling()
+        if shape != measured.shape and (await self._hub_version()).protocol > 1:
+            shape = measured.shape
+
+        if self._is_current(offer):
+            self._runs.keep_shape(offer.run, shape)
+            self._runs.keep_described(offer.run, replace(self._add_lineage(offer, described), data_use=measured.use))
 
     async def _measure(self, offer: Offer, table: Mapping[str, Any]) -> Measured:
         """Load a dataset in a worker, for as long as the offer stands and ``[limits] data_load_timeout`` allows.
@@ -444,15 +484,18 @@ class Offers:
         """
         limit = self._settings().limits.data_load_timeout
         task = asyncio.ensure_future(self._workers.measure(table))
-        notice: Answer | None = _make_pending_answer(offer, LoadingData())
+        has_notified = False
         try:
             async with asyncio.timeout(limit):
-                while not (await asyncio.wait([task], timeout=READING_NOTICE))[0]:
+                while True:
+                    done, _ = await asyncio.wait([task], timeout=READING_NOTICE)
+                    if done:
+                        break
                     if not self._is_current(offer):
                         raise DataError("the offer was withdrawn while the data was loading")
-                    if notice is not None:  # without an answer the hub would count this node as absent
-                        self._egress.send_to_hub(notice)
-                        notice = None
+                    if not has_notified:  # without an answer the hub would count this node as absent
+                        self._egress.send_to_hub(_make_pending_answer(offer, LoadingData()))
+                        has_notified = True
         except TimeoutError:
             raise DataError(f"loading timed out after {limit:g} s; raise [limits] data_load_timeout") from None
         finally:
@@ -460,13 +503,16 @@ class Offers:
 
         return task.result()
 
-    def _trace(self, offer: Offer, described: Described) -> Described:
+    def _add_lineage(self, offer: Offer, described: Described) -> Described:
         """Add the run's ancestors to its statement, from this node's own records; only a model file's come from the hub."""
-        earlier = {
-            run: (parent, self._runs.offer(run).data)
-            for run in offer.inputs.values()
-            if self._runs.start(run) is not None and (parent := self._runs.described(run)) is not None
-        }
+        earlier = {}
+        for run in offer.inputs.values():
+            if self._runs.start(run) is None:
+                continue
+            parent = self._runs.described(run)
+            if parent is not None:
+                earlier[run] = (parent, self._runs.offer(run).data)
+
         recorded = offer.lineage if isinstance(offer, OfferWithLineage) else {}
         resolved = replace(described, inputs={**offer.inputs, **described.files})
         return replace(described, statement=resolved.with_lineage(offer.data, earlier, recorded).statement)
@@ -475,22 +521,30 @@ class Offers:
         """Return whether the offer is still current; the hub may have ended the attempt and offered a new one."""
         return self._runs.attempt(offer.run) == offer.attempt and self._runs.state(offer.run) == "examined"
 
-    def _answer(self, offer: Offer, verdict: str, reason: Code | str) -> None:
+    def _reserve(self, offer: Offer) -> Code | str:
+        """Reserve the privacy budget of a run that is about to be accepted; return why it must be refused instead."""
         described = self._runs.described(offer.run)
-        if verdict == "accepted" and described is not None and versions.began_under_old_rules(described):
-            verdict = "refused"
-            reason = versions.explain_upgraded(described, self._name)
+        if described is None:
+            return ""
+        if versions.began_under_old_rules(described):
+            return versions.explain_upgraded(described, self._name)
 
-        if verdict == "accepted" and described is not None and offer.hosts.get(self._name) == self._name:
+        if offer.hosts.get(self._name) == self._name:
             try:
                 self._budgets.reserve(offer, described.summary)
             except PolicyRefused as error:  # another run was accepted meanwhile
-                verdict = "refused"
-                reason = _to_reason(error)
+                return _to_reason(error)
+        return ""
 
+    def _answer(self, offer: Offer, verdict: str, reason: Code | str) -> None:
+        """Store a verdict and send it to the hub. An acceptance becomes a refusal if :meth:`_reserve` fails."""
         if verdict == "accepted":
-            admission.record_baseline(self._runs.bundles, offer, self._clock())
-
+            refusal = self._reserve(offer)
+            if refusal:
+                verdict = "refused"
+                reason = refusal
+            else:
+                admission.record_baseline(self._runs.bundles, offer, self._clock())
         self._set_state(offer.run, verdict, reason)
         if verdict == "pending":
             self.on_pending(offer.run)
@@ -510,6 +564,36 @@ class Offers:
                 detail=packets.detail(reason) if isinstance(reason, Code) else b"",
             )
         )
+
+
+def _require_bindings(settings: NodeSettings, offer: Offer, described: Described) -> None:
+    """Raise ``ConfigError`` unless ``node.toml`` defines the run's dataset and the programs that its plan launches."""
+    if offer.data not in settings.data:
+        raise ConfigError.from_code(DatasetNotBound(offer.data))
+
+    safeguards = described.summary.safeguards
+    programs = safeguards.programs if safeguards else ()
+    for program in programs:
+        if program not in settings.programs:
+            raise ConfigError(
+                f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"
+                " with a command"
+            )
+
+
+def _require_data_allowed(policy: Policy, offer: Offer, described: Described, measured: Measured) -> None:
+    """Check the loaded data against the policy's floors, and against what the plan's DP guarantee assumes."""
+    summary = described.summary
+    smallest_batch = measured.smallest_batch if isinstance(measured.smallest_batch, int) else None
+    if measured.lazy is True:
+        check_lazy_batches(policy, summary, smallest_batch)
+
+    rows = None if smallest_batch else measured.train_rows  # the party's own loader ignores the plan's batch_size
+    check_local_data(policy, summary, offer.data, rows, measured.labelled)
+
+    if summary.hides_rows:
+        unstable_split = measured.unstable_split if summary.learner else ""
+        require_independent_rows(measured.mixed_by or unstable_split)
 
 
 def _to_reason(error: HansaError) -> Code | str:

@@ -57,12 +57,13 @@ class OwnerRequests:
         if type(number) is not int or len(frame) > INLINE or (run, number) in self._pending:
             raise MessageRefused(f"invalid request: it needs a unique request number and at most {INLINE:,} bytes")
 
-        future = self._pending[run, number] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._pending[run, number] = future
         try:
-            for party in [party for party, host in active_run.spec.hosts.items() if host == self._name]:
-                self._supervisor.deliver(run, OWNER, party, Body(tag, len(frame), frame))
-            answer: bytes = await future
-            return answer
+            for party, host in active_run.spec.hosts.items():
+                if host == self._name:
+                    self._supervisor.deliver(run, OWNER, party, Body(tag, len(frame), frame))
+            return await future
         finally:
             del self._pending[run, number]
 
@@ -76,6 +77,9 @@ class OwnerRequests:
         """Resolve a request with a program's reply. Drop the reply if the request is no longer pending."""
         frame = self._mailbox.frame(body)
         number = fields_of(frame).get("round")
-        future = self._pending.get((run, number)) if isinstance(number, int) else None
+        if not isinstance(number, int):
+            return
+
+        future = self._pending.get((run, number))
         if future is not None and not future.done():
             future.set_result(frame)

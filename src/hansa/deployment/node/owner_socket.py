@@ -16,6 +16,7 @@ import socket
 import struct
 import sys
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -238,25 +239,8 @@ async def listening(home: Path, node: Node, log: Log) -> AsyncIterator[None]:
     Raises:
         StoreError: the socket cannot be created.
     """
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            with contextlib.suppress(TimeoutError, ConnectionError, asyncio.IncompleteReadError):
-                async with asyncio.timeout(TIMEOUT):
-                    _require_owner(writer.get_extra_info("socket"))
-                    (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
-                    if length > MAX_FRAME_BYTES:
-                        return
-                    frame = _encode_with_length(await _answer(node, await reader.readexactly(length)))
-                    writer.write(frame)
-                    await writer.drain()
-        except NotAuthorized as error:
-            log.warning("owner's socket refused", reason=str(error))
-        finally:
-            writer.close()
-
     with local_socket(home / SOCKET) as listener:
-        server = await asyncio.start_unix_server(serve, sock=listener, limit=1 << 16)
+        server = await asyncio.start_unix_server(partial(_serve_connection, node, log), sock=listener, limit=1 << 16)
         try:
             yield
         finally:
@@ -266,49 +250,79 @@ async def listening(home: Path, node: Node, log: Log) -> AsyncIterator[None]:
                 (home / SOCKET).unlink()
 
 
+async def _serve_connection(node: Node, log: Log, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Read one request from the node's owner, and write the response."""
+    try:
+        with contextlib.suppress(TimeoutError, ConnectionError, asyncio.IncompleteReadError):
+            async with asyncio.timeout(TIMEOUT):
+                _require_owner(writer.get_extra_info("socket"))
+                (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
+                if length > MAX_FRAME_BYTES:
+                    return
+
+                response = await _answer(node, await reader.readexactly(length))
+                writer.write(_encode_with_length(response))
+                await writer.drain()
+    except NotAuthorized as error:
+        log.warning("owner's socket refused", reason=str(error))
+    finally:
+        writer.close()
+
+
 async def _answer(node: Node, frame: bytes) -> Message:
+    """Return the response to a request's frame; a :class:`Problem` if it is undecodable or fails."""
     try:
         request = decode(frame, _REQUESTS, MAX_FRAME_BYTES)
     except MessageError as error:  # presumably a command of another release sent it
         return Problem("VersionMismatch", str(error))
 
-    answer: Message = Done()
     try:
-        if isinstance(request, ListAsked):
-            return _list_offers(node, request.details)
-
-        if isinstance(request, ShowKept):
-            stored = _collect_results(node, request.run)
-            if stored.results or stored.state:
-                node.audit.append("fetched", run=request.run, by="owner")
-            return stored
-
-        if isinstance(request, ShowBundle):
-            policy = node.settings.policy
-            return find_pending_bundle(
-                node.settings.bundles, node.runs, request.run, lambda *run: policy.select(*run).allowlist
-            )
-
-        if isinstance(request, AskProgram):
-            return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))
-
-        if isinstance(request, RecordBackup):
-            node.audit.append("backed-up", by="owner")
-        elif isinstance(request, Approve):
-            answer = Approved(node.offers.approve(request.run, request.signature))
-        elif isinstance(request, Refuse):
-            node.offers.refuse(request.run, request.reason)
-        elif isinstance(request, Decide) and request.approve:
-            node.offers.approve(request.run, by=request.user.label)
-        elif isinstance(request, Decide):
-            node.offers.refuse(request.run, request.reason, by=request.user.label)
-
-        # Make the effect durable before acknowledging it.
-        node.database.commit()
+        return await _dispatch(node, request)
+    except (ConfigError, MessageError) as error:
+        return Problem("ConfigError", str(error))
     except HansaError as error:
-        return Problem("ConfigError" if isinstance(error, ConfigError | MessageError) else "StoreError", str(error))
+        return Problem("StoreError", str(error))
 
-    return answer
+
+async def _dispatch(node: Node, request: Message) -> Message:
+    if isinstance(request, ListAsked):
+        return _list_offers(node, request.details)
+
+    if isinstance(request, ShowKept):
+        stored = _collect_results(node, request.run)
+        if stored.results or stored.state:
+            node.audit.append("fetched", run=request.run, by="owner")
+        return stored
+
+    if isinstance(request, ShowBundle):
+        policy = node.settings.policy
+        return find_pending_bundle(
+            node.settings.bundles, node.runs, request.run, lambda *run: policy.select(*run).allowlist
+        )
+
+    if isinstance(request, AskProgram):
+        return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))
+
+    response = _apply_change(node, request)
+    # Make the effect durable before acknowledging it.
+    node.database.commit()
+    return response
+
+
+def _apply_change(node: Node, request: Message) -> Message:
+    """Carry out a request that changes the node's state, and return the response."""
+    if isinstance(request, Approve):
+        return Approved(node.offers.approve(request.run, request.signature))
+
+    if isinstance(request, RecordBackup):
+        node.audit.append("backed-up", by="owner")
+    elif isinstance(request, Refuse):
+        node.offers.refuse(request.run, request.reason)
+    elif isinstance(request, Decide) and request.approve:
+        node.offers.approve(request.run, by=request.user.label)
+    elif isinstance(request, Decide):
+        node.offers.refuse(request.run, request.reason, by=request.user.label)
+    return Done()
 
 
 def _collect_results(node: Node, run: str) -> KeptList:
@@ -335,29 +349,32 @@ def _collect_results(node: Node, run: str) -> KeptList:
 
 def _list_offers(node: Node, details: bool) -> PendingList | AskedList:
     offers = node.offers.pending()
-    spent = node.offers.spent()
+    spends = node.offers.spent()
     if details:
         runs = tuple(PendingRun(**asdict(_to_waiting(offer, offer.statement)), facts=offer.facts) for offer in offers)
-        return PendingList(runs, tuple(Spent(*entry) for entry in spent))
+        return PendingList(runs, tuple(Spent(spend.data, spend.epsilon, spend.limit, spend.scope) for spend in spends))
 
     # The commands of 0.2.0 can decode neither the statement's details nor the budget's scope.
-    waiting = tuple(_to_waiting(offer, offer.statement and offer.statement.without_details()) for offer in offers)
-    return AskedList(waiting, tuple(Spent(*entry[:3]) for entry in spent))
+    waiting = []
+    for offer in offers:
+        statement = None if offer.statement is None else offer.statement.without_details()
+        waiting.append(_to_waiting(offer, statement))
+    return AskedList(tuple(waiting), tuple(Spent(spend.data, spend.epsilon, spend.limit) for spend in spends))
 
 
 def _to_waiting(offer: PendingOffer, statement: Statement | None) -> Waiting:
     return Waiting(
-        offer.run,
-        offer.name,
-        offer.submitter,
-        offer.data,
-        offer.plan,
-        offer.text,
-        offer.privacy,
-        offer.approvals,
-        offer.missing,
-        offer.before,
-        statement,
+        run=offer.run,
+        name=offer.name,
+        submitter=offer.submitter,
+        data=offer.data,
+        plan=offer.plan,
+        text=offer.text,
+        privacy=offer.privacy,
+        approvals=offer.approvals,
+        missing=offer.missing,
+        before=offer.before,
+        statement=statement,
     )
 
 
@@ -391,6 +408,7 @@ def ask(home: Path, request: Message, answer: type[M]) -> M:
             link.settimeout(TIMEOUT)
             link.connect(stack.enter_context(short_path(path)))
             link.sendall(_encode_with_length(request))
+
             (length,) = _LENGTH.unpack(_recv_exactly(link, _LENGTH.size))
             if length > MAX_FRAME_BYTES:
                 raise MessageError(f"response too large: {length} bytes, limit {MAX_FRAME_BYTES}")
@@ -407,7 +425,9 @@ def ask(home: Path, request: Message, answer: type[M]) -> M:
     if isinstance(response, Problem):
         if is_unknown_request(response, request):
             raise _version_mismatch(home, response.what)
-        raise (ConfigError if response.kind == "ConfigError" else StoreError)(response.what)
+        if response.kind == "ConfigError":
+            raise ConfigError(response.what)
+        raise StoreError(response.what)
 
     assert isinstance(response, answer)
     return response

@@ -23,8 +23,10 @@ def predict(home: Path, run: str, ids: Sequence[str | Sequence[str]]) -> Predict
         Unreachable: no node is running there, or the request times out.
         ConfigError: no such service is running on the node.
     """
-    request = PredictionRequest(
-        secrets.randbits(62), [[row_id] if isinstance(row_id, str) else list(row_id) for row_id in ids]
-    )
+    request_number = secrets.randbits(62)
+    rows = [[row_id] if isinstance(row_id, str) else list(row_id) for row_id in ids]
+    request = PredictionRequest(request_number, rows)
+
     envelope = owner_socket.AskProgram(run, request.tag, encode(request))
-    return decode(owner_socket.ask(home, envelope, owner_socket.ProgramAnswer).frame, PredictionAnswer)
+    answer = owner_socket.ask(home, envelope, owner_socket.ProgramAnswer)
+    return decode(answer.frame, PredictionAnswer)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import final
 
 from hansa._compat.statements import REPLACE_ONE
@@ -38,28 +39,37 @@ class Balance:
 
     def describe_scope(self) -> str:
         """Describe what ``epsilon`` means."""
-        terms = format_scope(self.delta, *self.relation) if self.epsilon else ""
-        return "; ".join(filter(None, (terms, *(f"assumes that {assumption}" for assumption in self.assumptions))))
+        clauses = []
+        if self.epsilon:
+            clauses.append(format_scope(self.delta, *self.relation))
+        clauses += [f"assumes that {assumption}" for assumption in self.assumptions]
+        return "; ".join(clauses)
 
     def qualify(self) -> str:
         """Describe what ``epsilon`` means and what it leaves out."""
-        runs = f"{self.unbudgeted} run{'s' * (self.unbudgeted != 1)}"
+        scope = self.describe_scope()
+        if not self.unbudgeted:
+            return scope
+
+        runs = "1 run" if self.unbudgeted == 1 else f"{self.unbudgeted} runs"
         gap = f"not counted: {runs} without a privacy budget, so no epsilon holds for all runs on this dataset"
-        return "; ".join(filter(None, (self.describe_scope(), gap if self.unbudgeted else "")))
+        return f"{scope}; {gap}" if scope else gap
 
 
 def compute_balance(policy: Policy, spent: Sequence[tuple[Expense, int]], unbudgeted: int) -> Balance:
     """Compose runs under the policy's relation or, if one has no guarantee under it, under the strongest that all share."""
     relation = find_relation(spent, (*policy.relations, *RELATIONS)) or RELATIONS[-1]
     epsilon = lifetime(spent, policy.max_delta, relation=relation)
-    sources = {loss.noise for loss, _ in list_charges(spent) if loss.divergences}
-    assumptions = {
-        "the server adds its noise": bool(sources & {"central", "unknown"}),
-        "the hub invents no peers": bool(sources & {"distributed", "unknown"}) and not policy.peers,
-    }
     delta = compose_deltas(spent, policy.max_delta, relation)
 
-    return Balance(epsilon, delta, relation, unbudgeted, tuple(filter(assumptions.get, assumptions)))
+    noise_sources = {loss.noise for loss, _ in list_charges(spent) if loss.divergences}
+    assumptions = []
+    if noise_sources & {"central", "unknown"}:
+        assumptions.append("the server adds its noise")
+    if noise_sources & {"distributed", "unknown"} and not policy.peers:
+        assumptions.append("the hub invents no peers")
+
+    return Balance(epsilon, delta, relation, unbudgeted, tuple(assumptions))
 
 
 @final
@@ -97,6 +107,7 @@ class DataBudgets:
             offer = runs.offer(run)
             if offer.hosts.get(name) == name:
                 self._table.add_unbudgeted(run, offer.data)
+
         for run in self._table.list_budgeted():
             described = runs.described(run)
             statement = described.statement if described else None
@@ -165,9 +176,13 @@ class DataBudgets:
             now = self._clock()
             served = self._served.of(data, now)
             if served + rows > daily_limit:
-                return f"daily row quota exceeded: served {served:,} of at most {daily_limit:,} rows of this dataset in 24 hours"
+                usage = f"served {served:,} of at most {daily_limit:,} rows of this dataset in 24 hours"
+                return f"daily row quota exceeded: {usage}"
             self._served.add(data, now, rows)
-        return self._count_privacy(spec, round) if self._table.data(spec.run) else ""
+
+        if self._table.data(spec.run):
+            return self._count_privacy(spec, round)
+        return ""
 
     def _count_privacy(self, spec: RunSpec, round: int) -> str:
         data = self._table.data(spec.run)
@@ -200,14 +215,21 @@ class DataBudgets:
         run = (plan.expense, plan.expense.answers)
         spent = [*self._table.of(offer.data, but=offer.run), run]
         total = compute_balance(policy, spent, self._table.count_unbudgeted(offer.data))
-        own = lifetime([run], policy.max_delta, relation=total.relation)
+        run_epsilon = lifetime([run], policy.max_delta, relation=total.relation)
+
         limit = policy.limit_of(offer.data)
         limit_text = "" if limit is None else f" (limit {limit:g})"
         runs = "the budgeted runs" if total.unbudgeted else "all runs"
-        cost = f"epsilon {own:.3g}; {total.epsilon:.3g} composed over {runs} on {offer.data}{limit_text}, {total.qualify()}"
-        guarantees = () if statement is None else statement.model_guarantees
+        clauses = [
+            f"epsilon {run_epsilon:.3g}",
+            f"{total.epsilon:.3g} composed over {runs} on {offer.data}{limit_text}, {total.qualify()}",
+        ]
+        if statement is not None:
+            for guarantee in statement.model_guarantees:
+                if guarantee.voided_by or guarantee.not_covered:
+                    clauses.append(f"model guarantee: {guarantee}")
 
-        return cost + "".join(f"; model guarantee: {g}" for g in guarantees if g.voided_by or g.not_covered)
+        return "; ".join(clauses)
 
     def forecast(self, offer: Offer, plan: PlanSummary) -> tuple[Balance, Balance, float | None]:
         """Return a dataset's balance without an offered run and with all of it, and the run's own epsilon if it has a budget."""
@@ -233,5 +255,6 @@ class DataBudgets:
 
 def _party_names(roster: Offer | Start) -> tuple[str, ...]:
     """Return a run's party names, with placeholders that are not valid names for parties that are only counted."""
-    named = sorted(party for names in roster.roles.values() for party in names)
-    return (*named, *(f"({number})" for number in range(sum(roster.others.values()))))
+    named = sorted(chain.from_iterable(roster.roles.values()))
+    placeholders = [f"({number})" for number in range(sum(roster.others.values()))]
+    return (*named, *placeholders)

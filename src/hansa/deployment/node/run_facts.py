@@ -14,6 +14,7 @@ from hansa.deployment.node.privacy_ledger import DataBudgets
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.node_runs import NodeRun
 from hansa.deployment.wire.packets import Offer
+from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.worker_messages import DataUse, Described
 from hansa.deployment.worker.binding import Binding
 
@@ -135,22 +136,13 @@ def collect_facts(
 
     summary = plan.summary
     roles = {role: _locate_role(node, role, offer, plan) for role in plan.roles}
-    data = budget = None
-    if any(facts.here and plan.roles[role].owns for role, facts in roles.items()) and offer.data in settings.data:
+
+    data = None
+    budget = None
+    owns_data = any(facts.here and plan.roles[role].owns for role, facts in roles.items())
+    if owns_data and offer.data in settings.data:
         data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse())
-        before, after, cost = budgets.forecast(offer, summary)
-        limit = settings.policy.limit_of(offer.data)
-
-        # A frame that holds an int for a float is not canonical, and would be rejected.
-        budget = BudgetFacts(
-            cost=_to_float(cost),
-            before=float(before.epsilon),
-            after=float(after.epsilon),
-            limit=_to_float(limit),
-            scope=after.describe_scope(),
-            unbudgeted=after.unbudgeted,
-        )
-
+        budget = _describe_budget(budgets, offer, summary, settings.policy.limit_of(offer.data))
     reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
     return RunFacts(
         node=node,
@@ -178,17 +170,31 @@ def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRu
     One that shares both is preferred. A diff against any other plan would mark every line as changed.
     """
     best = None
-    best_score = 0
+    best_score = (False, False)
     for run in islice(runs.list_approved(offer.data), _MAX_CANDIDATES):
         earlier = runs.offer(run)
         described = runs.described(run)
         same_protocol = described is not None and described.summary.protocol == plan.summary.protocol
-        score = 2 * same_protocol + (earlier.name == offer.name)
+        same_name = earlier.name == offer.name
+        score = (same_protocol, same_name)  # the protocol counts for more than the name
         if score > best_score:
             best = RelatedRun(run, earlier.name, earlier.submitter)
             best_score = score
 
     return best
+
+
+def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, limit: float | None) -> BudgetFacts:
+    before, after, cost = budgets.forecast(offer, summary)
+    # A frame that holds an int for a float is not canonical, and would be rejected.
+    return BudgetFacts(
+        cost=_to_float(cost),
+        before=float(before.epsilon),
+        after=float(after.epsilon),
+        limit=_to_float(limit),
+        scope=after.describe_scope(),
+        unbudgeted=after.unbudgeted,
+    )
 
 
 def _to_float(number: float | None) -> float | None:
@@ -199,23 +205,29 @@ def _locate_role(node: str, role: str, offer: Offer, plan: Described) -> RoleFac
     hosts = {offer.hosts[party] for party in offer.roles[role]}
     others = sorted(hosts - {node})
     unnamed = offer.others.get(role, 0) + len(others[MAX_NAMES:])
-    return RoleFacts(tuple(others[:MAX_NAMES]), unnamed, node in hosts, plan.roles[role].holds or "")
+    return RoleFacts(
+        machines=tuple(others[:MAX_NAMES]), unnamed=unnamed, here=node in hosts, holds=plan.roles[role].holds or ""
+    )
 
 
 def _describe_binding(binding: Binding, use: DataUse) -> DataFacts:
-    options: dict[str, Any] = {**dict(parse_qsl(split_source(binding.source)[2])), **binding.options}
-    named = {
-        key: ", ".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
-        for key in _COLUMN_OPTIONS
-        if (value := options.get(key))
-    }
-    columns = use.columns[:MAX_NAMES]
+    _, _, query = split_source(binding.source)
+    options: dict[str, Any] = dict(parse_qsl(query))
+    options.update(binding.options)
+
+    column_options = {}
+    for key in _COLUMN_OPTIONS:
+        value = options.get(key)
+        if not value:
+            continue
+        columns = value if isinstance(value, list | tuple) else [value]
+        column_options[key] = ", ".join(str(column) for column in columns)
 
     return DataFacts(
         source=redact(binding.source),
         description=binding.description,
         rows=use.rows,
-        columns=columns,
+        columns=use.columns[:MAX_NAMES],
         unnamed=len(use.columns[MAX_NAMES:]),
-        options=named,
+        options=column_options,
     )

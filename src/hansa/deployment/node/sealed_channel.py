@@ -37,9 +37,9 @@ class SealedChannel:
         self._spool = spool
         self._clock = clock
         self._pins = credentials().pins()
-        self._keys: dict[tuple[str, str], SealingPublic] = {}
-        self._epochs: dict[tuple[str, str], str] = {}
-        self._plans: dict[str, str] = {}
+        self._keys: dict[tuple[str, str], SealingPublic] = {}  # by run and machine
+        self._epochs: dict[tuple[str, str], str] = {}  # by run and machine
+        self._plans: dict[str, str] = {}  # the plan's digest, by run
 
     def require_known(self, certificates: Mapping[str, str], recalled: Collection[str] = ()) -> None:
         """Check that each machine's keys match those pinned for it, or pin them on first use.
@@ -72,12 +72,9 @@ class SealedChannel:
         Raises:
             IdentityError: a certificate belongs to another machine, or its keys differ from those pinned on first use.
         """
-        self._keys.update(
-            {
-                (run, name): keys
-                for name, keys in self._verify_and_pin(certificates, recalled, check_expiry=False).items()
-            }
-        )
+        keys_by_machine = self._verify_and_pin(certificates, recalled, check_expiry=False)
+        for machine, keys in keys_by_machine.items():
+            self._keys[run, machine] = keys
 
     def hub_keys(self, certificate: str) -> SealingPublic:
         """Return the hub's keys from its PEM certificate, which must be currently valid.
@@ -124,7 +121,8 @@ class SealedChannel:
         """
         if plan:
             self._plans[run] = plan
-        self._epochs.update({(run, name): epoch for name, epoch in epochs.items()})
+        for machine, epoch in epochs.items():
+            self._epochs[run, machine] = epoch
 
     def runs_with(self, name: str, epoch: str) -> frozenset[str]:
         """Return the runs that began with this epoch of a machine."""
@@ -134,16 +132,17 @@ class SealedChannel:
 
     def recall(self, name: str) -> None:
         """Drop a revoked machine's keys from all runs, so that no message to or from it can be sealed or opened."""
-        for key in [key for key in self._keys if key[1] == name]:
-            del self._keys[key]
+        for run, machine in list(self._keys):
+            if machine == name:
+                del self._keys[run, machine]
 
     def forget(self, run: str) -> None:
         """Drop a finished run's keys, epochs and plan."""
         self._plans.pop(run, None)
-        for key in [key for key in self._keys if key[0] == run]:
-            del self._keys[key]
-        for key in [key for key in self._epochs if key[0] == run]:
-            del self._epochs[key]
+        for table in (self._keys, self._epochs):
+            for bound_run, machine in list(table):
+                if bound_run == run:
+                    del table[bound_run, machine]
 
     def seal(self, spec: RunSpec, sender: str, receiver: str, body: Body) -> Body:
         """Seal a message body in an envelope that only the receiver's machine can open.
@@ -154,10 +153,12 @@ class SealedChannel:
         host = spec.hosts[receiver]
         peer_keys = self._peer_keys(spec, host)
         local_keys = self._credentials().sealing
-        label = _sequence_scope(spec)
-        context = self._context(spec, self._mailbox.epoch, self._epoch(spec, host))
-        number = self._mailbox.next_number(label, sender, receiver)
-        envelope = self._envelope(context, self._credentials().identity.name, host, sender, receiver, body.tag, number)
+
+        me = self._credentials().identity.name
+        context = self._context(spec, sender_epoch=self._mailbox.epoch, receiver_epoch=self._epoch(spec, host))
+        number = self._mailbox.next_number(_sequence_scope(spec), sender, receiver)
+        envelope = self._envelope(context, me, host, sender, receiver, body.tag, number)
+
         if body.inline is not None:
             ciphertext = seal(envelope, body.inline, local_keys, peer_keys)
             return Body(body.tag, len(ciphertext), ciphertext)
@@ -176,14 +177,16 @@ class SealedChannel:
         body = parcel.body
         peer_keys = self._peer_keys(spec, host)
         local_keys = self._credentials().sealing
-        label = _sequence_scope(spec)
-        number = self._mailbox.last_number(label, parcel.sender, parcel.receiver) + 1
+
+        scope = _sequence_scope(spec)
+        number = self._mailbox.last_number(scope, parcel.sender, parcel.receiver) + 1
         source = body.inline if body.inline is not None else self._spool.path(body.blob)
         Sequence(number).accept(read_header(source).envelope.sequence)
-        me = self._credentials().identity.name
-        context = self._context(spec, self._epoch(spec, host), self._mailbox.epoch)
 
+        me = self._credentials().identity.name
+        context = self._context(spec, sender_epoch=self._epoch(spec, host), receiver_epoch=self._mailbox.epoch)
         expected = self._envelope(context, host, me, parcel.sender, parcel.receiver, body.tag, number)
+
         if isinstance(source, bytes):
             frame = open_sealed(source, expected, local_keys, peer_keys)
             plaintext = Body(body.tag, len(frame), frame)
@@ -192,7 +195,8 @@ class SealedChannel:
             open_sealed(source, expected, local_keys, peer_keys, to=self._spool.path(name), limit=LARGEST)
             plaintext = Body(body.tag, self._spool.path(name).stat().st_size, None, name)
 
-        self._mailbox.next_number(label, parcel.sender, parcel.receiver)
+        # Only an envelope that opened consumes its number, so a forged one cannot displace the real one.
+        self._mailbox.next_number(scope, parcel.sender, parcel.receiver)
         return plaintext
 
     def _peer_keys(self, spec: RunSpec, host: str) -> SealingPublic:
@@ -213,12 +217,12 @@ class SealedChannel:
         return f"{context}/{self._plans[spec.run]}" if spec.run in self._plans else context
 
     def _envelope(
-        self, label: str, sender_host: str, receiver_host: str, sender: str, receiver: str, tag: str, number: int
+        self, context: str, sender_host: str, receiver_host: str, sender: str, receiver: str, tag: str, number: int
     ) -> Envelope:
         federation = self._credentials().identity.federation
         return Envelope(
             federation=federation,
-            run=label,
+            run=context,
             sender_host=sender_host,
             receiver_host=receiver_host,
             sender=sender,

@@ -10,7 +10,6 @@ if both require the same external witnesses.
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import count
 from pathlib import Path
 from typing import Final, final
 
@@ -28,12 +27,15 @@ from hansa.deployment.wire.packets import Cosignature, LogHead, ReadHead
 from hansa.errors import AuditError
 
 MAX_INITIAL_DELAY = 60.0
+"""Maximum delay before the first checkpoint request, in seconds."""
 REQUEST_INTERVAL = 3600.0
-"""Maximum delay before the first checkpoint request, and the interval between requests, in seconds."""
+"""Interval between checkpoint requests, in seconds."""
 SEEN = "hub.head"
+"""File of the last checkpoint that this node cosigned."""
 OTHER = "hub.head.other"
+"""File of a checkpoint that conflicts with that one."""
 BEFORE = "hub.head.before"
-"""Files for the last cosigned checkpoint, a conflicting one, and the last one before the hub was restored."""
+"""File of the last cosigned checkpoint before the hub was restored."""
 HEADS: Final = "hub.heads"
 """File of the checkpoints that this node has cosigned since the last restore, one per line."""
 MAX_HISTORY: Final = 1000
@@ -111,16 +113,7 @@ class Witness:
             _require_consistent(seen, shown, message.proof)
         except AuditError as error:
             assert seen is not None
-            write_private(self._home / OTHER, message.checkpoint.encode(), replace=True)
-            self._audit.append(
-                "two-logs", reason=str(error), seen=_format_checkpoint(seen), shown=_format_checkpoint(shown)
-            )
-            self._log.error(
-                "the hub's audit log has forked",
-                seen=_format_checkpoint(seen),
-                shown=_format_checkpoint(shown),
-                reason=str(error),
-            )
+            self._record_fork(seen, shown, message.checkpoint, reason=str(error))
             raise
 
         self._required().require(message.checkpoint)
@@ -130,13 +123,24 @@ class Witness:
         # Persist before sending, so that a crash cannot lead this witness to cosign two inconsistent checkpoints.
         write_private(self._home / SEEN, (message.checkpoint + line).encode(), replace=True)
         if seen != shown:
-            file = self._home / HEADS
-            history = read_private(file).splitlines(keepends=True) if file.exists() else []
-            write_private(
-                file, b"".join([*history[1 - MAX_HISTORY :], f"{_format_checkpoint(shown)}\n".encode()]), replace=True
-            )
+            self._append_to_history(shown)
 
         self._send(Cosignature(line))
+
+    def _record_fork(self, seen: Checkpoint, shown: Checkpoint, signed_note: str, reason: str) -> None:
+        """Keep the hub's signed note of a conflicting checkpoint as evidence, and tell the node's owner."""
+        write_private(self._home / OTHER, signed_note.encode(), replace=True)
+
+        seen_text = _format_checkpoint(seen)
+        shown_text = _format_checkpoint(shown)
+        self._audit.append("two-logs", reason=reason, seen=seen_text, shown=shown_text)
+        self._log.error("the hub's audit log has forked", seen=seen_text, shown=shown_text, reason=reason)
+
+    def _append_to_history(self, checkpoint: Checkpoint) -> None:
+        file = self._home / HEADS
+        lines = read_private(file).splitlines(keepends=True) if file.exists() else []
+        lines.append(f"{_format_checkpoint(checkpoint)}\n".encode())
+        write_private(file, b"".join(lines[-MAX_HISTORY:]), replace=True)
 
     def archive_checkpoint(self) -> str:
         """Archive the last checkpoint after the hub was restored from a backup, and return it as a string."""
@@ -148,8 +152,11 @@ class Witness:
             return _format_checkpoint(seen)
 
         before = self._home / BEFORE
-        if before.exists():
-            before.replace(next(file for n in count(1) if not (file := self._home / f"{BEFORE}.{n}").exists()))
+        if before.exists():  # from an earlier restore, which the owner has not acknowledged
+            number = 1
+            while (self._home / f"{BEFORE}.{number}").exists():
+                number += 1
+            before.replace(self._home / f"{BEFORE}.{number}")
 
         (self._home / SEEN).replace(before)
         (self._home / HEADS).unlink(missing_ok=True)

@@ -29,37 +29,51 @@ _SEMI_HONEST: Final = "Semi-honest means following the protocol, but studying ev
 def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
     """Describe the guarantee. It is marked as good only if DP with a moderate epsilon covers the model and whole records."""
     items = [Item("Warning", as_sentence(text), tone="open") for text in statement.warnings]
-    void = [guarantee for guarantee in statement.model_guarantees if guarantee.voided_by or guarantee.not_covered]
-    items += [
-        Item("With earlier runs", as_sentence(str(guarantee)), tone="bad" if guarantee in void else "")
-        for guarantee in statement.model_guarantees
-    ]
+
+    covers_earlier_runs = True
+    for guarantee in statement.model_guarantees:
+        text = as_sentence(str(guarantee))
+        if guarantee.voided_by or guarantee.not_covered:
+            covers_earlier_runs = False
+            items.append(Item("With earlier runs", text, tone="bad"))
+        else:
+            items.append(Item("With earlier runs", text))
+
+    reports_metrics = facts is None or facts.reports_metrics
     for claim in statement.dp:
-        items += _explain_claim(claim, facts is None or facts.reports_metrics)
+        items += _explain_claim(claim, reports_metrics)
 
     if statement.visibility:
         items.append(Item("This site's contribution", _name_aggregator(statement.visibility, facts)))
+    items += _describe_threats(statement)
+
+    for label, text in statement.rows():
+        if label.strip() in ("Constructions", "specified in"):
+            items.append(Item(label.strip().capitalize(), text, is_detail=True))
 
     lead, tone = _summarize(statement)
-    if void:
+    if not covers_earlier_runs:
         lead = f"{lead} It does not cover the earlier runs that this one builds on."
         tone = "open"
-
-    if statement.threats:
-        model, *more = statement.threats
-        gloss = _SEMI_HONEST if "semi-honest" in model.lower() else ""
-        items.append(Item("Threat model", gloss, tuple(re.split(r"(?<=\.) (?=[A-Z])", model))))
-        items += [Item("Further threat models", points=tuple(more), is_detail=True)] if more else []
-
-    items += [
-        Item(label.strip().capitalize(), text, is_detail=True)
-        for label, text in statement.rows()
-        if label.strip() in ("Constructions", "specified in")
-    ]
     return Section(key="guarantee", title="The guarantee", lead=lead, items=tuple(items), tone=tone)
 
 
+def _describe_threats(statement: Statement) -> Iterator[Item]:
+    """Yield the main threat model, sentence by sentence, and the others as a detail."""
+    if not statement.threats:
+        return
+
+    main_model, *other_models = statement.threats
+    gloss = _SEMI_HONEST if "semi-honest" in main_model.lower() else ""
+    sentences = re.split(r"(?<=\.) (?=[A-Z])", main_model)
+    yield Item("Threat model", gloss, points=tuple(sentences))
+
+    if other_models:
+        yield Item("Further threat models", points=tuple(other_models), is_detail=True)
+
+
 def _summarize(statement: Statement) -> tuple[str, Tone]:
+    """Return the guarantee in a sentence or two, and its tone."""
     if statement.guarantee.startswith("none. With toy keys"):
         return "None. The plan uses toy keys, so its encryption protects nothing.", "bad"
 
@@ -88,18 +102,7 @@ def _format_parameters(claim: DPClaim) -> str:
 
 def _explain_claim(claim: DPClaim, reports_metrics: bool) -> Iterator[Item]:
     if claim.epsilon is not None:
-        change = _CHANGES.get((claim.unit, claim.adjacency), f"Changing one {claim.unit}")
-        if claim.epsilon <= WEAK_EPSILON:
-            exception = f", except with probability {claim.delta:g}" if claim.delta else ""
-            factor = f"{math.exp(claim.epsilon):,.{2 if claim.epsilon < 2 else 0}f}"
-            text = f"{change} makes no outcome of the run more than {factor} times as likely (e^ε){exception}."
-        else:
-            text = f"{change} can make an outcome e^{claim.epsilon:.3g} times as likely. This bound is very weak."
-
-        if claim.replace_epsilon is not None:
-            text += f" For one record of a site that is known to take part, ε is {claim.replace_epsilon:.3g}."
-
-        yield Item("What it means", text)
+        yield Item("What it means", _explain_epsilon(claim, claim.epsilon))
 
     if claim.assumptions:
         yield Item("It assumes that", points=claim.assumptions)
@@ -114,10 +117,28 @@ def _explain_claim(claim: DPClaim, reports_metrics: bool) -> Iterator[Item]:
     yield Item("Mechanism", points=mechanism, is_detail=claim.epsilon is not None)
 
 
+def _explain_epsilon(claim: DPClaim, epsilon: float) -> str:
+    """Restate a claim's epsilon as a bound on how much more likely an outcome can become."""
+    change = _CHANGES.get((claim.unit, claim.adjacency), f"Changing one {claim.unit}")
+    if epsilon <= WEAK_EPSILON:
+        decimals = 2 if epsilon < 2 else 0
+        factor = f"{math.exp(epsilon):,.{decimals}f}"
+        exception = f", except with probability {claim.delta:g}" if claim.delta else ""
+        text = f"{change} makes no outcome of the run more than {factor} times as likely (e^ε){exception}."
+    else:
+        text = f"{change} can make an outcome e^{epsilon:.3g} times as likely. This bound is very weak."
+
+    if claim.replace_epsilon is not None:
+        text += f" For one record of a site that is known to take part, ε is {claim.replace_epsilon:.3g}."
+    return text
+
+
 def _name_aggregator(visibility: str, facts: RunFacts | None) -> str:
-    server = None if facts is None else facts.roles.get("server")
-    if server is None or (facts is not None and "edge" in facts.roles):
+    """Return the statement's visibility as a sentence that names the aggregating machine, if there is only one."""
+    if facts is None or "server" not in facts.roles or "edge" in facts.roles:
         return as_sentence(visibility)
+
+    server = facts.roles["server"]
     place = "this site" if server.here else name_machines(server)
     return as_sentence(visibility.replace("the aggregating party", f"the aggregating party ({place})", 1))
 
@@ -125,29 +146,36 @@ def _name_aggregator(visibility: str, facts: RunFacts | None) -> str:
 def describe_cost(budget: BudgetFacts, dataset: str) -> Section:
     """Describe what a run costs of its dataset's privacy budget, and what remains."""
     name = unmistakable(dataset)
+
     items = []
-
-    if budget.cost is None:
-        lead = (
-            f"This run has no privacy budget, so it is not counted. After it, no epsilon holds for all runs on {name}."
-        )
-    else:
-        lead = f"This run costs ε = {budget.cost:.3g}. "
-        if budget.limit is None:
-            lead += f"The node's policy sets no limit for {name}."
-        else:
-            lead += f"Of the limit of {budget.limit:g} for {name}, {max(0.0, budget.limit - budget.after):.3g} then remains."
-        lead += " Earlier runs without a budget are not counted." if budget.unbudgeted else ""
-
     if budget.cost is not None or budget.before:
         after = "" if budget.cost is None else f", and {budget.after:.3g} with this one"
         scope = f" ({budget.scope})" if budget.scope else ""
         items.append(Item("Runs with a budget", f"They compose to ε = {budget.before:.3g} so far{after}{scope}."))
 
     if budget.unbudgeted:
-        runs = f"{budget.unbudgeted} earlier run{'s' * (budget.unbudgeted != 1)}"
+        runs = "1 earlier run" if budget.unbudgeted == 1 else f"{budget.unbudgeted} earlier runs"
         text = f"{runs} used {name} without a privacy budget, so no epsilon holds for all runs on this dataset."
         items.append(Item("Not counted", text, tone="open"))
 
     tone: Tone = "open" if budget.cost is None or budget.unbudgeted else ""
+    lead = _summarize_cost(budget, name)
     return Section(key="cost", title="Cost and remaining budget", lead=lead, items=tuple(items), tone=tone)
+
+
+def _summarize_cost(budget: BudgetFacts, dataset: str) -> str:
+    if budget.cost is None:
+        return (
+            "This run has no privacy budget, so it is not counted. "
+            f"After it, no epsilon holds for all runs on {dataset}."
+        )
+
+    sentences = [f"This run costs ε = {budget.cost:.3g}."]
+    if budget.limit is None:
+        sentences.append(f"The node's policy sets no limit for {dataset}.")
+    else:
+        remaining = max(0.0, budget.limit - budget.after)
+        sentences.append(f"Of the limit of {budget.limit:g} for {dataset}, {remaining:.3g} then remains.")
+    if budget.unbudgeted:
+        sentences.append("Earlier runs without a budget are not counted.")
+    return " ".join(sentences)

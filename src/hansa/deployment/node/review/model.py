@@ -55,16 +55,25 @@ def name_machines(role: RoleFacts) -> str:
     ('the hub', '2 other sites, which the hub does not name')
     """
     names = ["the hub" if name == HUB else unmistakable(name) for name in role.machines]
-    if role.unnamed:
-        names.append(f"{role.unnamed} other site{'s' * (role.unnamed > 1)}")
-    return join_words(names) + (", which the hub does not name" if role.unnamed and not role.machines else "")
+    if not role.unnamed:
+        return join_words(names)
+
+    unnamed = "1 other site" if role.unnamed == 1 else f"{role.unnamed} other sites"
+    if not names:
+        return f"{unnamed}, which the hub does not name"
+    return join_words([*names, unnamed])
 
 
 def join_words(words: Sequence[str]) -> str:
     """Join words as in "a, b and c"."""
-    return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
+    if len(words) < 2:
+        return "".join(words)
+    leading = ", ".join(words[:-1])
+    return f"{leading} and {words[-1]}"
 
 
 def as_sentence(text: str) -> str:
     """Capitalize a clause and end it with a full stop."""
-    return text and f"{text[0].upper()}{text[1:].removesuffix('.')}."
+    if not text:
+        return ""
+    return f"{text[0].upper()}{text[1:].removesuffix('.')}."

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from difflib import unified_diff
 from typing import Any, Final
 
@@ -53,30 +53,55 @@ def review_run(request: PendingRun) -> list[Section]:
 
 
 def _describe_submission(request: PendingRun, statement: Statement | None, facts: RunFacts | None) -> Section:
-    items = []
+    items: list[Item] = []
     if statement is not None:
-        query = statement.settings.get("protocol", {}).get("query")
-        items.append(Item("Query", _escape(_format_query(query))) if query else Item("Method", statement.method))
-        items += [Item("Model", statement.model)] if statement.model else []
-        items += [Item("Builds on", ancestor.describe()) for ancestor in statement.ancestors]
-
+        items += _describe_method(statement)
     if facts is not None:
-        if not facts.is_query and not facts.is_vertical:
-            items.append(Item("Rounds", "no limit" if facts.rounds is None else f"at most {facts.rounds:,}"))
-        roles = [role for role, placed in facts.roles.items() if placed.here]
-        items.append(Item("This site's role", " and ".join(_ROLES.get(role, role) for role in roles)))
-        items += [Item("Code and files", names=tuple(map(_escape, facts.code)))] if facts.code else []
-        items += [Item("Programs", names=tuple(map(_escape, facts.programs)))] if facts.programs else []
-        again = f"; attempt {facts.attempt} of a resumed run" if facts.attempt > 1 else ""
-        items.append(Item("Asked", f"{_format_time(facts.asked)}{again}"))
+        items += _describe_participation(facts)
 
-    items += [
-        Item("Approved by", f"{approval.name} at {_format_time(approval.time)}, with the key {approval.key}")
-        for approval in request.approvals
-    ]
-    items += [Item("Waits for", " and ".join(request.missing))] if request.missing else []
+    for approval in request.approvals:
+        items.append(
+            Item("Approved by", f"{approval.name} at {_format_time(approval.time)}, with the key {approval.key}")
+        )
+    if request.missing:
+        items.append(Item("Waits for", " and ".join(request.missing)))
+
     lead = f"{unmistakable(request.submitter)} asks this site to take part in the run '{unmistakable(request.name)}'."
     return Section("who", "Who asks", lead, tuple(items))
+
+
+def _describe_method(statement: Statement) -> Iterator[Item]:
+    """Yield what the run computes, and the earlier runs that it builds on."""
+    query = statement.settings.get("protocol", {}).get("query")
+    if query:
+        yield Item("Query", _escape(_format_query(query)))
+    else:
+        yield Item("Method", statement.method)
+
+    if statement.model:
+        yield Item("Model", statement.model)
+    for ancestor in statement.ancestors:
+        yield Item("Builds on", ancestor.describe())
+
+
+def _describe_participation(facts: RunFacts) -> Iterator[Item]:
+    """Yield what this node is asked to run, for how long, and when it was asked."""
+    if not facts.is_query and not facts.is_vertical:
+        rounds = "no limit" if facts.rounds is None else f"at most {facts.rounds:,}"
+        yield Item("Rounds", rounds)
+
+    roles = [_ROLES.get(role, role) for role, placed in facts.roles.items() if placed.here]
+    yield Item("This site's role", " and ".join(roles))
+
+    if facts.code:
+        yield Item("Code and files", names=tuple(map(_escape, facts.code)))
+    if facts.programs:
+        yield Item("Programs", names=tuple(map(_escape, facts.programs)))
+
+    asked = _format_time(facts.asked)
+    if facts.attempt > 1:
+        asked += f"; attempt {facts.attempt} of a resumed run"
+    yield Item("Asked", asked)
 
 
 def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -> Section:
@@ -85,7 +110,9 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
     if data is None:
         return Section("data", title, "None. This node only runs a role that has no data of its own.")
 
-    items = [Item("Description", data.description)] if data.description else []
+    items = []
+    if data.description:
+        items.append(Item("Description", data.description))
     items.append(Item("Source", names=(data.source,)))
 
     if data.columns:
@@ -95,12 +122,25 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
     elif not (facts.is_query or facts.is_vertical):
         items.append(Item("Columns", "Not listed: the run can read everything in this source.", tone="open"))
 
-    relevant = {"weight"} if facts.is_query else set(_OPTIONS) - (set() if facts.is_vertical else {"ids"})
-    items += [Item(_OPTIONS[key], names=(value,)) for key, value in data.options.items() if key in relevant]
-    items += [Item("Not used", UNUSED_DATA)] if statement.settings.get("data") else []
-    rows = "" if data.rows is None else f": {data.rows:,} row{'s' * (data.rows != 1)}"
+    for option, columns in data.options.items():
+        if _uses_option(option, facts):
+            items.append(Item(_OPTIONS[option], names=(columns,)))
+    if statement.settings.get("data"):
+        items.append(Item("Not used", UNUSED_DATA))
 
-    return Section("data", title, f"This node's dataset '{unmistakable(request.data)}'{rows}.", tuple(items))
+    dataset = f"This node's dataset '{unmistakable(request.data)}'"
+    if data.rows is not None:
+        dataset += ": 1 row" if data.rows == 1 else f": {data.rows:,} rows"
+    return Section("data", title, f"{dataset}.", tuple(items))
+
+
+def _uses_option(option: str, facts: RunFacts) -> bool:
+    """Return whether the run reads the columns that an option of the binding names."""
+    if facts.is_query:
+        return option == "weight"
+    if option == "ids":
+        return facts.is_vertical
+    return option in _OPTIONS
 
 
 def _describe_without_facts(request: PendingRun, statement: Statement | None) -> list[Section]:
@@ -125,40 +165,61 @@ def _describe_without_facts(request: PendingRun, statement: Statement | None) ->
 
 def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
     """Return a sentence on the last related approved plan, and the lines of a unified diff against it."""
-    related = request.facts.related if request.facts else None
     if not request.before:
         return "This node has approved no related plan on this dataset before.", []
 
     earlier = "the last one approved on this dataset"
+    related = request.facts.related if request.facts else None
     if related is not None:
-        earlier = f"that of '{unmistakable(related.name)}' by {unmistakable(related.submitter)} (run {related.run}), which this node approved"
+        name = unmistakable(related.name)
+        submitter = unmistakable(related.submitter)
+        earlier = f"that of '{name}' by {submitter} (run {related.run}), which this node approved"
 
     if request.before == request.plan:
         return f"The plan is identical to {earlier}.", []
 
-    # Full context, so that each changed line stands below the header of its table.
-    old, new = (respell_text(plan, "standard").rstrip("\n").split("\n") for plan in (request.before, request.plan))
-    lines = list(unified_diff(old, new, lineterm="", n=len(old) + len(new)))[3:]
-    diff = [line[0] + _escape(line[1:]) for line in _keep_changes(lines)]
-    note = UNUSED_NOTE * bool(request.facts and request.facts.is_canonical)
+    lines = []
+    for line in _keep_changes(_diff_plans(request.before, request.plan)):
+        marker = line[0]
+        text = _escape(line[1:])
+        if text == "[data]" and _is_canonical(request):
+            text += UNUSED_NOTE
+        lines.append(marker + text)
+    return f"The plan compared with {earlier}:", lines
 
-    return f"The plan compared with {earlier}:", [line + note * (line[1:] == "[data]") for line in diff]
+
+def _diff_plans(old_plan: str, new_plan: str) -> list[str]:
+    """Return the lines of a unified diff of two plans in the standard spelling, without the diff's own headers."""
+    old = respell_text(old_plan, "standard").rstrip("\n").split("\n")
+    new = respell_text(new_plan, "standard").rstrip("\n").split("\n")
+
+    # Full context, so that each changed line stands below the header of its table.
+    lines = list(unified_diff(old, new, lineterm="", n=len(old) + len(new)))
+    return lines[3:]  # after the lines "---", "+++" and "@@"
 
 
 def _keep_changes(lines: list[str]) -> list[str]:
     """Keep the changed lines of a diff, each after the unchanged header of its table and that table's ``name``."""
-    kept = list[str]()
-    context = list[str]()
+    kept: list[str] = []
+    context: list[str] = []  # the header and name of the current table, until they are shown
     for line in lines:
+        is_change = line.startswith(("+", "-")) and line[1:].strip()
         if line.startswith(" ["):
             context = [line]
         elif line.startswith(" name = ") and context:
             context.append(line)
-        elif line.startswith(("+", "-")) and line[1:].strip():
-            kept += [line] if line[1] == "[" else [*context, line]
-            context = context if line.startswith("-[") else []
+        elif is_change:
+            if not line.startswith(("+[", "-[")):
+                kept += context
+            kept.append(line)
+            if not line.startswith("-["):  # after a removed header, the new plan is still in the same table
+                context = []
 
     return kept
+
+
+def _is_canonical(request: PendingRun) -> bool:
+    return request.facts is not None and request.facts.is_canonical
 
 
 def list_plan_lines(request: PendingRun) -> list[tuple[str, bool]]:
@@ -170,7 +231,7 @@ def list_plan_lines(request: PendingRun) -> list[tuple[str, bool]]:
     is_unused = False
     for line in respell_text(request.plan, "standard").rstrip().split("\n"):
         if line.startswith("["):
-            is_unused = line == "[data]" and bool(request.facts and request.facts.is_canonical)
+            is_unused = line == "[data]" and _is_canonical(request)
         lines.append((_escape(line), is_unused))
 
     return lines
