@@ -13,7 +13,7 @@ from tests.releases.record import hash_folder
 HASHES = {
     "d7f8cfc": "671292d003e4acfd3a2b821f9d1a17c3924d2a68adda5cde1c4a5cd7aebb3398",  # 0.1.0
     "386ca667": "57992526f849b7f95efa3602c97fcb8b2e40fb007e0c4997e4256a4664a543fb",  # 0.2.0
-    "8f520e83": "5be4d84b4d9b504af805790f5e68b8f5c55b2eba5df20955d8fdd93f33fe471d",  # 0.3.0
+    "8f520e83": "3761b70044ade6e359164e3896bdcf4a186fd873836fc2b288f35026b526e8a1",  # 0.3.0
 }
 
 

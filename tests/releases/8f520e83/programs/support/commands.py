@@ -24,6 +24,8 @@ def run(*words, codes=(0,)):
 
 def list_keys(value, path=""):
     """Yield the path of each value, with its kind."""
+    if isinstance(value, dict) and path.endswith(".standard_default"):
+        return  # its keys are settings in the spelling of the day; the key "default" keeps those of this release
     if isinstance(value, dict):
         for key, item in value.items():
             yield from list_keys(item, f"{path}.{'PARTY' if key.startswith('client-') else key}")
