@@ -32,8 +32,14 @@ def check_byzantine(stage: str, byzantine: Byzantine) -> None:
     Raises:
         ConfigError: it is not a count >= 1, a fraction in (0, 0.5) or ``"auto"``.
     """
-    validators = {int: lambda value: value >= 1, float: lambda value: 0 < value < 0.5, str: lambda value: value == AUTO}
-    if not validators[type(byzantine)](byzantine):
+    if isinstance(byzantine, int):
+        is_valid = byzantine >= 1
+    elif isinstance(byzantine, float):
+        is_valid = 0 < byzantine < 0.5
+    else:
+        is_valid = byzantine == AUTO
+
+    if not is_valid:
         raise ConfigError(
             f"{stage}: byzantine must be a count of at least 1, a fraction between 0 and 0.5, or 'auto', not {byzantine}"
         )

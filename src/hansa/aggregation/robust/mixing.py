@@ -36,4 +36,6 @@ class Mixing(ClientStage[M, Mixed]):
         return vectors
 
     def on_client(self, value: M, context: StageContext, state: StageState) -> tuple[Mixed, StageState]:
-        return value if isinstance(value, Mixed) else Mixed(value), state
+        """Pass the update on unchanged, marked as one that a robust rule must aggregate."""
+        mixed = value if isinstance(value, Mixed) else Mixed(value)
+        return mixed, state

@@ -105,17 +105,20 @@ def build_network(count: int, first: int, last: int, *, ordered: bool = False) -
     >>> build_network(3, 1, 2)
     ((0, 1, True, True), (0, 2, False, True), (1, 2, True, False))
     """
-    # Backward liveness analysis. Rows in `summed` only feed the final sum, so their relative order is irrelevant.
-    summed = set(range(first, last))
-    read = set[int]()
-    if ordered:
-        summed, read = read, summed
+    # This is a backward liveness analysis. The rows in `summed` only feed the final sum, so their relative order is
+    # irrelevant. Those in `read` must hold their exact value, because a later comparator or the caller reads them.
+    wanted = set(range(first, last))
+    summed = set() if ordered else wanted
+    read = wanted if ordered else set()
 
     network: list[Comparator] = []
     for low, high in reversed(_build_batcher_network(count)):
         live = summed | read
-        if {low, high} <= summed or not {low, high} & live:
+        only_reorders_sum = low in summed and high in summed
+        is_dead = low not in live and high not in live
+        if only_reorders_sum or is_dead:
             continue
+
         network.append((low, high, low in live, high in live))
         summed -= {low, high}
         read |= {low, high}
@@ -128,15 +131,17 @@ def _build_batcher_network(count: int) -> list[tuple[int, int]]:
     pairs = list[tuple[int, int]]()
     run_length = 1
     while run_length < count:
+        # Merge neighbouring sorted runs. A comparator never crosses from one merged run into the next.
+        merged_length = 2 * run_length
         stride = run_length
         while stride:
             for start in range(stride % run_length, count - stride, 2 * stride):
-                lows = range(start, min(start + stride, count - stride))
-                pairs += [
-                    (low, low + stride) for low in lows if low // (2 * run_length) == (low + stride) // (2 * run_length)
-                ]
+                for low in range(start, min(start + stride, count - stride)):
+                    high = low + stride
+                    if low // merged_length == high // merged_length:
+                        pairs.append((low, high))
             stride //= 2
 
-        run_length *= 2
+        run_length = merged_length
 
     return pairs

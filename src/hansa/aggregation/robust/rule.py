@@ -126,28 +126,17 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         return True
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
-        name = type(self).__name__
-        mixing = _get_mixing_stages(before)
         if any(isinstance(stage, Adaptive) for stage in before):
             raise ConfigError(
-                f"{name} cannot follow adaptive clipping, which needs the mean of the clients' clip indicators; use 'arc'"
+                f"{type(self).__name__} cannot follow adaptive clipping, which needs the mean of the clients' clip"
+                " indicators; use 'arc'"
             )
 
-        for index, stage in enumerate(before):
-            if isinstance(stage, Filter) and any(isinstance(earlier, Mixing) for earlier in before[:index]):
-                raise ConfigError(
-                    f"{type(stage).__name__} inspects individual updates; move it before the mixing stages"
-                )
-            if (
-                isinstance(stage, Filter)
-                and stage.spans_rounds
-                and any(isinstance(step, Projection) for step in before)
-            ):
-                raise ConfigError(
-                    f"{type(stage).__name__} compares updates across rounds, so it cannot be used with a projection"
-                    " such as random_k; remove one of them"
-                )
+        _check_filter_positions(before)
+        self._check_quorum(terms, _get_mixing_stages(before))
 
+    def _check_quorum(self, terms: Terms, mixing: Sequence[Mixing[Any]]) -> None:
+        """Check that the smallest round that the plan allows has enough updates, and else suggest a quorum."""
         cohort = terms.cohort if terms.named is None else len(terms.named)
         if cohort is None or terms.sampling in ("poisson", "any"):
             return  # the cohort size varies, so collect() checks it in every round
@@ -157,18 +146,18 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         if not problem:
             return
 
-        min_count = next(
-            (count for count in range(quorum, cohort + 1) if not self._explain_shortfall(count, mixing)), None
-        )
-        if min_count is None:
-            raise ConfigError(f"{self._explain_shortfall(cohort, mixing)}; increase the cohort or lower 'byzantine'")
-        raise ConfigError(f"{problem}; set the protocol's quorum to {math.ceil(100 * min_count / cohort) / 100:g}")
+        for count in range(quorum, cohort + 1):
+            if not self._explain_shortfall(count, mixing):
+                sufficient_quorum = math.ceil(100 * count / cohort) / 100
+                raise ConfigError(f"{problem}; set the protocol's quorum to {sufficient_quorum:g}")
+        raise ConfigError(f"{self._explain_shortfall(cohort, mixing)}; increase the cohort or lower 'byzantine'")
 
     def _explain_shortfall(
         self, contributions: int, mixing: Sequence[Mixing[Any]], n_byzantine: int | None = None
     ) -> str:
         """Return an error message if ``contributions`` updates are too few for the rule, else an empty string."""
-        n_byzantine = self.count_byzantine(contributions) if n_byzantine is None else n_byzantine
+        if n_byzantine is None:
+            n_byzantine = self.count_byzantine(contributions)
         vectors = contributions
         for stage in mixing:
             vectors = stage.count(vectors)
@@ -184,7 +173,8 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         )
 
     async def contribute(self, me: Party, to: str, context: RoundContext, value: U, state: StageState) -> StageState:
-        await send_contribution(me, to, context, value.value if isinstance(value, Mixed) else value)
+        update = value.value if isinstance(value, Mixed) else value
+        await send_contribution(me, to, context, update)
         return NOTHING
 
     async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[Update]]:
@@ -192,6 +182,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         mixing = _get_mixing_stages(request.before)
         round = max(request.invited.values())
         arrived = await collect_contributions(me, request, "uniform", buffer)
+
         names = [name for name in request.invited if name in buffer.arrays]
         problem = self._explain_shortfall(len(names), mixing)
         if problem:
@@ -213,11 +204,13 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         combined, verdicts = await me.compute(self._filter_and_combine, vectors, context, request.before)
         scalars = medians([buffer.scalars[name] for name in names])
         mean: Mean[Update] = Mean(combined.delta, float(len(names)), len(names), scalars)
+
         verdict_by_party = dict(zip(names, verdicts, strict=True))
-        notes, assumed = self._note_auto_assumption(state, request.before, len(names))
         notes = {
             name: f"excluded because {verdict.reason}" for name, verdict in verdict_by_party.items() if verdict.reason
-        } | notes
+        }
+        assumption_notes, assumed = self._note_auto_assumption(state, request.before, len(names))
+        notes |= assumption_notes
 
         return Collected(
             value=mean,
@@ -251,51 +244,47 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         if not filters:
             return self.judged(vectors, context, mixing)
 
-        contexts = [
-            replace(context, memory=get_stage_state(context.memory, number)) for number in range(len(filters) + 1)
+        # The state has one numbered part for each filter, and a last one for the rule.
+        filter_contexts = [
+            replace(context, memory=get_stage_state(context.memory, number)) for number in range(len(filters))
         ]
-        flaws = zip(
-            *(
-                stage.find_exclusions(vectors, stage_context)
-                for stage, stage_context in zip(filters, contexts, strict=False)
-            ),
-            strict=True,
-        )
+        rule_state = get_stage_state(context.memory, len(filters))
 
-        reasons: list[Code | str] = [next(filter(None, candidates), "") for candidates in flaws]
+        reasons = _find_exclusions(filters, filter_contexts, vectors)
         if self._explain_shortfall(reasons.count(""), mixing, context.n_byzantine):
             # Byzantine clients can make honest ones look like outliers, so all f of them may be among the survivors.
             # If too few survive for the rule to tolerate f, skip filtering in this round.
             reasons = [""] * len(reasons)
 
-        accepted, excluded = (
-            [index for index, reason in enumerate(reasons) if bool(reason) is is_excluded]
-            for is_excluded in (False, True)
-        )
-        rule_context = replace(contexts[-1], parties=[context.parties[index] for index in accepted])
+        accepted = [index for index, reason in enumerate(reasons) if not reason]
+        excluded = [index for index, reason in enumerate(reasons) if reason]
+        accepted_parties = [context.parties[index] for index in accepted]
+        rule_context = replace(context, memory=rule_state, parties=accepted_parties)
         combined, accepted_distances, used = self._mix_and_combine(vectors.select(accepted), rule_context, mixing)
+
+        # The excluded updates are scored too, relative to the accepted ones.
         distances = np.empty(len(reasons))
-        contributed = np.zeros(len(reasons), bool)
         distances[accepted] = accepted_distances
-        contributed[accepted] = used
         if excluded:
             distances[excluded] = vectors.select(excluded).distances_to(combined.delta)
-
+        contributed = np.zeros(len(reasons), bool)
+        contributed[accepted] = used
         verdicts = _make_verdicts(distances, contributed, float(np.median(accepted_distances)), reasons)
-        memory = prefix_stage_state(len(filters), combined.memory)
-        for number, stage in enumerate(filters):
-            memory |= prefix_stage_state(
-                number, stage.learn(contexts[number], verdicts, combined.delta[: vectors.trained])
-            )
 
-        return replace(combined, memory=memory), verdicts
+        next_state = prefix_stage_state(len(filters), combined.memory)
+        for number, stage in enumerate(filters):
+            filter_state = stage.learn(filter_contexts[number], verdicts, combined.delta[: vectors.trained])
+            next_state |= prefix_stage_state(number, filter_state)
+
+        return replace(combined, memory=next_state), verdicts
 
     def judged(
         self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]]
     ) -> tuple[Combined, Sequence[Verdict]]:
         """Mix and aggregate the updates, and return the result with a verdict on each. A pure function."""
         combined, distances, used = self._mix_and_combine(vectors, context, mixing)
-        return combined, _make_verdicts(distances, used, float(np.median(distances)), [""] * len(distances))
+        no_reasons = [""] * len(distances)
+        return combined, _make_verdicts(distances, used, float(np.median(distances)), no_reasons)
 
     def _mix_and_combine(
         self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]]
@@ -305,13 +294,20 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             vectors = vectors.mix(stage.coefficients(vectors, context.key.child("mixing", number)))
 
         combined = self.combine(vectors, context)
+
+        # The running statistics follow the trainable coordinates, and always get the coordinate-wise median.
         if vectors.trained < vectors.size:
             statistics = np.median([array[vectors.trained :] for array in vectors.arrays], axis=0)
             delta = np.concatenate([combined.delta[: vectors.trained], statistics.astype(combined.delta.dtype)])
             combined = replace(combined, delta=delta)
 
         weights = combined.weights
-        used = np.ones(len(vectors.arrays), bool) if weights is None else vectors.on_origin(weights) != 0
+        if weights is None:
+            used = np.ones(len(vectors.arrays), bool)
+        else:
+            used = vectors.on_origin(weights) != 0
+
+        # If the Gram matrix is cached, it gives the distances without another pass over the updates.
         if weights is not None and combined.exact and vectors.compared:
             return combined, vectors.distances_from(weights), used
         return combined, vectors.distances_to(combined.delta), used
@@ -341,6 +337,36 @@ class Tolerant(Rule[U]):
         return 2 * n_byzantine + 1
 
 
+def _check_filter_positions(before: Sequence[Any]) -> None:
+    """Check that each filter precedes all mixing stages, and that none compares projected updates across rounds."""
+    has_projection = any(isinstance(stage, Projection) for stage in before)
+    for index, stage in enumerate(before):
+        if not isinstance(stage, Filter):
+            continue
+
+        name = type(stage).__name__
+        if _get_mixing_stages(before[:index]):
+            raise ConfigError(f"{name} inspects individual updates; move it before the mixing stages")
+        if stage.spans_rounds and has_projection:
+            raise ConfigError(
+                f"{name} compares updates across rounds, so it cannot be used with a projection"
+                " such as random_k; remove one of them"
+            )
+
+
+def _find_exclusions(
+    filters: Sequence[Filter[Any]], contexts: Sequence[RuleContext], vectors: Vectors
+) -> list[Code | str]:
+    """Return for each update the reason of the first filter that excludes it, or an empty string."""
+    by_filter = [stage.find_exclusions(vectors, context) for stage, context in zip(filters, contexts, strict=True)]
+
+    first_reasons: list[Code | str] = []
+    for candidates in zip(*by_filter, strict=True):
+        reasons = [reason for reason in candidates if reason]
+        first_reasons.append(reasons[0] if reasons else "")
+    return first_reasons
+
+
 def _make_verdicts(
     distances: Floats, used: npt.NDArray[np.bool_], median_distance: float, reasons: Sequence[Code | str]
 ) -> Sequence[Verdict]:
@@ -356,14 +382,16 @@ def _make_verdicts(
 
 async def _receive_releases(me: Party, before: Sequence[Any]) -> list[str]:
     """Return the parties that the aggregator's operator has released from quarantine since the previous round."""
-    parties = list[str]()
-    while any(Release in stage.orders for stage in before):
-        try:
-            parties.append((await me.recv(Release, within=0.0, sender=OWNER))[1].party)
-        except DeadlineExpired:
-            break
+    if not any(Release in stage.orders for stage in before):
+        return []
 
-    return parties
+    parties: list[str] = []
+    while True:
+        try:
+            _, release = await me.recv(Release, within=0.0, sender=OWNER)
+        except DeadlineExpired:
+            return parties
+        parties.append(release.party)
 
 
 def _get_mixing_stages(before: Sequence[Any]) -> list[Mixing[Any]]:

@@ -49,6 +49,8 @@ class Vectors:
         self.size = arrays[0].size
         self.trained = self.size if trained is None else trained
         self.dtype = np.result_type(*{array.dtype for array in arrays})
+
+        # `mix` sets these on a set of linear combinations: its vectors are `mixing @ origin`.
         self.origin = self
         self.mixing: Floats | None = None
 
@@ -101,7 +103,11 @@ class Vectors:
             return self.mixing @ self.origin.gram @ self.mixing.T
 
         gram = _compute_gram(self.arrays, self.trained, self.dtype)
-        if self.dtype != np.float64 and len(imprecise := _find_imprecise(gram)):
+        if self.dtype == np.float64:
+            return gram
+
+        imprecise = _find_imprecise(gram)
+        if len(imprecise):
             exact = _compute_gram([self.arrays[index] for index in imprecise], self.trained, np.dtype(np.float64))
             gram[np.ix_(imprecise, imprecise)] = exact
 
@@ -155,7 +161,8 @@ class Vectors:
         """Yield (offset, block), with blocks of shape (count, at most :data:`BLOCK`). The buffer is reused."""
         mixing = None if self.mixing is None else self.mixing.astype(self.dtype)
         for start, block in _iter_blocks(self.arrays, self.size, self.dtype):
-            yield start, block if mixing is None else mixing @ block
+            mixed_block = block if mixing is None else mixing @ block
+            yield start, mixed_block
 
 
 def _iter_blocks(arrays: Sequence[Array], size: int, dtype: np.dtype[Any]) -> Iterator[tuple[int, Array]]:

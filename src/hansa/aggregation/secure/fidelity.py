@@ -42,18 +42,30 @@ def describe_rounding(bits: int, parties: int | None, max_weight: float | None, 
     for stage in before:
         bound = stage.bound_after(bound)
 
-    # For n parties 1 / s < n / 2^(bits - 1) * 257 / 256, because s >= 256.
-    step = 1 / FixedPoint(bits, parties).steps if parties else 257 / 256 / 2 ** (bits - 1)
-    adaptive = bound is None or any(isinstance(stage, Adaptive) for stage in before)
-    error = Context(2, ROUND_CEILING).create_decimal(step * (1.0 if adaptive or bound is None else bound))
-    factors = [
-        f"{float(error):g}",
-        *["the round's clip norm"] * adaptive,
-        *["the number of parties"] * (not parties),
-        *[f"{max_weight or 0:g} / the mean of their capped example counts"] * (max_weight is not None),
-    ]
-    compressed = "compressed " * any(isinstance(stage, Projection) for stage in before)
-    mean = f"a {compressed}mean" + (f" over {parties} parties" if parties else "")
+    if parties:
+        step = 1 / FixedPoint(bits, parties).steps
+    else:
+        # For n parties 1 / s < n / 2^(bits - 1) * 257 / 256, because s >= 256.
+        step = 257 / 256 / 2 ** (bits - 1)
+
+    # The bound is a number times the quantities that are not known before the run.
+    unknown_factors = []
+    if bound is None or any(isinstance(stage, Adaptive) for stage in before):
+        unknown_factors.append("the round's clip norm")
+    else:
+        step *= bound
+    if not parties:
+        unknown_factors.append("the number of parties")
+    if max_weight is not None:
+        unknown_factors.append(f"{max_weight:g} / the mean of their capped example counts")
+
+    error = Context(prec=2, rounding=ROUND_CEILING).create_decimal(step)
+    factors = [f"{float(error):g}", *unknown_factors]
+
+    is_compressed = any(isinstance(stage, Projection) for stage in before)
+    mean = "a compressed mean" if is_compressed else "a mean"
+    if parties:
+        mean += f" over {parties} parties"
 
     return f"Fixed-point rounding changes each coordinate of {mean} by less than {' times '.join(factors)}"
 
@@ -82,11 +94,12 @@ def note_coarse_rounding(
     if std <= _MAX_HARMLESS_RATIO * signal or std <= _NEGLIGIBLE * _rms(params, params.size):
         return {}
 
-    remedies = [
-        *["lower max_weight to the largest party's number of examples"] * (mean_weight < 0.1),
-        f"lower the clip bound from {bound:g} towards the norm of an update",
-        *["set bits = 32"] * (bits < 32),
-    ]
+    remedies = []
+    if mean_weight < 0.1:
+        remedies.append("lower max_weight to the largest party's number of examples")
+    remedies.append(f"lower the clip bound from {bound:g} towards the norm of an update")
+    if bits < 32:
+        remedies.append("set bits = 32")
     return {
         "rounding": f"the fixed point is too coarse for these updates, with noise of up to {std:.2g} per coordinate"
         f" beside a mean update of {signal:.2g}: {', or '.join(remedies)}"

@@ -62,9 +62,9 @@ class FixedPoint:
         """Return :meth:`encode` of ``size`` values that arrive :data:`BLOCK` at a time."""
         codes = np.empty(size, np.int32)
         buffers = np.empty((2, min(size, BLOCK)))
-        for start, block, words in zip(
-            range(0, size, BLOCK), blocks, iterate_words(seed, min(size, BLOCK)), strict=False
-        ):
+        random_words = iterate_words(seed, min(size, BLOCK))
+        for start, block, words in zip(range(0, size, BLOCK), blocks, random_words, strict=False):
+            # This computes floor(x * s + u) in place.
             scaled, uniforms = buffers[:, : block.size]
             scaled[:] = block
             uniforms[:] = words[: block.size]
@@ -80,7 +80,11 @@ class FixedPoint:
         """Decode a sum of encodings modulo ``2**bits`` to ``float64``, in ``out`` if given."""
         unused = 32 - self.bits
         values = np.empty(total.shape) if out is None else out
-        values[...] = (total << np.uint32(unused)).view(np.int32) >> unused if unused else total.view(np.int32)
+        if unused:
+            # Shifting up and arithmetically back down extends the sign of a `bits`-wide integer.
+            values[...] = (total << np.uint32(unused)).view(np.int32) >> unused
+        else:
+            values[...] = total.view(np.int32)
         values /= self.steps
         return values
 
@@ -162,7 +166,8 @@ def pack_slots(codes: Array, bits: int) -> Array:
         bits: 16, 24 or 32.
     """
     slots = 48 // bits
-    signed = np.zeros((-(-codes.size // slots), slots), np.int64)
+    n_words = math.ceil(codes.size / slots)
+    signed = np.zeros((n_words, slots), np.int64)
     signed.ravel()[: codes.size] = codes.view(np.int32)
     words = signed[:, 0].copy()
     for slot in range(1, slots):
@@ -177,7 +182,7 @@ def unpack_slots(words: Array, bits: int, size: int) -> Array:
     rest = words.view(np.int64).copy()
     codes = np.empty((words.size, 48 // bits), np.int32)
     for slot in range(48 // bits):
-        signed = rest << unused >> unused
+        signed = (rest << unused) >> unused  # the lowest slot, with its sign extended
         codes[:, slot] = signed
         # A negative code borrowed from the next slot; subtracting it returns the borrow.
         rest = (rest - signed) >> bits

@@ -6,6 +6,7 @@ colluding clients.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import blake2b
@@ -32,19 +33,25 @@ def split_names(names: Sequence[str], groups: int) -> tuple[frozenset[str], ...]
 
 def split_role(me: Party, contributor: str, groups: int) -> Sequence[frozenset[str]]:
     """Partition all parties in the role of ``contributor``, including those that miss the round."""
-    return split_names(next(tuple(names) for names in me.roster.values() if contributor in names), groups)
+    role_members = next(names for names in me.roster.values() if contributor in names)
+    return split_names(tuple(role_members), groups)
 
 
 def split_roster(me: Party, groups: int, roster: list[str]) -> list[list[str]]:
     """Split a round's roster by group, omitting empty groups."""
     if groups == 1:
         return [roster]
-    parts = ([name for name in roster if name in group] for group in split_role(me, roster[0], groups))
-    return [part for part in parts if part]
+
+    parts = []
+    for group in split_role(me, roster[0], groups):
+        members = [name for name in roster if name in group]
+        if members:
+            parts.append(members)
+    return parts
 
 
 def per_group(context: RoundContext, groups: int) -> RoundContext:
     """Return ``context`` with the planned size of one group as its cohort."""
     if groups == 1:
         return context
-    return replace(context, cohort=-(-context.cohort // groups))
+    return replace(context, cohort=math.ceil(context.cohort / groups))

@@ -21,6 +21,7 @@ partial decryption. Here each key is used for one round only, so the holders can
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -206,9 +207,17 @@ class EncryptedSum(SecureSumBase[S]):
         """Run a client's side of one round."""
         round = occasion.round
         to = answers.aggregator
-        secrets = Secrets(*(me.secret(name, round) for name in ("sealing", "key", "shares", "rounding")))
+        secrets = Secrets(
+            sealing=me.secret("sealing", round),
+            key=me.secret("key", round),
+            coins=me.secret("shares", round),
+            rounding=me.secret("rounding", round),
+        )
+
+        # Step 1: exchange ephemeral public keys.
         local_key = public_key(secrets.sealing)
-        await me.send(to, SealingKey(round, local_key, await me.sign(_KEYS_LABEL, occasion.binding() + local_key)))
+        signature = await me.sign(_KEYS_LABEL, occasion.binding() + local_key)
+        await me.send(to, SealingKey(round, local_key, signature))
 
         keys = await answers.next(KeyList)
         check_roster(
@@ -226,12 +235,22 @@ class EncryptedSum(SecureSumBase[S]):
             raise RunError(
                 f"key roster rejected: all {holders.count} key holders could collude", party=me.name, round=round
             )
+
+        # Step 2: send the encrypted input with the shares of its key.
         vector, shares = await me.compute(
             encrypt_input, self, holders, me.name, secrets, value, occasion.scalars, get_summed_layout(occasion)
         )
         await me.send(to, Encrypted(round, vector, shares))
-        if me.name not in holders.names:
-            return
+
+        if me.name in holders.names:
+            await self._serve_as_key_holder(me, answers, occasion, holders, secrets)
+
+    async def _serve_as_key_holder(
+        self, me: Party, answers: ClientInbox, occasion: RoundContext, holders: KeyHolders, secrets: Secrets
+    ) -> None:
+        """Run steps 3 and 4: sign the survivor list, and release the sum of the key shares once enough holders agree."""
+        round = occasion.round
+        to = answers.aggregator
 
         key_shares: dict[str, bytes] = (await answers.next(KeyShares)).shares
         min_size = max(self.fewest(holders), occasion.quorum)
@@ -241,6 +260,7 @@ class EncryptedSum(SecureSumBase[S]):
         except SealError as error:
             await me.send(to, Withdraw(round, str(error)))
             raise
+
         statement = holders.binding + blake2b(repr(sorted(key_shares)).encode(), digest_size=32).digest()
         await me.send(to, Witnessed(round, await me.sign(_SURVIVORS_LABEL, statement)))
 
@@ -286,7 +306,7 @@ class EncryptedSum(SecureSumBase[S]):
 
     def words_of(self, size: int) -> int:
         """Return the number of plaintext words needed for ``size`` coordinates."""
-        return -(-size * self.bits // self.plain_bits)
+        return math.ceil(size * self.bits / self.plain_bits)
 
     async def sum_up(self, steps: ServerRound) -> Collected[Mean[S]]:
         """Run the server's side of one round."""
@@ -322,9 +342,10 @@ def _split_words(words: Array, bits: int, parties: int, seed: bytes) -> Array:
     """
     limbs = words.view("<u2").astype(np.int64).reshape(-1, _LIMBS)
 
-    # Keeps |r_j| 2^16 <= 2^(bits - 2) / parties.
+    # Random signed integers of this width keep |r_j| 2^16 <= 2^(bits - 2) / parties.
+    carry_bits = bits - 17 - parties.bit_length()
     carries = np.frombuffer(keystream(seed, 8 * limbs.size), "<i8").reshape(limbs.shape)
-    carries = carries >> (64 - (bits - 17 - parties.bit_length()))
+    carries = carries >> (64 - carry_bits)
     limbs += carries << 16
     limbs[:, 1:] -= carries[:, :-1]
 
@@ -333,8 +354,12 @@ def _split_words(words: Array, bits: int, parties: int, seed: bytes) -> Array:
 
 def _join_words(limbs: Array, bits: int) -> Array:
     """Return the sum of the words modulo 2^64, given the sums of their limbs modulo ``2**bits``."""
-    signed = limbs.view(np.int64).reshape(-1, _LIMBS) << (64 - bits) >> (64 - bits)
-    words: Array = (signed.view(np.uint64) << np.arange(0, 64, 16, dtype=np.uint64)).sum(axis=1, dtype=np.uint64)
+    # Shifting up and arithmetically back down extends the sign of a `bits`-wide integer.
+    unused = 64 - bits
+    signed = (limbs.view(np.int64).reshape(-1, _LIMBS) << unused) >> unused
+
+    limb_offsets = np.arange(0, 64, 16, dtype=np.uint64)
+    words: Array = (signed.view(np.uint64) << limb_offsets).sum(axis=1, dtype=np.uint64)
     return words
 
 
@@ -350,8 +375,10 @@ def decrypt_sum(
         size: the dimension of an update.
     """
     plaintext = decrypt(total, stage.plain_bits, holders.join(sums), holders.binding)
-    limbs = plaintext[: total.size - stage.words_of(size)]
-    return EncodedInput(_join_words(limbs, stage.plain_bits), unpack_slots(plaintext[limbs.size :], stage.bits, size))
+    n_limbs = total.size - stage.words_of(size)
+    words = _join_words(plaintext[:n_limbs], stage.plain_bits)
+    codes = unpack_slots(plaintext[n_limbs:], stage.bits, size)
+    return EncodedInput(words, codes)
 
 
 @accepts_spellings_of(EncryptedSum)
@@ -428,50 +455,75 @@ class _Server:
         Raises:
             QuorumNotReached: too few clients survived, or one corrupted the decryption.
         """
+        roster = await self._exchange_keys()
+        survivors = await self._collect_ciphertexts(roster)
+        live_holders = await self._collect_key_sums(survivors)
+        total = await self._recover_sum(len(survivors), live_holders)
+
         steps = self.steps
-        stage = self.stage
-        round = self.steps.round
-        me = self.steps.me
+        mean = self.stage.mean(steps, [(total, len(self.holders.parties))], len(survivors))
+        return Collected(mean, survivors, steps.refused, notes=steps.notes)
+
+    async def _exchange_keys(self) -> list[str]:
+        """Run step 1: collect and broadcast the clients' public keys, choose the key holders, and return the roster."""
+        steps = self.steps
         invited = list(steps.gathering.invited)
         enough = steps.gathering.enough
-        names = await steps.run_phase(
+        roster = await steps.run_phase(
             _PHASE_ENDS[0], SealingKey, invited, self._accept_key, lambda: len(self.keys) >= enough
         )
-        adverts = [self.keys[name] for name in names]
-        keys = KeyList(round, names, [advert.sealing for advert in adverts], [advert.signature for advert in adverts])
-        self.holders = holders = stage.holders(steps.occasion, keys)
-        if holders.witnesses > holders.count:
-            raise steps.abort(f"all {holders.count} key holders could collude; raise key_holders")
 
-        await broadcast(me, names, keys)
+        messages = [self.keys[name] for name in roster]
+        keys = KeyList(
+            round=steps.round,
+            names=roster,
+            sealing=[message.sealing for message in messages],
+            signatures=[message.signature for message in messages],
+        )
+        self.holders = self.stage.holders(steps.occasion, keys)
+        if self.holders.witnesses > self.holders.count:
+            raise steps.abort(f"all {self.holders.count} key holders could collude; raise key_holders")
+
+        await broadcast(steps.me, roster, keys)
+        return roster
+
+    async def _collect_ciphertexts(self, roster: list[str]) -> list[str]:
+        """Run step 2: add up the clients' ciphertexts, and return the survivors."""
+        holders = self.holders
+        min_survivors = self.stage.fewest(holders)
 
         def has_threshold(names: Sequence[str]) -> bool:
-            return len(names) >= stage.fewest(holders) and len(set(names) & set(holders.names)) >= holders.witnesses
+            n_holders = len(set(names) & set(holders.names))
+            return len(names) >= min_survivors and n_holders >= holders.witnesses
 
-        names = await steps.run_phase(
-            _PHASE_ENDS[1], Encrypted, names, self._accept_ciphertext, has_threshold=has_threshold
+        survivors = await self.steps.run_phase(
+            _PHASE_ENDS[1], Encrypted, roster, self._accept_ciphertext, has_threshold=has_threshold
         )
-        steps.require(names, stage.fewest(holders))
+        self.steps.require(survivors, min_survivors)
+        return survivors
+
+    async def _collect_key_sums(self, survivors: Sequence[str]) -> list[str]:
+        """Run steps 3 and 4: gather the holders' signatures, then their sums of shares; return the surviving holders."""
+        steps = self.steps
+        holders = self.holders
         live_holders = [name for name in holders.names if name in self.shares]
         if len(live_holders) < holders.witnesses:
             raise steps.abort(f"{len(live_holders)} key holders remain, but {holders.witnesses} are required")
 
         for holder in live_holders:
-            await me.send(holder, KeyShares(round, {name: self.shares[name][holder] for name in names}))
+            shares = {name: self.shares[name][holder] for name in survivors}
+            await steps.me.send(holder, KeyShares(steps.round, shares))
 
         def is_consistent() -> bool:
             return len(self.signatures) >= holders.witnesses
 
-        await steps.confirm(_PHASE_ENDS[2], Witnessed, live_holders, self._accept_signature, is_consistent)
-        await broadcast(me, live_holders, Witnesses(round, self.signatures))
-        await steps.confirm(
-            _PHASE_ENDS[3], KeySum, live_holders, self._accept_key_sum, lambda: len(self.sums) >= holders.threshold
-        )
-        total = await self._recover_sum(len(names), live_holders)
+        def can_decrypt() -> bool:
+            return len(self.sums) >= holders.threshold
 
-        return Collected(
-            stage.mean(steps, [(total, len(holders.parties))], len(names)), names, steps.refused, notes=steps.notes
-        )
+        await steps.confirm(_PHASE_ENDS[2], Witnessed, live_holders, self._accept_signature, is_consistent)
+        await broadcast(steps.me, live_holders, Witnesses(steps.round, self.signatures))
+        await steps.confirm(_PHASE_ENDS[3], KeySum, live_holders, self._accept_key_sum, can_decrypt)
+        return live_holders
 
     async def _recover_sum(self, count: int, live_holders: Sequence[str]) -> EncodedInput:
         """Decrypt the sum of ``count`` clients' inputs. If its count word is wrong, retry without each holder in turn.
@@ -516,8 +568,9 @@ class _Server:
     def _accept_ciphertext(self, sender: str, message: Encrypted) -> str | None:
         vector = message.vector
         bits = self.stage.plain_bits + 16
-        expected = pack(self.total[:0], bits).dtype
-        if vector.dtype != expected or vector.shape != (self.total.size * bits // 8 // expected.itemsize,):
+        packed_dtype = pack(self.total[:0], bits).dtype
+        packed_size = self.total.size * bits // 8 // packed_dtype.itemsize
+        if vector.dtype != packed_dtype or vector.shape != (packed_size,):
             return f"an encrypted vector of dtype {vector.dtype} and shape {vector.shape}"
         if message.shares.keys() != frozenset(self.holders.names):
             return "key share recipients do not match the key holders"

@@ -5,6 +5,7 @@ Source: Karimireddy, He and Jaggi, "Byzantine-Robust Learning on Heterogeneous D
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import ClassVar, final
 
@@ -34,11 +35,14 @@ class Bucketing(Mixing[M]):
             raise ConfigError(f"bucketing: size must be at least 2, not {self.size}")
 
     def count(self, vectors: int) -> int:
-        return -(-vectors // self.size)
+        return math.ceil(vectors / self.size)
 
     def coefficients(self, vectors: Vectors, key: Key) -> Floats:
+        buckets = np.arange(vectors.count) // self.size
+        shuffled = key.permutation(vectors.count)
+
         coefficients = np.zeros((self.count(vectors.count), vectors.count))
-        coefficients[np.arange(vectors.count) // self.size, key.permutation(vectors.count)] = 1
+        coefficients[buckets, shuffled] = 1
         coefficients /= coefficients.sum(axis=1, keepdims=True)
         return coefficients
 

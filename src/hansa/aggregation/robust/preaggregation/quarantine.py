@@ -2,7 +2,7 @@
 
 In each round that a party contributes to, its strike count is updated as
 
-    strikes <- decay * strikes + [outlier score >= far, or excluded by another filter]
+    strikes <- decay * strikes + [outlier score >= outlier_threshold, or excluded by another filter]
 
 Quarantine starts when the count reaches the ``strikes`` setting and ends when it drops below 1.
 """
@@ -99,13 +99,20 @@ class Quarantine(Filter[M]):
         records = _load_records(context)
         for party, verdict in zip(context.parties, verdicts, strict=True):
             strikes, since, score = records.get(party, _StrikeRecord())
-            struck = verdict.score >= self.outlier_threshold or (bool(verdict.reason) and not since)
-            strikes = self.decay * strikes + struck
+
+            # The exclusion of a quarantined party is this stage's own doing, and must not prolong the quarantine.
+            is_excluded_by_other_filter = bool(verdict.reason) and not since
+            strikes = self.decay * strikes
+            if verdict.score >= self.outlier_threshold or is_excluded_by_other_filter:
+                strikes += 1
+
             if since and strikes < _RELEASE_THRESHOLD:
                 since = 0.0
             elif not since and strikes >= self.strikes and party not in self.released:
                 since = float(context.round)
-            records[party] = _StrikeRecord(strikes, since, self.decay * score + (1 - self.decay) * verdict.score)
+
+            score = self.decay * score + (1 - self.decay) * verdict.score
+            records[party] = _StrikeRecord(strikes, since, score)
 
         return {
             party: Tensor(np.array(record))

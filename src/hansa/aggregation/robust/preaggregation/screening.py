@@ -2,7 +2,7 @@
 
 With c_i the cosine similarity of update x_i to the previous aggregate, x_i is excluded if
 
-    |x_i| > longest * median_j |x_j|    or    c_i < median(c) - deviations * max(1.4826 MAD(c), 0.05)
+    |x_i| > max_norm_ratio * median_j |x_j|    or    c_i < median(c) - max_cosine_z * max(1.4826 MAD(c), 0.05)
 
 The aggregator rejects updates with a wrong shape, NaN or infinity before any stage runs.
 """
@@ -61,29 +61,28 @@ class Screen(Filter[M]):
         """Return why each update is excluded; empty if it is accepted."""
         norms = vectors.norms
         norm_ratios = norms / (float(np.median(norms)) or 1.0)
-        norm_reasons = [
-            f"its update norm is {value:.3g} times the median" if value > self.max_norm_ratio else ""
-            for value in norm_ratios
-        ]
-        if _PREVIOUS_AGGREGATE_KEY not in context.memory or not (
-            last_norm := (last := context.memory[_PREVIOUS_AGGREGATE_KEY]).norm()
-        ):
-            return norm_reasons
+        reasons = [""] * len(norms)
+        for index, ratio in enumerate(norm_ratios):
+            if ratio > self.max_norm_ratio:
+                reasons[index] = f"its update norm is {ratio:.3g} times the median"
 
-        cosines = vectors.products(last.array) / np.where(norms, norms, 1) / last_norm
+        previous = context.memory.get(_PREVIOUS_AGGREGATE_KEY)
+        previous_norm = 0.0 if previous is None else previous.norm()
+        if previous is None or not previous_norm:
+            return reasons  # There is no direction to compare with.
+
+        cosines = vectors.products(previous.array) / np.where(norms, norms, 1) / previous_norm
         median_cosine = float(np.median(cosines))
         std = _MAD_TO_STD * float(np.median(np.abs(cosines - median_cosine)))
         min_cosine = median_cosine - self.max_cosine_z * max(std, _MIN_STD)
 
-        return [
-            reason
-            or (
-                f"its update has cosine similarity {value:.2f} to the previous aggregate (median {median_cosine:.2f})"
-                if value < min_cosine
-                else ""
-            )
-            for reason, value in zip(norm_reasons, cosines.tolist(), strict=True)
-        ]
+        for index, cosine in enumerate(cosines.tolist()):
+            if cosine < min_cosine and not reasons[index]:
+                reasons[index] = (
+                    f"its update has cosine similarity {cosine:.2f} to the previous aggregate"
+                    f" (median {median_cosine:.2f})"
+                )
+        return reasons
 
     def learn(self, context: RuleContext, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
         """Return the aggregator's state for the next round."""

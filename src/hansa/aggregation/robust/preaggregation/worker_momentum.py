@@ -49,8 +49,9 @@ class WorkerMomentum(ClientStage[Update, Update]):
         return True
 
     def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
-        momentum, statistics = split_update(value, context, {})
-        momentum = self.mean(state[_MOMENTUM].array if _MOMENTUM in state else None, momentum)
+        trainable, statistics = split_update(value, context, {})
+        previous = state[_MOMENTUM].array if _MOMENTUM in state else None
+        momentum = self.mean(previous, trainable)
         delta = Tensor(np.concatenate([momentum, statistics])).cast(value.delta.dtype)
         return Update(delta, value.weight, value.scalars), {_MOMENTUM: Tensor(momentum)}
 

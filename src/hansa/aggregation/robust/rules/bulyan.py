@@ -53,12 +53,13 @@ class Bulyan(Tolerant[U]):
         return 4 * n_byzantine + 3
 
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
-        chosen = select_by_iterated_krum(
-            vectors.squared_distances, context.n_byzantine, vectors.count - 2 * context.n_byzantine
-        )
+        theta = vectors.count - 2 * context.n_byzantine
+        chosen = select_by_iterated_krum(vectors.squared_distances, context.n_byzantine, theta)
         weights = np.zeros(vectors.count)
         weights[chosen] = 1 / len(chosen)
-        delta = compute_mean_around_median(vectors.select(sorted(chosen)), len(chosen) - 2 * context.n_byzantine)
+
+        beta = len(chosen) - 2 * context.n_byzantine
+        delta = compute_mean_around_median(vectors.select(sorted(chosen)), beta)
         return Combined(delta, weights, exact=False)
 
 

@@ -60,7 +60,10 @@ class CenteredClip(Rule[U]):
             )
 
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
-        previous = context.memory["last"].array if "last" in context.memory else np.zeros(vectors.size, vectors.dtype)
+        if "last" in context.memory:
+            previous = context.memory["last"].array
+        else:
+            previous = np.zeros(vectors.size, vectors.dtype)
         count = vectors.count
         products = vectors.products(previous)
 

@@ -70,7 +70,9 @@ class DnC(Tolerant[U]):
             rng = context.key.child("dnc", repeat).generator()
             coordinates = rng.choice(vectors.trained, min(self.sample, vectors.trained), replace=False, shuffle=False)
             scores = outlier_scores(vectors.coordinates(np.sort(coordinates)))
-            good[np.argsort(scores, kind="stable")[vectors.count - context.n_byzantine :]] = False
+            ranking = np.argsort(scores, kind="stable")
+            outliers = ranking[vectors.count - context.n_byzantine :]
+            good[outliers] = False
 
         weights = good / np.count_nonzero(good)
         return Combined(vectors.weighted_sum(weights), weights)

@@ -1,6 +1,6 @@
 """FedMGDA+: multiple-gradient descent, which seeks a common descent direction for all clients' losses.
 
-With normalized updates u_i = x_i / |x_i| and epsilon = ``epsilon``:
+With normalized updates u_i = x_i / |x_i|:
 
     lambda = argmin |sum_i lambda_i u_i|^2   over the simplex, subject to |lambda_i - 1 / n| <= epsilon
 

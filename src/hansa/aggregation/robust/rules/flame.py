@@ -44,9 +44,10 @@ def find_majority_cluster(distances: Floats) -> Floats:
     rows, columns = np.triu_indices(count, 1)
     pair_distances = np.round(distances[rows, columns], _DISTANCE_DECIMALS)
     order = np.argsort(pair_distances, kind="stable")
-    for distance, left, right in zip(
-        pair_distances[order].tolist(), rows[order].tolist(), columns[order].tolist(), strict=True
-    ):
+    pairs = zip(pair_distances[order].tolist(), rows[order].tolist(), columns[order].tolist(), strict=True)
+
+    # Merge the clusters of the closest pairs until one has the majority; `cluster` holds each vector's label.
+    for distance, left, right in pairs:
         if distance > cutoff:  # pairs tied at the final distance are all merged
             break
         if cluster[left] != cluster[right]:
@@ -78,7 +79,8 @@ class Flame(Rule[U]):
         admitted = find_majority_cluster(1 - vectors.cosines)
         norms = vectors.norms
         bound = float(np.median(norms))
-        weights = admitted / admitted.sum() * np.minimum(1, bound / np.maximum(norms, bound or 1))
+        clip_factors = np.minimum(1, bound / np.maximum(norms, bound or 1))
+        weights = admitted / admitted.sum() * clip_factors
         delta = vectors.weighted_sum(weights)
         if self.noise:
             gaussian = context.key.child("flame").generator().standard_normal(vectors.trained, dtype=np.float32)

@@ -79,7 +79,10 @@ class FoolsGold(Rule[U]):
         histories: dict[str, Array] = {}
         for party, array in zip(context.parties, vectors.arrays, strict=True):
             update = array[: vectors.trained]
-            histories[party] = update + context.memory[party].array if party in context.memory else update
+            if party in context.memory:
+                histories[party] = update + context.memory[party].array
+            else:
+                histories[party] = update
 
         weights = sybil_weights(Vectors(list(histories.values())).cosines)
         weights /= weights.sum()

@@ -45,9 +45,13 @@ def weiszfeld(squared_distances: Floats) -> Floats:
     scale = float(np.median(distances))
 
     # Start from the mean of the half closest to the most central vector, so that outliers cannot bias the start.
-    weights: Floats = (distances <= scale) / np.count_nonzero(distances <= scale)
+    is_close = distances <= scale
+    weights: Floats = is_close / np.count_nonzero(is_close)
+    if not scale:
+        return weights  # A majority of the vectors coincide, and that point is the median.
+
     in_range = distances <= _MAX_DISTANCE_RATIO * scale
-    for _ in range(_MAX_ITERATIONS if scale else 0):
+    for _ in range(_MAX_ITERATIONS):
         # With D the squared distances, |x_i - sum_j w_j x_j|^2 = (D w)_i - w^T D w / 2.
         dw = squared_distances @ weights
         distances = np.sqrt(np.maximum(dw - weights @ dw / 2, 0))

@@ -38,16 +38,20 @@ def find_min_diameter_subset(squared_distances: Floats, n_excluded: int) -> list
     [0, 1]
     """
     subsets = combinations(range(len(squared_distances)), len(squared_distances) - n_excluded)
-    best: tuple[float, float, list[int]] = np.inf, np.inf, []
+    # The diameter, the sum and the members of the best subset so far; tuples compare in that order.
+    best: tuple[float, float, list[int]] = (np.inf, np.inf, [])
     while batch := list(islice(subsets, _BATCH_SIZE)):
         members = np.array(batch)
         within = squared_distances[members[:, :, None], members[:, None, :]].reshape(len(batch), -1)
         diameters = within.max(axis=1)
         sums = within.sum(axis=1)
-        index = int(np.lexsort((sums, diameters))[0])
-        best = min(best, (float(diameters[index]), float(sums[index]), members[index].tolist()))
 
-    return best[2]
+        index = int(np.lexsort((sums, diameters))[0])
+        best_in_batch = (float(diameters[index]), float(sums[index]), members[index].tolist())
+        best = min(best, best_in_batch)
+
+    _, _, subset = best
+    return subset
 
 
 @final

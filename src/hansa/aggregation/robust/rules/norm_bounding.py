@@ -1,6 +1,6 @@
 """Norm bounding: clip or exclude updates whose L2 norm exceeds M, then average.
 
-    (1 / n) sum_i min(1, M / |x_i|) x_i,    M = times * median_i |x_i|
+    (1 / n) sum_i min(1, M / |x_i|) x_i,    M = median_multiple * median_i |x_i|
 
 The paper uses a fixed M; here it follows each round's median norm.
 
@@ -47,20 +47,24 @@ class NormBound(Rule[U]):
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         norms = vectors.norms
         bound = self.median_multiple * float(np.median(norms))
-        factors = np.minimum(1, bound / np.where(norms, norms, 1)) if bound else (norms == 0).astype(float)
         if self.exclude:
-            factors = (norms <= bound).astype(float)
-
-        weights = factors / (np.count_nonzero(factors) if self.exclude else vectors.count)
+            is_kept = (norms <= bound).astype(float)
+            weights = is_kept / np.count_nonzero(is_kept)
+        elif bound:
+            clip_factors = np.minimum(1, bound / np.where(norms, norms, 1))
+            weights = clip_factors / vectors.count
+        else:  # Most updates are zero, so all others are clipped to zero.
+            weights = (norms == 0).astype(float) / vectors.count
         return Combined(vectors.weighted_sum(weights), weights)
 
 
 @accepts_spellings_of(NormBound)
 def norm_bound(median_multiple: float = 1.0, *, exclude: bool = False) -> Aggregation[U, Mean[Update]]:
-    """Average the updates after bounding their L2 norms at ``median_multiple`` the round's median norm.
+    """Average the updates after bounding their L2 norms at ``median_multiple`` times the round's median norm.
 
     *Guarantees*: if fewer than half of the contributors are Byzantine, each of them moves the aggregate by at most
-    ``median_multiple`` the largest honest norm, divided by the number of averaged updates. Poisoned updates of typical norm pass.
+    ``median_multiple`` times the largest honest norm, divided by the number of averaged updates. Poisoned updates of
+    typical norm pass.
 
     Args:
         median_multiple: the bound as a multiple of the median norm, at least 1.
