@@ -10,7 +10,8 @@ from docs.protocols import GOLDEN, SUMS, Shown, diagram, index, names, page, pic
 from hansa.aggregation.secure.secure_sum_base import SecureSumBase
 from hansa.config import registry
 from hansa.core.protocol import OBSERVER
-from hansa.privacy.statement import disclosed, threat_model
+from hansa.privacy.statement import disclosed
+from hansa.privacy.threat_models import threat_model
 
 REMEDY = "if the change is intended, run `python docs/protocols.py` and review the diff"
 

@@ -9,6 +9,8 @@ from hansa.core.privacy.claim import DPClaim
 
 REPLACE_ONE: Final = "has other data"
 """The words of 0.2.0 for replace-one adjacency."""
+ADDS_OR_REMOVES_PARTY: Final = "one party is added or removed"
+"""The words of 0.2.0 for client-level DP under add/remove adjacency."""
 _CLAIM: Final = re.compile(
     r"epsilon (\d[\d.e+-]*)(?: at most for each party,| for each party,)? at delta (\d[\d.e+-]*), "
     rf"when one (party|example) (is added or removed|{REPLACE_ONE})"
@@ -17,14 +19,17 @@ _CLAIM: Final = re.compile(
 
 def parse_claims(guarantee: str) -> tuple[DPClaim, ...] | None:
     """Return the claims in the prose; empty if it states no DP, None if it states DP without a readable epsilon."""
-    claims = tuple(
-        DPClaim(
-            "client" if unit == "party" else "example",
-            "replace-one" if change == REPLACE_ONE else "add/remove",
-            "",
-            float(epsilon),
-            float(delta),
+    claims = []
+    for epsilon, delta, unit, change in _CLAIM.findall(guarantee):
+        claim = DPClaim(
+            unit="client" if unit == "party" else "example",
+            adjacency="replace-one" if change == REPLACE_ONE else "add/remove",
+            mechanism="",
+            epsilon=float(epsilon),
+            delta=float(delta),
         )
-        for epsilon, delta, unit, change in _CLAIM.findall(guarantee)
-    )
-    return claims or (() if "no differential privacy holds" in guarantee else None)
+        claims.append(claim)
+
+    if claims or "no differential privacy holds" in guarantee:
+        return tuple(claims)
+    return None

@@ -42,7 +42,11 @@ _MIN_PLD_DELTA: Final = 1e-12
 _MIN_INTERVAL = 1e-4
 _MAX_INTERVAL = 1e-3
 """The range of the PLD discretization interval."""
+_REPLACE_ONE_SCALE: Final = 0.5
+"""Replacing a contribution moves a sum by up to twice the clip norm, which halves the noise multiplier."""
+_ADD_OR_REMOVE_SCALE: Final = 1.0
 INTEGER_ORDERS: Final = (*range(2, 65), 80, 96, 128, 192, 256, 512)
+"""The orders at which an RDP curve is evaluated where its bound holds only for integers."""
 
 
 @final
@@ -96,35 +100,37 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
     if not 0 < delta < 1:
         raise ConfigError(f"account: delta must lie between 0 and 1, not {delta}")
 
-    try:
-        import dp_accounting as dp
-        from dp_accounting import rdp
-    except ModuleNotFoundError:
-        raise MissingExtra("the privacy accountant", "privacy") from None
+    dp = _import_dp_accounting()
 
     release = _unwrap_mechanism(event)
-    mechanism, local = (
-        (release.event, True) if isinstance(release, LocalDPEvent) else (release, isinstance(release, PureDPEvent))
-    )
+    mechanism = release.event if isinstance(release, LocalDPEvent) else release
     if isinstance(mechanism, PureDPEvent) and method == "pld":
         return Guarantee(_compose_pure(mechanism.epsilon, _count_releases(event), delta), delta, "replace")
     if isinstance(mechanism, SkellamEvent) and mechanism.rdp_only:
         return Guarantee(_compute_skellam_epsilon(event, delta), delta, "add or remove")
 
+    # The bound for sampling without replacement exists only for RDP, under replace-one adjacency.
     if _samples_without_replacement(event):
-        accountant = rdp.RdpAccountant(neighboring_relation=dp.NeighboringRelation.REPLACE_ONE)
-        return Guarantee(
-            _compute_epsilon(accountant, _to_rdp_event(event, accountant, dp, 0.5), delta), delta, "replace"
-        )
+        accountant = dp.rdp.RdpAccountant(neighboring_relation=dp.NeighboringRelation.REPLACE_ONE)
+        rdp_event = _to_rdp_event(event, accountant, dp, _REPLACE_ONE_SCALE)
+        return Guarantee(_compute_epsilon(accountant, rdp_event, delta), delta, "replace")
 
-    factor = 0.5 if local else 1.0
-    epsilon = _compute_tightest_epsilon(event, _to_dp_event(event, dp, factor), delta, method)
+    # Under local DP everybody sees who takes part, so the guarantee compares two values of one party's update.
+    is_local = isinstance(release, LocalDPEvent | PureDPEvent)
+    scale = _REPLACE_ONE_SCALE if is_local else _ADD_OR_REMOVE_SCALE
+
+    epsilon = _compute_tightest_epsilon(event, _to_dp_event(event, dp, scale), delta, method)
     if delta < _MIN_PLD_DELTA:
-        accountant = rdp.RdpAccountant()
-        epsilon = min(epsilon, _compute_epsilon(accountant, _to_rdp_event(event, accountant, dp, factor), delta))
+        accountant = dp.rdp.RdpAccountant()
+        rdp_epsilon = _compute_epsilon(accountant, _to_rdp_event(event, accountant, dp, scale), delta)
+        epsilon = min(epsilon, rdp_epsilon)
 
-    unit: Literal["party", "example"] = "example" if isinstance(release, DPSGDEvent) else "party"
-    return Guarantee(epsilon, delta, "replace" if local else "add or remove", unit)
+    return Guarantee(
+        epsilon,
+        delta,
+        relation="replace" if is_local else "add or remove",
+        unit="example" if isinstance(release, DPSGDEvent) else "party",
+    )
 
 
 def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
@@ -144,25 +150,25 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
     if guarantee.relation == "replace":
         return guarantee
 
-    import dp_accounting as dp
-    from dp_accounting import pld, rdp
-
     noise = _unwrap_mechanism(event)
     if isinstance(noise, SkellamEvent) and noise.rdp_only:
         doubled = replace(noise, multiplier=noise.multiplier / 2, steps=2 * noise.steps)
         return replace(account(SelfComposed(doubled, _count_releases(event)), delta), relation="replace")
 
+    dp = _import_dp_accounting()
+    unamplified = _to_dp_event(remove_sampling(event), dp, _REPLACE_ONE_SCALE)
+
     release = event.event if isinstance(event, SelfComposed) else event
-    sampled = isinstance(release, PoissonSampled) and isinstance(release.event, GaussianEvent)
-    dp_event = _to_dp_event(remove_sampling(event), dp, 0.5)
-    if sampled and guarantee.epsilon < _MAX_PLD_EPSILON:
-        accountant = pld.PLDAccountant(dp.NeighboringRelation.REPLACE_ONE, _choose_interval(event))
-        epsilon = _compute_epsilon(accountant, _to_dp_event(event, dp, 1.0), delta)
+    is_sampled_gaussian = isinstance(release, PoissonSampled) and isinstance(release.event, GaussianEvent)
+    if is_sampled_gaussian and guarantee.epsilon < _MAX_PLD_EPSILON:
+        # This accountant uses the dominating pair above, so the multiplier is not scaled.
+        accountant = dp.pld.PLDAccountant(dp.NeighboringRelation.REPLACE_ONE, _choose_interval(event))
+        epsilon = _compute_epsilon(accountant, _to_dp_event(event, dp, scale=1.0), delta)
     else:
-        epsilon = _compute_tightest_epsilon(event, dp_event, delta, "pld")
+        epsilon = _compute_tightest_epsilon(event, unamplified, delta, "pld")
 
     if delta < _MIN_PLD_DELTA:
-        epsilon = min(epsilon, _compute_epsilon(rdp.RdpAccountant(), dp_event, delta))
+        epsilon = min(epsilon, _compute_epsilon(dp.rdp.RdpAccountant(), unamplified, delta))
 
     return Guarantee(epsilon, delta, "replace")
 
@@ -173,7 +179,12 @@ def reduce_to_gaussian(event: Event) -> GaussianReleases | None:
     >>> reduce_to_gaussian(SelfComposed(LocalDPEvent(GaussianEvent(4.0)), 10))
     GaussianReleases(multiplier=2.0, count=10, probability=1.0, rdp_only=False)
     """
-    release, count = (event.event, event.times) if isinstance(event, SelfComposed) else (event, 1)
+    release = event
+    count = 1
+    if isinstance(event, SelfComposed):
+        release = event.event
+        count = event.times
+
     probability = 1.0
     rdp_only = isinstance(release, SkellamEvent) and release.rdp_only
 
@@ -183,7 +194,7 @@ def reduce_to_gaussian(event: Event) -> GaussianReleases | None:
         case PoissonSampled(GaussianEvent(multiplier), probability):
             pass
         case LocalDPEvent(GaussianEvent(multiplier)):
-            multiplier /= 2
+            multiplier *= _REPLACE_ONE_SCALE
         case SkellamEvent() | DiscreteGaussianEvent():
             multiplier = _equivalent_gaussian_multiplier(release)
         case Correlated():
@@ -206,23 +217,23 @@ def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, 
     Raises:
         MissingExtra: the ``privacy`` extra is not installed.
     """
-    try:
-        import dp_accounting as dp
-        from dp_accounting import pld, rdp
-    except ModuleNotFoundError:
-        raise MissingExtra("the privacy accountant", "privacy") from None
+    dp = _import_dp_accounting()
 
-    total = SelfComposed(GaussianEvent(1.0), sum(count for _, _, count in releases))
-    composed = dp.ComposedDpEvent(
-        [dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(q, dp.GaussianDpEvent(z)), n) for z, q, n in releases]
-    )
-    if len(releases) > 8 or total.times > 10**6:
+    total_count = sum(count for _, _, count in releases)
+    dp_events = []
+    for multiplier, rate, count in releases:
+        sampled = dp.PoissonSampledDpEvent(rate, dp.GaussianDpEvent(multiplier))
+        dp_events.append(dp.SelfComposedDpEvent(sampled, count))
+    composed = dp.ComposedDpEvent(dp_events)
+
+    if len(releases) > 8 or total_count > 10**6:
         return math.inf
-    if _compute_epsilon(rdp.RdpAccountant(range(2, 65)), composed, delta) >= _MAX_PLD_EPSILON:
+    if _compute_epsilon(dp.rdp.RdpAccountant(range(2, 65)), composed, delta) >= _MAX_PLD_EPSILON:
         return math.inf
 
     relation = dp.NeighboringRelation.REPLACE_ONE if replace else dp.NeighboringRelation.ADD_OR_REMOVE_ONE
-    return _compute_epsilon(pld.PLDAccountant(relation, _choose_interval(total)), composed, delta)
+    interval = _choose_interval(SelfComposed(GaussianEvent(1.0), total_count))
+    return _compute_epsilon(dp.pld.PLDAccountant(relation, interval), composed, delta)
 
 
 def remove_sampling(event: Event) -> Event:
@@ -244,26 +255,37 @@ def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
     Raises:
         MissingExtra: the extra ``privacy`` is not installed.
     """
-    try:
-        import dp_accounting as dp
-        from dp_accounting import rdp
-    except ModuleNotFoundError:
-        raise MissingExtra("the privacy accountant", "privacy") from None
+    dp = _import_dp_accounting()
 
     release = _unwrap_mechanism(event)
     mechanism = release.event if isinstance(release, LocalDPEvent) else release
-    if isinstance(mechanism, PureDPEvent):  # Bun and Steinke, "Concentrated Differential Privacy", TCC 2016
-        return tuple(
-            _count_releases(event) * min(mechanism.epsilon, order * mechanism.epsilon**2 / 2) for order in orders
-        )
+    if isinstance(mechanism, PureDPEvent):
+        # Bun and Steinke, "Concentrated Differential Privacy", TCC 2016.
+        epsilon = mechanism.epsilon
+        return tuple(_count_releases(event) * min(epsilon, order * epsilon**2 / 2) for order in orders)
 
-    local = isinstance(release, LocalDPEvent)
     without_replacement = _samples_without_replacement(event)
-    relation = dp.NeighboringRelation.REPLACE_ONE if without_replacement else dp.NeighboringRelation.ADD_OR_REMOVE_ONE
-    accountant = rdp.RdpAccountant(orders, relation)
-    accountant.compose(_to_rdp_event(event, accountant, dp, 0.5 if local or without_replacement else 1.0))
+    if without_replacement:
+        relation = dp.NeighboringRelation.REPLACE_ONE
+    else:
+        relation = dp.NeighboringRelation.ADD_OR_REMOVE_ONE
 
+    uses_replace_one = isinstance(release, LocalDPEvent) or without_replacement
+    scale = _REPLACE_ONE_SCALE if uses_replace_one else _ADD_OR_REMOVE_SCALE
+
+    accountant = dp.rdp.RdpAccountant(orders, relation)
+    accountant.compose(_to_rdp_event(event, accountant, dp, scale))
     return tuple(float(divergence) for divergence in accountant.rdp)
+
+
+def _import_dp_accounting() -> Any:
+    """Return the library with its two accountants. It is imported on first use, because that takes seconds."""
+    try:
+        import dp_accounting.pld
+        import dp_accounting.rdp
+    except ModuleNotFoundError:
+        raise MissingExtra("the privacy accountant", "privacy") from None
+    return dp_accounting
 
 
 def _compute_skellam_epsilon(event: Event, delta: float) -> float:
@@ -287,22 +309,22 @@ def _compute_tightest_epsilon(event: Event, dp_event: Any, delta: float, method:
     """Return the epsilon of ``dp_event``, the converted ``event``, by RDP if the PLD would be too large."""
     from dp_accounting import pld, rdp
 
-    epsilon = 0.0
-
     # Integer orders cost a tenth of the default orders and usually suffice for this screening.
     coarse = rdp.RdpAccountant(range(2, 65))
     rdp_supported = coarse.supports(dp_event)
-    if method == "rdp" and not rdp_supported:
-        raise ConfigError(f"account: the RDP accountant does not support {event}; use method = 'pld'")
+    if method == "rdp":
+        if not rdp_supported:
+            raise ConfigError(f"account: the RDP accountant does not support {event}; use method = 'pld'")
+        return _compute_epsilon(rdp.RdpAccountant(), dp_event, delta)
 
-    if method == "rdp" or (rdp_supported and _compute_epsilon(coarse, dp_event, delta) >= _MAX_PLD_EPSILON):
-        epsilon = _compute_epsilon(rdp.RdpAccountant(), dp_event, delta)
-    if method == "pld" and epsilon < _MAX_PLD_EPSILON:  # the PLD accountant's memory grows with epsilon
-        epsilon = _compute_epsilon(
-            pld.PLDAccountant(value_discretization_interval=_choose_interval(event)), dp_event, delta
-        )
+    # The PLD accountant's memory grows with epsilon.
+    if rdp_supported and _compute_epsilon(coarse, dp_event, delta) >= _MAX_PLD_EPSILON:
+        rdp_epsilon = _compute_epsilon(rdp.RdpAccountant(), dp_event, delta)
+        if rdp_epsilon >= _MAX_PLD_EPSILON:
+            return rdp_epsilon
 
-    return epsilon
+    accountant = pld.PLDAccountant(value_discretization_interval=_choose_interval(event))
+    return _compute_epsilon(accountant, dp_event, delta)
 
 
 def _compute_epsilon(accountant: Any, event: Any, delta: float) -> float:
@@ -356,45 +378,42 @@ def _unwrap_mechanism(event: Event) -> Event:
     return event
 
 
-def _to_rdp_event(event: Event, accountant: Any, dp: Any, factor: float) -> Any:
+def _to_rdp_event(event: Event, accountant: Any, dp: Any, scale: float) -> Any:
     """Convert ``event`` for an RDP accountant, giving up amplification by sampling where it has no bound, as for Laplace."""
-    dp_event = _to_dp_event(event, dp, factor)
+    dp_event = _to_dp_event(event, dp, scale)
     if accountant.supports(dp_event):
         return dp_event
-    return _to_dp_event(remove_sampling(event), dp, factor)
+    return _to_dp_event(remove_sampling(event), dp, scale)
 
 
-def _to_dp_event(event: Event, dp: Any, factor: float) -> Any:
-    """Convert ``event`` to a ``dp_accounting`` event, scaling each noise multiplier by ``factor``.
-
-    The factor is 0.5 under replace-one adjacency, where the sensitivity of a sum is twice the contribution bound.
-    """
+def _to_dp_event(event: Event, dp: Any, scale: float) -> Any:
+    """Convert ``event`` to a ``dp_accounting`` event, multiplying each noise multiplier by ``scale``."""
     match event:
         case GaussianEvent(multiplier):
-            return dp.GaussianDpEvent(factor * multiplier)
+            return dp.GaussianDpEvent(scale * multiplier)
         case SkellamEvent() | DiscreteGaussianEvent():
-            return dp.GaussianDpEvent(factor * _equivalent_gaussian_multiplier(event))
+            return dp.GaussianDpEvent(scale * _equivalent_gaussian_multiplier(event))
         case PureDPEvent(epsilon):
             # Bun and Steinke, "Concentrated Differential Privacy", TCC 2016. Already stated for replacement: no factor.
             return dp.ZCDpEvent(epsilon**2 / 2)
         case LocalDPEvent(inner):
-            return _to_dp_event(inner, dp, factor)
+            return _to_dp_event(inner, dp, scale)
         case DPSGDEvent(multiplier, probability, steps):
-            noise = dp.GaussianDpEvent(factor * multiplier)
+            noise = dp.GaussianDpEvent(scale * multiplier)
             return dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(probability, noise), steps)
         case Laplace(multiplier):
-            return dp.LaplaceDpEvent(factor * multiplier)
+            return dp.LaplaceDpEvent(scale * multiplier)
         case PoissonSampled(inner, probability):
-            return dp.PoissonSampledDpEvent(probability, _to_dp_event(inner, dp, factor))
+            return dp.PoissonSampledDpEvent(probability, _to_dp_event(inner, dp, scale))
         case SampledWithoutReplacement(inner, cohort, population):
-            return dp.SampledWithoutReplacementDpEvent(population, cohort, _to_dp_event(inner, dp, factor))
+            return dp.SampledWithoutReplacementDpEvent(population, cohort, _to_dp_event(inner, dp, scale))
         case SelfComposed(Correlated(multiplier, correlation, separation), times):
             # The whole run is a single Gaussian mechanism on C x (Denisov et al., NeurIPS 2022).
-            return dp.GaussianDpEvent(factor * multiplier / correlation.sensitivity(times, separation))
+            return dp.GaussianDpEvent(scale * multiplier / correlation.sensitivity(times, separation))
         case Correlated():
-            return _to_dp_event(SelfComposed(event, 1), dp, factor)
+            return _to_dp_event(SelfComposed(event, 1), dp, scale)
         case SelfComposed(inner, times):
-            return dp.SelfComposedDpEvent(_to_dp_event(inner, dp, factor), times)
+            return dp.SelfComposedDpEvent(_to_dp_event(inner, dp, scale), times)
 
 
 def _equivalent_gaussian_multiplier(noise: SkellamEvent | DiscreteGaussianEvent) -> float:

@@ -174,9 +174,9 @@ def spent(allowance: Allowance, rounds: int) -> float:
         return allowance.epsilon
 
     step = max(1, allowance.rounds // _EPSILON_EVALUATIONS)
-    return _compute_epsilon(
-        allowance.after(min(-(-rounds // step) * step, max(rounds, allowance.rounds))), allowance.delta
-    )
+    next_step = math.ceil(rounds / step) * step
+    accounted_rounds = min(next_step, max(rounds, allowance.rounds))
+    return _compute_epsilon(allowance.after(accounted_rounds), allowance.delta)
 
 
 @lru_cache(maxsize=4096)
@@ -219,10 +219,18 @@ def _fit_rounds(budget: PrivacyBudget, aggregation: Aggregation[Any, Any], terms
     def fits_budget(count: int) -> bool:
         return _compute_epsilon(allowance.after(count), budget.delta) <= budget.epsilon
 
-    low, high = (rounds, rounds + 1) if fits_budget(rounds) else (0, rounds)
+    if fits_budget(rounds):
+        return allowance
+
+    # Bisect between a number of rounds that fits the budget and one that does not.
+    low = 0
+    high = rounds
     while high - low > 1:
         middle = (low + high) // 2
-        low, high = (middle, high) if fits_budget(middle) else (low, middle)
+        if fits_budget(middle):
+            low = middle
+        else:
+            high = middle
 
     if not low:
         first = account(allowance.after(1), budget.delta)
@@ -273,15 +281,13 @@ def _add_calibrated_noise(
     plain = registry.find("stages", "mean")
     parts = [plain("uniform") if part == plain() else part for part in stages(aggregation)]
     population = _get_population(budget, terms)
-    noise = registry.find("stages", "skellam" if aggregation.is_secure else "gaussian")
-    if aggregation.is_secure and published_only:
-        noise = _make_rdp_skellam
-    if not aggregation.is_secure and (separation := terms.separation(population)) > 1:
-        noise = _make_blt_factory(separation)
-
+    noise = _choose_noise(aggregation, terms, population, published_only)
     multiplier = _calibrate(budget.epsilon, noise, accounting_terms(terms, aggregation), population, budget.delta)
+
+    # Before a secure sum each client adds its share of the noise. After a plain mean the server adds all of it.
     index = next(position for position, part in enumerate(parts) if isinstance(part, Aggregation))
-    parts.insert(index + (not aggregation.is_secure), noise(_round_up(multiplier)))
+    noise_index = index if aggregation.is_secure else index + 1
+    parts.insert(noise_index, noise(_round_up(multiplier)))
     if Pipeline(tuple(parts)).bound is None:
         parts.insert(0, registry.find("stages", "clip")(_DEFAULT_CLIP_NORM))
 
@@ -289,6 +295,19 @@ def _add_calibrated_noise(
         return compose(parts, [schema.display_name(type(part)) for part in parts])
     except ConfigError as error:
         raise ConfigError(f"privacy: cannot add noise to this aggregation: {error}") from None
+
+
+def _choose_noise(
+    aggregation: Aggregation[Any, Any], terms: Terms, population: int, published_only: bool
+) -> Callable[[float], Mechanism]:
+    """Return the factory, from noise multiplier to stage, of the noise that suits the aggregation."""
+    noise: Callable[[float], Mechanism]
+    if aggregation.is_secure:
+        noise = _make_rdp_skellam if published_only else registry.find("stages", "skellam")
+    else:
+        separation = terms.separation(population)
+        noise = _make_blt_factory(separation) if separation > 1 else registry.find("stages", "gaussian")
+    return noise
 
 
 def _make_rdp_skellam(multiplier: float) -> Mechanism:

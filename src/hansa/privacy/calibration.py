@@ -31,7 +31,7 @@ def noise_multiplier(
 
     >>> from hansa import FedAvg
     >>> from hansa.privacy import GaussianEvent
-    >>> round(noise_multiplier(4.4, Gaussian, FedAvg(rounds=1, cohort=50).terms(), population=50), 2)
+    >>> round(noise_multiplier(4.4, GaussianEvent, FedAvg(rounds=1, cohort=50).terms(), population=50), 2)
     1.0
 
     Args:

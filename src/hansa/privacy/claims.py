@@ -8,13 +8,14 @@ from typing import Final
 
 from msgspec import structs
 
-from hansa.core.learner import SupportsDP, example_release, uses_dp_sgd
+from hansa.core.learner import Learner, SupportsDP, example_release, uses_dp_sgd
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy import events
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.terms import Terms
 from hansa.errors import MissingExtra
 from hansa.plan import Plan
+from hansa.privacy import phrases
 from hansa.privacy.accountant import account, account_replacement, reduce_to_gaussian, remove_sampling
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.dp_sgd import DPSGDConfig
@@ -89,7 +90,10 @@ def _list_metric_exclusions(plan: Plan) -> tuple[str, ...]:
         return (_EXPERIMENTER_METRICS,)
 
     has_settings = hasattr(plan.protocol, "evaluation")
-    remedy = "remove evaluation.parties_every, unseen and compare" if has_settings else "give the clients no test rows"
+    if has_settings:
+        remedy = "remove evaluation.parties_every, held_out_clients and compare"
+    else:
+        remedy = "give the clients no test rows"
     return (f"{_CLIENT_METRICS}; to prevent this, {remedy}",)
 
 
@@ -142,7 +146,8 @@ def _account_clients(event: events.Event, delta: float, clip_norm: float | None,
         sampling = f"round-robin, minimum separation {release.separation}"
 
     replaces = replaces or isinstance(release, events.LocalDPEvent | events.PureDPEvent)
-    multiplier = getattr(release.event if isinstance(release, events.LocalDPEvent) else release, "multiplier", None)
+    noise = release.event if isinstance(release, events.LocalDPEvent) else release
+    multiplier = getattr(noise, "multiplier", None)
 
     claim = DPClaim(
         unit="client",
@@ -166,14 +171,17 @@ def _account_clients(event: events.Event, delta: float, clip_norm: float | None,
     if remove_sampling(event) != event:
         claim = structs.replace(claim, assumptions=(_describe_secret_cohorts(claim, release),))
 
-    note = "" if rounds else "per round; the run has no round limit"
-    return structs.replace(claim, epsilon=epsilon, note=note, releases=reduce_to_gaussian(event) if rounds else None)
+    if not rounds:
+        note = f"{phrases.PER_ROUND}; the run has no round limit"
+        return structs.replace(claim, epsilon=epsilon, note=note)
+    return structs.replace(claim, epsilon=epsilon, releases=reduce_to_gaussian(event))
 
 
 def _describe_secret_cohorts(claim: DPClaim, release: events.Event) -> str:
     """Describe what amplification by sampling assumes, with the epsilon that is left if the assumption fails."""
     accountant = account if claim.adjacency == "add/remove" else account_replacement
-    once, always = (accountant(events.SelfComposed(release, n), claim.delta).epsilon for n in (1, claim.rounds or 1))
+    once = accountant(events.SelfComposed(release, 1), claim.delta).epsilon
+    always = accountant(events.SelfComposed(release, claim.rounds or 1), claim.delta).epsilon
 
     return (
         "the cohorts stay secret, but the network and the hub can see who is sampled; against them there is no"
@@ -193,9 +201,9 @@ def _name_mechanism(release: events.Event) -> str:
         case events.DiscreteGaussianEvent():
             return "distributed discrete Gaussian"
         case events.Correlated(correlation=correlation):
-            return f"DP-FTRL with {correlation}"
+            return f"{phrases.DP_FTRL} with {correlation}"
         case _:
-            return f"central {_name_noise(release)}"
+            return f"{phrases.CENTRAL} {_name_noise(release)}"
 
 
 def _name_noise(event: events.Event) -> str:
@@ -229,12 +237,11 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
         epsilon = allowance.epsilon
         return [structs.replace(claim, epsilon=epsilon, delta=allowance.delta, budget=epsilon, note=note)]
 
-    releases = {size: release for size in set(sizes) - {0} if (release := example_release(learner, size))}
+    releases = list_example_events(learner, sizes)
     if not releases:
         return [structs.replace(claim, note="ε depends on each party's number of examples")]
 
-    # Epsilon grows with q sqrt(steps), which is not monotone in the dataset size because steps is an integer.
-    size = max(sorted(releases), key=lambda size: releases[size].probability * releases[size].steps ** 0.5)
+    size = max(releases, key=lambda size: estimate_exposure(releases[size]))
     try:
         epsilon = account(terms.event(releases[size], len(sizes))).epsilon
     except MissingExtra as missing:
@@ -242,3 +249,18 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
 
     note = f"for the least protected party, which has {size} examples, if it trains in every round"
     return [structs.replace(claim, epsilon=epsilon, note=note)]
+
+
+def list_example_events(learner: Learner, sizes: Collection[int]) -> dict[int, events.DPSGDEvent]:
+    """Return the event of one local training with DP-SGD for each number of examples, in ascending order."""
+    by_size = {}
+    for size in sorted(set(sizes) - {0}):
+        event = example_release(learner, size)
+        if event:
+            by_size[size] = event
+    return by_size
+
+
+def estimate_exposure(event: events.DPSGDEvent) -> float:
+    """Return q sqrt(steps), with which epsilon grows. It is not monotone in the dataset size, since steps is an integer."""
+    return event.probability * event.steps**0.5

@@ -37,23 +37,31 @@ def compose_releases(runs: Iterable[GaussianReleases], delta: float, *, replace:
         counts[run.multiplier, run.probability] += run.count
         rdp_only |= run.rdp_only
 
-    return _compose(tuple(sorted((z, q, count) for (z, q), count in counts.items())), delta, replace, rdp_only)
+    releases = sorted((multiplier, rate, count) for (multiplier, rate), count in counts.items())
+    return _compose(tuple(releases), delta, replace, rdp_only)
 
 
 @lru_cache(maxsize=256)
 def _compose(releases: tuple[tuple[float, float, int], ...], delta: float, replace: bool, rdp_only: bool) -> float:
-    if any(q < 1 for _, q, _ in releases):
+    """Compose Gaussian mechanisms, each given as (noise multiplier, sampling rate, count)."""
+    is_sampled = any(rate < 1 for _, rate, _ in releases)
+    if is_sampled:
         try:
             return math.inf if rdp_only else account_sampled(releases, delta, replace)
         except MissingExtra:
             return math.inf
 
-    mu = (2 if replace else 1) * math.sqrt(sum(count / z**2 for z, _, count in releases))
+    sensitivity = 2 if replace else 1
+    mu = sensitivity * math.sqrt(sum(count / multiplier**2 for multiplier, _, count in releases))
 
     # Canonne, Kamath and Steinke, "The Discrete Gaussian for Differential Privacy", NeurIPS 2020, proposition 12.
-    by_rdp = max(0.0, min(a * mu**2 / 2 + math.log1p(-1 / a) - math.log(delta * a) / (a - 1) for a in INTEGER_ORDERS))
+    bounds = [
+        alpha * mu**2 / 2 + math.log1p(-1 / alpha) - math.log(delta * alpha) / (alpha - 1) for alpha in INTEGER_ORDERS
+    ]
+    by_rdp = max(0.0, min(bounds))
     if rdp_only or by_rdp > 100:
         return by_rdp
+
     return _invert_gaussian_profile(mu, delta, by_rdp)
 
 
@@ -65,7 +73,16 @@ def _invert_gaussian_profile(mu: float, delta: float, high: float) -> float:
     low = 0.0
     for _ in range(50):
         epsilon = (low + high) / 2
-        first, second = (math.erfc((epsilon / mu + shift) / math.sqrt(2)) / 2 for shift in (-mu / 2, mu / 2))
-        low, high = (low, epsilon) if first - math.exp(epsilon) * second <= delta else (epsilon, high)
+        first = _normal_tail(epsilon / mu - mu / 2)
+        second = _normal_tail(epsilon / mu + mu / 2)
+        if first - math.exp(epsilon) * second <= delta:
+            high = epsilon
+        else:
+            low = epsilon
 
     return high
+
+
+def _normal_tail(x: float) -> float:
+    """Return Phi(-x), the probability that a standard normal variable exceeds ``x``."""
+    return math.erfc(x / math.sqrt(2)) / 2

@@ -76,6 +76,7 @@ class _CDFTable(NamedTuple):
 
 
 def _sample(key: bytes, size: int, table: _CDFTable) -> npt.NDArray[np.int64]:
+    """Draw by inversion: the index of a sample is the number of CDF entries at or below a uniform 128-bit number."""
     words = np.frombuffer(keystream(subkey(key, "first"), 8 * size), "<u8")
     samples = np.empty(size, np.int64)
     for start in range(0, size, _BLOCK_SIZE):
@@ -95,43 +96,57 @@ def _sample(key: bytes, size: int, table: _CDFTable) -> npt.NDArray[np.int64]:
 
         samples[start : start + _BLOCK_SIZE] = indices
 
+    # The middle of the table stands for 0.
     return samples - table.high.size // 2
 
 
 @lru_cache(maxsize=8)
 def _build_table(masses: Callable[[Fraction, int], list[int]], variance: float) -> _CDFTable:
     """Build the CDF table of a symmetric distribution from its unnormalized masses at 0, 1, 2, ..."""
-    half = masses(Fraction(variance), math.ceil(_TAIL_STDDEVS * math.sqrt(variance)) + 20)
-    factor = 2**768 // (2 * sum(half) - half[0])
-    lower_cdf = [max(mass * factor >> 640, 1) for mass in accumulate(half[:0:-1])]
-    tops = np.array([entry >> 64 for entry in lower_cdf], np.uint64)
-    rests = np.array([entry % 2**64 for entry in lower_cdf], np.uint64)
+    reach = math.ceil(_TAIL_STDDEVS * math.sqrt(variance)) + 20
+    half = masses(Fraction(variance), reach)
 
-    # By symmetry, the upper half of the CDF is 2^128 minus the lower half, reversed.
-    return _add_guide(np.append(tops, (~tops + (rests == 0))[::-1]), np.append(rests, -rests[::-1]))
+    # The lower half of the CDF runs from -reach to -1. Multiplying by 2^768 / total and dropping 640 bits normalizes it
+    # to 128 bits without a division per entry.
+    total_mass = 2 * sum(half) - half[0]
+    factor = 2**768 // total_mass
+    cumulative_masses = accumulate(reversed(half[1:]))
+    lower_cdf = [max((mass * factor) >> 640, 1) for mass in cumulative_masses]
+    high = np.array([entry >> 64 for entry in lower_cdf], np.uint64)
+    low = np.array([entry % 2**64 for entry in lower_cdf], np.uint64)
+
+    # By symmetry, the upper half of the CDF is 2^128 minus the lower half, reversed. That is a two's complement, whose
+    # carry reaches the high word only if the low word is 0.
+    upper_high = (~high + (low == 0))[::-1]
+    upper_low = -low[::-1]
+    return _add_guide(np.append(high, upper_high), np.append(low, upper_low))
 
 
 def _add_guide(high: npt.NDArray[np.uint64], low: npt.NDArray[np.uint64]) -> _CDFTable:
-    return _CDFTable(high, low, np.searchsorted(high, np.arange(2**16, dtype=np.uint64) << np.uint64(48), side="right"))
+    smallest_draws = np.arange(2**16, dtype=np.uint64) << np.uint64(48)  # one for each 16-bit prefix
+    return _CDFTable(high, low, guide=np.searchsorted(high, smallest_draws, side="right"))
 
 
 def _gaussian_masses(variance: Fraction, reach: int) -> list[int]:
     """Return exp(-k^2 / (2 variance)) for k = 0..``reach``. The ratio of successive terms decays geometrically."""
     with localcontext(prec=70):
         precision = Decimal(variance.denominator) / Decimal(variance.numerator)
-        ratio, decay = (int((-exponent).exp() * 2**_FRAC_BITS) for exponent in (precision / 2, precision))
+        ratio = int((-(precision / 2)).exp() * 2**_FRAC_BITS)
+        decay = int((-precision).exp() * 2**_FRAC_BITS)
 
     masses = [2**_FRAC_BITS]
     for _ in range(reach):
-        masses.append(masses[-1] * ratio >> _FRAC_BITS)
-        ratio = ratio * decay >> _FRAC_BITS
+        masses.append((masses[-1] * ratio) >> _FRAC_BITS)
+        ratio = (ratio * decay) >> _FRAC_BITS
 
     return masses
 
 
 def _skellam_masses(variance: Fraction, reach: int) -> list[int]:
     """Return values proportional to the Bessel functions I_k(variance), k = 0..``reach``, by backward recurrence."""
+    # I_(k-1) = I_(k+1) + 2 k I_k / variance, starting from the guess that I_(reach+1) is 0.
     masses = [0, 2**_FRAC_BITS]
     for order in range(reach, 0, -1):
         masses.append(masses[-2] + 2 * order * variance.denominator * masses[-1] // variance.numerator)
-    return masses[:0:-1]
+
+    return list(reversed(masses[1:]))

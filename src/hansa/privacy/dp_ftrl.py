@@ -54,10 +54,13 @@ class Tree(Correlation):
         return f"trees of {self.restart} rounds"
 
     def sensitivity(self, rounds: int, separation: int) -> float:
-        trees = [self.restart] * (rounds // self.restart) + [rounds % self.restart]
-        # A party participates at most ceil(rounds / separation) times, so it touches at most that many trees.
+        full_trees, last_leaves = divmod(rounds, self.restart)
+        trees = [self.restart] * full_trees + [last_leaves]
+
+        # A party touches at most one tree per participation, and in the worst case the most sensitive ones.
+        participations = math.ceil(rounds / separation)
         squares = sorted((_bound_squared_sensitivity(leaves, separation) for leaves in trees), reverse=True)
-        return math.sqrt(sum(squares[: -(-rounds // separation)]))
+        return math.sqrt(sum(squares[:participations]))
 
     def step(
         self, fresh: Iterator[Floats], round: int, state: Mapping[str, Floats]
@@ -74,21 +77,25 @@ class Tree(Correlation):
             # Honaker's estimator: combine the node with the sum of its children by inverse-variance weighting.
             weight = 2 * variance / (2 * variance + 1)
             noise = weight * next(fresh) + (1 - weight) * children
-            height = height + 1
+            height += 1
             variance = weight
 
         heights[str(height)] = noise
+
+        # The round's noise is the change in the noise of the prefix sum.
         return sum(heights.values()) - sum(previous, np.zeros_like(noise)), heights
 
 
 def _bound_squared_sensitivity(leaves: int, separation: int) -> int:
     """Bound one tree's squared sensitivity: the sum over complete subtrees of (the party's leaves in it)^2."""
-    participations = -(-leaves // separation)
+    participations = math.ceil(leaves / separation)
     size = 1
     squared_sensitivity = 0
     while size <= leaves:
-        per_subtree = -(-size // separation)
-        full, rest = divmod(min(participations, leaves // size * per_subtree), per_subtree)
+        # At each height, the worst case fills as many subtrees as it can.
+        per_subtree = math.ceil(size / separation)
+        in_complete_subtrees = min(participations, leaves // size * per_subtree)
+        full, rest = divmod(in_complete_subtrees, per_subtree)
         squared_sensitivity += full * per_subtree**2 + rest**2
         size *= 2
 
@@ -104,7 +111,7 @@ class Toeplitz(Correlation):
 
     def sensitivity(self, rounds: int, separation: int) -> float:
         # The worst case participates in round 1 and then as often as allowed; its columns of C add up.
-        padded = np.zeros(-(-rounds // separation) * separation)
+        padded = np.zeros(math.ceil(rounds / separation) * separation)
         padded[:rounds] = self.weights(rounds)
         columns: Floats = padded.reshape(-1, separation).cumsum(axis=0).ravel()[:rounds]
         return math.sqrt(float(columns @ columns))
@@ -193,7 +200,7 @@ class BLT(Toeplitz):
 
 _BUFFERS: Final = 4
 _MAX_LOGIT_OFFSET: Final = 0.5
-"""The logit of the largest decay, minus log(reach)."""
+"""The logit of the largest decay, minus log(min_separation)."""
 
 
 def _require_positive(name: str, setting: str, value: int) -> None:

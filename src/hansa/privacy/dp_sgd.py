@@ -167,10 +167,12 @@ class PrivateSteps:
 @lru_cache(maxsize=4096)
 def _calibrate(budget: ExampleBudget, probability: float, steps: int) -> float:
     """Return the smallest noise multiplier that keeps ``budget.trainings`` trainings within the budget."""
-    terms = Terms(budget.trainings, None)
-    return noise_multiplier(
-        budget.epsilon, lambda multiplier: DPSGDEvent(multiplier, probability, steps), terms, 1, budget.delta
-    )
+
+    def make_event(multiplier: float) -> DPSGDEvent:
+        return DPSGDEvent(multiplier, probability, steps)
+
+    terms = Terms(rounds=budget.trainings, timeout=None)
+    return noise_multiplier(budget.epsilon, make_event, terms, population=1, delta=budget.delta)
 
 
 def _round_up(probability: float) -> float:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 import numpy as np
 import numpy.typing as npt
@@ -188,15 +188,18 @@ def _p_value(canaries: int, guesses: int, correct: int, epsilon: float, delta: f
     if not correct:
         return 1.0
 
+    # Under pure DP the number of correct guesses is at most binomial, with p = e^epsilon / (e^epsilon + 1).
     log_p = -math.log1p(math.exp(-epsilon))
     counts = np.arange(guesses + 1)
     log_binomials = [
         math.lgamma(guesses + 1) - math.lgamma(k + 1) - math.lgamma(guesses - k + 1) for k in counts.tolist()
     ]
     pmf = np.exp(np.array(log_binomials) + counts * log_p + (guesses - counts) * (log_p - epsilon))
-    window_means = np.cumsum(pmf[:correct][::-1]) / np.arange(1, correct + 1)
+    tail = pmf[correct:].sum()
 
-    return min(1.0, float(pmf[correct:].sum() + 2 * canaries * delta * window_means.max()))
+    # The term for delta is the largest mean probability of the i counts just below the observed one, over all i.
+    window_means = np.cumsum(pmf[:correct][::-1]) / np.arange(1, correct + 1)
+    return min(1.0, float(tail + 2 * canaries * delta * window_means.max()))
 
 
 def _run_trials(pipeline: Aggregation[Any, Any], release: Event, draws: int, key: Key) -> tuple[Floats, Floats]:
@@ -220,7 +223,8 @@ def _run_trials(pipeline: Aggregation[Any, Any], release: Event, draws: int, key
         first, second = run_pipeline(pipeline, cohorts[cohort], size, key.child("draw", cohort, draw))
         return float((first.astype(np.float64) - second) @ direction)
 
-    scores_a, scores_b = (np.array([score(cohort, draw) for draw in range(draws)]) for cohort in (0, 1))
+    scores_a = np.array([score(0, draw) for draw in range(draws)])
+    scores_b = np.array([score(1, draw) for draw in range(draws)])
     return scores_a, scores_b
 
 
@@ -244,15 +248,28 @@ def two_sample_bound(one: Floats, other: Floats, delta: float = 0.1, confidence:
     """
     split = len(one) // 4
     alpha = (1 - confidence) / 2
+
+    # Either input can be the positive class, and either tail can reveal it.
+    candidates = ((one, other), (other, one), (-one, -other), (-other, -one))
     attacks = []
-    for positives, negatives in ((one, other), (other, one), (-one, -other), (-other, -one)):
+    for positives, negatives in candidates:
         thresholds = np.sort(negatives[:split])
         bounds = _bound_epsilon(positives[:split], negatives[:split], thresholds, delta, alpha)
         best = int(bounds.argmax())
-        attacks.append((float(bounds[best]), thresholds[best : best + 1], positives[split:], negatives[split:]))
+        attacks.append(_Attack(float(bounds[best]), thresholds[best : best + 1], positives[split:], negatives[split:]))
 
-    _, threshold, positives, negatives = max(attacks, key=lambda attack: attack[0])
-    return float(_bound_epsilon(positives, negatives, threshold, delta, alpha)[0])
+    attack = max(attacks, key=lambda attack: attack.selection_bound)
+    (bound,) = _bound_epsilon(attack.positives, attack.negatives, attack.threshold, delta, alpha)
+    return float(bound)
+
+
+class _Attack(NamedTuple):
+    """A threshold test with its bound on the scores that selected it, and the held-out scores that evaluate it."""
+
+    selection_bound: float
+    threshold: Floats
+    positives: Floats
+    negatives: Floats
 
 
 def _bound_epsilon(positives: Floats, negatives: Floats, thresholds: Floats, delta: float, alpha: float) -> Floats:
@@ -262,9 +279,11 @@ def _bound_epsilon(positives: Floats, negatives: Floats, thresholds: Floats, del
     except ModuleNotFoundError:
         raise MissingExtra("an audit", "privacy") from None
 
-    tp, fp = (scores.size - np.searchsorted(np.sort(scores), thresholds, "right") for scores in (positives, negatives))
-    tpr_lower = np.where(tp > 0, betaincinv(np.maximum(tp, 1), positives.size - tp + 1, alpha), 0.0)
+    tp = positives.size - np.searchsorted(np.sort(positives), thresholds, "right")
+    fp = negatives.size - np.searchsorted(np.sort(negatives), thresholds, "right")
     tn = negatives.size - fp
+
+    tpr_lower = np.where(tp > 0, betaincinv(np.maximum(tp, 1), positives.size - tp + 1, alpha), 0.0)
     fpr_upper = np.where(tn > 0, betaincinv(fp + 1, np.maximum(tn, 1), 1 - alpha), 1.0)
 
     return np.log(np.maximum((tpr_lower - delta) / fpr_upper, 1.0))

@@ -13,19 +13,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import msgspec
 
 from hansa.core.escaping import printable
 from hansa.core.initial_model import SCHEME
-from hansa.core.privacy.claim import Adjacency, DPClaim, Unit, format_epsilon
+from hansa.core.privacy.claim import Adjacency, DPClaim, GaussianReleases, Unit, format_epsilon
 from hansa.core.privacy.relation import Relation, apply_group_privacy, count_steps
+from hansa.privacy import phrases
 from hansa.privacy.composition import compose_releases
 
 _ID_INPUTS: Final = ("alignment", "ids")
 """Inputs that hold the result of PSI, which reads no feature or label."""
 _MAX_NAMES: Final = 5
+_MAX_LINEAGE_CHARS: Final = 1 << 20
 _RECORDED: Final = " (as its model file records)"
 """Marks an ancestor that is known only from a file's metadata, which nothing authenticates."""
 
@@ -98,6 +100,14 @@ class ModelGuarantee(msgspec.Struct, frozen=True):
         return text
 
 
+class PrivacyLoss(NamedTuple):
+    """The guarantee of one or several runs. An unknown epsilon is infinite."""
+
+    epsilon: float
+    delta: float
+    replace_epsilon: float
+
+
 def select_data_inputs(inputs: Mapping[str, str]) -> dict[str, str]:
     """Return the inputs that can depend on features or labels."""
     return {name: reference for name, reference in inputs.items() if name not in _ID_INPUTS}
@@ -118,7 +128,8 @@ def dump_lineage(ancestors: Iterable[Ancestor]) -> str:
     """Serialize the lineage of a model for its file. It holds no key, time or party size, so equal runs give equal files."""
 
     def shorten(claim: DPClaim) -> DPClaim:
-        return msgspec.structs.replace(claim, assumptions=(), note="per round" if "per round" in claim.note else "")
+        note = phrases.PER_ROUND if _is_per_round(claim) else ""
+        return msgspec.structs.replace(claim, assumptions=(), note=note)
 
     entries = [
         Ancestor(
@@ -140,22 +151,29 @@ def load_lineage(text: str, reference: str) -> tuple[Ancestor, ...]:
     ['run pilot (as its model file records), without DP']
     """
     try:
-        entries = msgspec.json.decode(text, type=list[Ancestor]) if len(text) <= 1 << 20 else []
+        entries = msgspec.json.decode(text, type=list[Ancestor]) if len(text) <= _MAX_LINEAGE_CHARS else []
     except (msgspec.DecodeError, RecursionError):
         entries = []
 
     claims = [claim for entry in entries for claim in entry.claims or ()]
-    if not entries or any(not 0 <= c.delta <= 1 or min(c.epsilon or 0, c.replace_epsilon or 0) < 0 for c in claims):
+    if not entries or any(_is_out_of_range(claim) for claim in claims):
         return (make_unknown(reference),)
 
-    return tuple(
-        msgspec.structs.replace(
-            entry,
-            name=printable(entry.name.removesuffix(_RECORDED), 200) + _RECORDED * (entry.claims is not None),
-            key=f"{reference}/{index}",
-        )
-        for index, entry in enumerate(entries)
-    )
+    ancestors = []
+    for index, entry in enumerate(entries):
+        name = printable(entry.name.removesuffix(_RECORDED), 200)
+        if entry.claims is not None:
+            name += _RECORDED
+        ancestors.append(msgspec.structs.replace(entry, name=name, key=f"{reference}/{index}"))
+    return tuple(ancestors)
+
+
+def _is_out_of_range(claim: DPClaim) -> bool:
+    return not 0 <= claim.delta <= 1 or min(claim.epsilon or 0, claim.replace_epsilon or 0) < 0
+
+
+def _is_per_round(claim: DPClaim) -> bool:
+    return phrases.PER_ROUND in claim.note
 
 
 def deduplicate(ancestors: Iterable[Ancestor]) -> tuple[Ancestor, ...]:
@@ -182,51 +200,78 @@ def compose(claim: DPClaim, ancestors: Sequence[Ancestor], fingerprints: Collect
     voided_by = list[str]()
     not_covered = list[str]()
     for ancestor in ancestors:
-        bounds = {own: bound for own in ancestor.claims or () if (bound := _convert(own, target))}
-        if bounds and math.isfinite(min(bounds.values())[0]):
-            claims.append(min(bounds, key=bounds.__getitem__))
-            composed.append(ancestor.name)
-        elif ancestor.claims is not None and not bounds and not set(ancestor.fingerprints).isdisjoint(fingerprints):
-            voided_by.append(ancestor.name)
-        else:
-            if ancestor.claims is None:
-                reason = "origin unknown"
-            elif bounds:
-                reason = "epsilon unknown"
+        # These are the ancestor's claims that imply a guarantee under the target relation, each with (epsilon, delta).
+        bounds = {}
+        for ancestor_claim in ancestor.claims or ():
+            bound = _convert(ancestor_claim, target)
+            if bound is not None:
+                bounds[ancestor_claim] = bound
+
+        if bounds:
+            tightest = min(bounds, key=lambda candidate: bounds[candidate])
+            epsilon, _ = bounds[tightest]
+            if math.isfinite(epsilon):
+                claims.append(tightest)
+                composed.append(ancestor.name)
             else:
-                reason = "no such guarantee"
-            not_covered.append(f"{ancestor.name} ({reason})")
+                not_covered.append(f"{ancestor.name} (epsilon unknown)")
+        elif ancestor.claims is None:
+            not_covered.append(f"{ancestor.name} (origin unknown)")
+        elif set(ancestor.fingerprints).isdisjoint(fingerprints):
+            not_covered.append(f"{ancestor.name} (no such guarantee)")
+        else:
+            voided_by.append(ancestor.name)
 
-    epsilon, delta, replace_epsilon = (math.inf, claim.delta, math.inf) if voided_by else compose_claims(claims, target)
-    total, record = (value if math.isfinite(value) else None for value in (epsilon, replace_epsilon))
-    return ModelGuarantee(*target, total, delta, tuple(composed), tuple(voided_by), tuple(not_covered), record)
+    total = PrivacyLoss(math.inf, claim.delta, math.inf) if voided_by else compose_claims(claims, target)
+    return ModelGuarantee(
+        unit=claim.unit,
+        adjacency=claim.adjacency,
+        epsilon=total.epsilon if math.isfinite(total.epsilon) else None,
+        delta=total.delta,
+        composed=tuple(composed),
+        voided_by=tuple(voided_by),
+        not_covered=tuple(not_covered),
+        replace_epsilon=total.replace_epsilon if math.isfinite(total.replace_epsilon) else None,
+    )
 
 
-def compose_claims(claims: Sequence[DPClaim], target: Relation) -> tuple[float, float, float]:
-    """Return the epsilon, delta and replace-one epsilon of several runs under ``target``. Unknown is infinite."""
-    terms = [
-        (
-            *(_convert(claim, target) or (math.inf, claim.delta)),
-            math.inf if claim.replace_epsilon is None else claim.replace_epsilon,
-        )
-        for claim in claims
-    ]
+def compose_claims(claims: Sequence[DPClaim], target: Relation) -> PrivacyLoss:
+    """Return the guarantee of several runs under ``target``."""
+    losses = []
+    for claim in claims:
+        epsilon, delta = _convert(claim, target) or (math.inf, claim.delta)
+        replace_epsilon = math.inf if claim.replace_epsilon is None else claim.replace_epsilon
+        losses.append(PrivacyLoss(epsilon, delta, replace_epsilon))
+
+    # Gaussian mechanisms under the target relation are composed tightly, and then count as one run.
     gaussian = {
         index: claim.releases
         for index, claim in enumerate(claims)
         if claim.releases is not None and (claim.unit, claim.adjacency) == target and 0 < claim.delta < 1
     }
     if len(gaussian) > 1:
-        epsilons, deltas, replace_epsilons = zip(*(terms[index] for index in gaussian), strict=True)
-        delta = max(deltas)
-        epsilon = compose_releases(gaussian.values(), delta)
-        if epsilon < sum(epsilons):
-            known = math.isfinite(sum(replace_epsilons))
-            tight = epsilon, delta, compose_releases(gaussian.values(), delta, replace=True) if known else math.inf
-            terms = [tight, *(term for index, term in enumerate(terms) if index not in gaussian)]
+        tight = _compose_gaussian(list(gaussian.values()), [losses[index] for index in gaussian])
+        if tight is not None:
+            losses = [tight, *(loss for index, loss in enumerate(losses) if index not in gaussian)]
 
-    epsilon, delta, replace_epsilon = (sum(column) for column in zip(*terms, strict=True))
-    return epsilon, min(1.0, delta), replace_epsilon if math.isfinite(epsilon) else math.inf
+    # Basic composition adds the rest.
+    epsilon = sum(loss.epsilon for loss in losses)
+    delta = sum(loss.delta for loss in losses)
+    replace_epsilon = sum(loss.replace_epsilon for loss in losses) if math.isfinite(epsilon) else math.inf
+    return PrivacyLoss(epsilon, min(1.0, delta), replace_epsilon)
+
+
+def _compose_gaussian(releases: Sequence[GaussianReleases], losses: Sequence[PrivacyLoss]) -> PrivacyLoss | None:
+    """Return the tight composition of runs with these separate losses; None if it does not beat their sum."""
+    delta = max(loss.delta for loss in losses)
+    epsilon = compose_releases(releases, delta)
+    if not epsilon < sum(loss.epsilon for loss in losses):
+        return None
+
+    replace_epsilon = math.inf
+    if math.isfinite(sum(loss.replace_epsilon for loss in losses)):
+        replace_epsilon = compose_releases(releases, delta, replace=True)
+    return PrivacyLoss(epsilon, delta, replace_epsilon)
 
 
 def _convert(claim: DPClaim, target: Relation) -> tuple[float, float] | None:
@@ -234,7 +279,7 @@ def _convert(claim: DPClaim, target: Relation) -> tuple[float, float] | None:
     steps = count_steps(Relation(claim.unit, claim.adjacency), target)
     if steps is None:
         return None
-    if claim.epsilon is None or "per round" in claim.note:
+    if claim.epsilon is None or _is_per_round(claim):
         return math.inf, claim.delta
     if steps == 2 and claim.replace_epsilon is not None:
         return claim.replace_epsilon, claim.delta

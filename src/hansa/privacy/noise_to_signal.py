@@ -36,7 +36,11 @@ def noise_ratio(event: Event, parties: int) -> float | None:
 def describe_excess_noise(stages: Sequence[Any], parties: int | None) -> str:
     """Return a warning if the stages' noise is likely to hurt accuracy; empty if it is not, or if that is unknown."""
     events = [stage.guarantee() for stage in stages if isinstance(stage, Mechanism)]
-    ratios = [ratio for event in events if parties and (ratio := noise_ratio(event, parties)) is not None]
+    if not parties:
+        return ""
+
+    all_ratios = [noise_ratio(event, parties) for event in events]
+    ratios = [ratio for ratio in all_ratios if ratio is not None]
     if not ratios or max(ratios) <= MAX_HARMLESS_RATIO:
         return ""
 

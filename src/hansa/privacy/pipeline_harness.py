@@ -64,9 +64,8 @@ def run_pipeline(pipeline: Aggregation[Any, Any], changes: Mapping[str, Array], 
             told=broadcast,
             cohort=cohort,
         )
-        aggregates.append(
-            _run_round(pipeline, context, members, dict(zip(changes, updates, strict=True)), cohort, states)
-        )
+        update_by_party = dict(zip(changes, updates, strict=True))
+        aggregates.append(_run_round(pipeline, context, members, update_by_party, cohort, states))
 
     return np.stack(aggregates)
 
@@ -155,9 +154,11 @@ def _run(programs: list[Coroutine[Any, Any, None]], room: _Network) -> None:
     """
     try:
         while programs:
-            before = room.received, len(programs)
-            programs = [program for program in programs if not _step_until_blocked(program)]
-            if (room.received, len(programs)) == before:
+            received_before = room.received
+            blocked = [program for program in programs if not _step_until_blocked(program)]
+            is_stuck = room.received == received_before and len(blocked) == len(programs)
+            programs = blocked
+            if is_stuck:
                 raise Deadlock("every party is waiting, but no message is in flight")
     finally:
         for program in programs:
@@ -165,6 +166,7 @@ def _run(programs: list[Coroutine[Any, Any, None]], room: _Network) -> None:
 
 
 def _step_until_blocked(program: Coroutine[Any, Any, None]) -> bool:
+    """Run a program until it waits for a message, and return whether it has finished instead."""
     try:
         program.send(None)
     except StopIteration:

@@ -116,7 +116,10 @@ def expense(allowance: Allowance) -> Expense:
 def find_relation(spent: Iterable[tuple[Expense, int]], allowed: Iterable[Relation] = RELATIONS) -> Relation | None:
     """Return the first of the ``allowed`` relations under which all charged runs have a guarantee, or None."""
     sources = {loss.relation for loss, _ in list_charges(spent)}
-    return next((target for target in allowed if all(count_steps(source, target) for source in sources)), None)
+    for target in allowed:
+        if all(count_steps(source, target) for source in sources):
+            return target
+    return None
 
 
 def list_charges(spent: Iterable[tuple[Expense, int]]) -> list[tuple[Expense, int]]:
@@ -133,11 +136,15 @@ def _convert(loss: Expense, target: Relation) -> Expense:
         return loss
 
     # A divergence grows with its order, so the next stored order bounds it.
-    rho = (*loss.divergences, math.inf)
-    curve = tuple(
-        (alpha - 0.5) / (alpha - 1) * rho[bisect_left(ORDERS, 2 * alpha)] + rho[bisect_left(ORDERS, 2 * alpha - 1)]
-        for alpha in (ORDERS if loss.divergences else ())
-    )
+    stored = (*loss.divergences, math.inf)
+
+    def rho(order: int) -> float:
+        return stored[bisect_left(ORDERS, order)]
+
+    curve: tuple[float, ...] = ()
+    if loss.divergences:
+        curve = tuple((alpha - 0.5) / (alpha - 1) * rho(2 * alpha) + rho(2 * alpha - 1) for alpha in ORDERS)
+
     epsilon, delta = apply_group_privacy(loss.epsilon, loss.delta)
     return msgspec.structs.replace(loss, epsilon=epsilon, delta=delta, divergences=curve)
 
@@ -145,8 +152,10 @@ def _convert(loss: Expense, target: Relation) -> Expense:
 def compose_deltas(spent: Iterable[tuple[Expense, int]], delta: float, relation: Relation) -> float:
     """Return the delta at which the epsilon of :func:`lifetime` holds."""
     losses = [_convert(loss, relation) for loss, _ in list_charges(spent)]
-    has_curve = any(loss.divergences for loss in losses)
-    return delta * has_curve + sum(loss.delta for loss in losses if not loss.divergences)
+
+    # All runs with an RDP curve share one delta, and each other run adds its own.
+    shared_delta = delta if any(loss.divergences for loss in losses) else 0.0
+    return shared_delta + sum(loss.delta for loss in losses if not loss.divergences)
 
 
 def lifetime(spent: Iterable[tuple[Expense, int]], delta: float = 1e-5, *, relation: Relation | None = None) -> float:
@@ -165,7 +174,7 @@ def lifetime(spent: Iterable[tuple[Expense, int]], delta: float = 1e-5, *, relat
     target = relation or find_relation(charges) or RELATIONS[-1]
     runs = [(_convert(loss, target), times) for loss, times in charges]
     non_rdp_epsilon = sum(loss.epsilon for loss, _ in runs if not loss.divergences)
-    rdp_runs = [run for run in runs if run[0].divergences]
+    rdp_runs = [(loss, times) for loss, times in runs if loss.divergences]
     if not rdp_runs:
         return non_rdp_epsilon
 

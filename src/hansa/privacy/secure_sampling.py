@@ -43,7 +43,9 @@ def add_noise_on_grid(values: Array, scale: float, noise: npt.NDArray[np.float64
         noise: unit-scale noise, shape (size,).
     """
     grid = 2.0 ** math.floor(math.log2(scale)) * _GRID
-    return ((np.rint(values.astype(np.float64) / grid) + np.rint(noise * (scale / grid))) * grid).astype(values.dtype)
+    value_steps = np.rint(values.astype(np.float64) / grid)
+    noise_steps = np.rint(noise * (scale / grid))
+    return ((value_steps + noise_steps) * grid).astype(values.dtype)
 
 
 def add_laplace_noise(values: Array, scale: float, key: bytes) -> Array:
@@ -59,9 +61,9 @@ def add_laplace_noise(values: Array, scale: float, key: bytes) -> Array:
         key: 32 secret bytes, not used for any other noise.
     """
     step = scale * _GRID
-    return ((np.trunc(values.astype(np.float64) / step) + laplace(key, values.size) / _GRID) * step).astype(
-        values.dtype
-    )
+    value_steps = np.trunc(values.astype(np.float64) / step)
+    noise_steps = laplace(key, values.size) / _GRID
+    return ((value_steps + noise_steps) * step).astype(values.dtype)
 
 
 def laplace(key: bytes, size: int) -> npt.NDArray[np.float64]:
@@ -79,8 +81,11 @@ def laplace(key: bytes, size: int) -> npt.NDArray[np.float64]:
     """
     magnitudes = np.full(size, _GRID / 2)
     for digit in range(1, _GRID_BITS + 1):
-        magnitudes += 2.0**-digit * _flip_coins(subkey(key, "digit", digit), size, 1 / (1 + math.exp(2.0**-digit)))
+        place_value = 2.0**-digit
+        is_set = _flip_coins(subkey(key, "digit", digit), size, 1 / (1 + math.exp(place_value)))
+        magnitudes += place_value * is_set
 
+    # The integer part grows by 1 with probability 1 / e, until its first failure.
     growing = np.arange(size)
     trial = 0
     while growing.size:
@@ -104,8 +109,9 @@ def normal(key: bytes, size: int) -> npt.NDArray[np.float64]:
         key: 32 secret bytes, not used for any other noise.
         size: the number of samples.
     """
-    words = np.frombuffer(keystream(key, 16 * -(-size // 2)), "<u8").reshape(2, -1)
-    uniform = (words >> np.uint64(11)) * 2.0**-53
+    n_pairs = (size + 1) // 2
+    words = np.frombuffer(keystream(key, 16 * n_pairs), "<u8").reshape(2, -1)
+    uniform = (words >> np.uint64(11)) * 2.0**-53  # The top 53 bits of a word give a float in [0, 1).
     radius = np.sqrt(-2.0 * np.log(1.0 - uniform[0]))
     angle = (2.0 * np.pi) * uniform[1]
     return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:size]

@@ -30,8 +30,13 @@ def sample_direction(direction: Floats, epsilon: float, cap_fraction: float, key
         cap_fraction: the fraction of the sphere that the cap covers, in (0, 1/2].
         key: 32 secret bytes, not used for any other sample.
     """
-    coin, side, u = (_draw_uniform(subkey(key, label)) for label in ("cap", "hemisphere", "height"))
-    outside = coin < (1 - cap_fraction) / (1 + cap_fraction * math.expm1(epsilon))  # 1 - p would round to 0
+    coin = _draw_uniform(subkey(key, "cap"))
+    side = _draw_uniform(subkey(key, "hemisphere"))
+    u = _draw_uniform(subkey(key, "height"))
+
+    # This probability is computed directly, because 1 minus that of the cap would round to 0.
+    outside_probability = (1 - cap_fraction) / (1 + cap_fraction * math.expm1(epsilon))
+    outside = coin < outside_probability
     opposite = outside and side < 0.5 / (1 - cap_fraction)
 
     # The fraction of the sphere that is closer to the nearer pole than the sample is.

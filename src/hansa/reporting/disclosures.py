@@ -128,7 +128,7 @@ def _render_item(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
 def _rate_guarantee(statement: Statement) -> Literal["good", "open"]:
     """Return the guarantee's CSS class, which is green only if differential privacy holds."""
     void = any(guarantee.voided_by for guarantee in statement.model_guarantees)
-    has_dp = statement.dp or "no differential privacy" not in statement.guarantee  # 0.2.0 stored only the prose
+    has_dp = statement.dp or not statement.denies_dp  # A statement of 0.2.0 has no claims in dp.
     return "good" if statement.protects and has_dp and not void else "open"
 
 

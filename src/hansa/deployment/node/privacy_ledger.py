@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import final
 
-from hansa._compat.statements import REPLACE_ONE
 from hansa.core.privacy.claim import format_scope
 from hansa.core.privacy.relation import Relation
 from hansa.deployment.audit_log.writer import AuditLog
@@ -111,7 +110,7 @@ class DataBudgets:
         for run in self._table.list_budgeted():
             described = runs.described(run)
             statement = described.statement if described else None
-            if statement is not None and not statement.dp and REPLACE_ONE in statement.guarantee:
+            if statement is not None and statement.has_former_replace_one_claim:
                 self._table.mark_replace_one(run)
 
     def require_budget(self, offer: Offer, plan: PlanSummary) -> None:

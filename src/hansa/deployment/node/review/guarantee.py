@@ -85,11 +85,11 @@ def _summarize(statement: Statement) -> tuple[str, Tone]:
         )
         return f"Differential privacy: {claims}.", "good" if strong else "open"
 
-    if "no differential privacy holds" not in statement.guarantee:  # a protocol's own promise, or a node of 0.2.0
+    if not statement.denies_dp:  # a protocol's own promise, or a node of 0.2.0
         return as_sentence(statement.own_guarantee.removeprefix("that of the threat model, and ")), ""
 
     no_dp = "This run has no differential privacy: the result can reveal information about single records."
-    if not statement.protects or "sees every update" in statement.visibility:
+    if not statement.protects or statement.shows_updates:
         return f"None. {no_dp} The receivers see this site's messages unprotected, and must be trusted.", "bad"
     return f"{no_dp} Only the protocol limits what the receivers learn.", "open"
 

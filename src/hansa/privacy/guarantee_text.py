@@ -1,0 +1,190 @@
+"""The sentences of a privacy statement that say what is guaranteed, and who sees single updates."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any, Final
+
+from hansa.core.learner import uses_dp_sgd
+from hansa.core.privacy.allowance import Allowance
+from hansa.core.privacy.claim import DPClaim
+from hansa.core.privacy.events import Event, Mechanism
+from hansa.core.terms import Terms
+from hansa.errors import MissingExtra
+from hansa.plan import Plan
+from hansa.privacy import phrases
+from hansa.privacy.accountant import account
+from hansa.privacy.claims import estimate_exposure, list_example_events
+from hansa.privacy.noise_to_signal import describe_excess_noise
+
+_NO_NOISE: Final = f"No noise is added, so {phrases.NO_DP} holds"
+_SEES_UPDATES: Final = f"the aggregating party {phrases.SEES_UPDATES}"
+
+
+def describe_guarantee(
+    plan: Plan, terms: Terms, stages: Sequence[Any], population: int | None, sizes: Collection[int]
+) -> str:
+    """Describe the combined guarantee of secure aggregation, the noise stages and the learner's DP-SGD.
+
+    Args:
+        plan: the plan.
+        terms: the terms to account with.
+        stages: the plan's aggregation stages; empty if its protocol does not aggregate.
+        population: the number of parties that own data, if known.
+        sizes: each party's number of training examples, if known.
+    """
+    example_dp = _describe_example_dp(plan, terms, sizes)
+    if plan.protocol.promise:
+        return plan.protocol.promise
+
+    noise_events = [stage.guarantee() for stage in stages if isinstance(stage, Mechanism)]
+    if noise_events:
+        client_dp = _describe_client_dp(plan, noise_events, terms, population)
+        sentences = [_describe_aggregator_view(plan, stages), f"Differential privacy by {client_dp}"]
+        if example_dp:
+            sentences.append(example_dp)
+
+        noise_warning = describe_excess_noise(stages, terms.cohort)
+        if noise_warning:
+            sentences.append(noise_warning[0].upper() + noise_warning[1:])
+        return ". ".join(sentences)
+
+    if "learner" not in plan.protocol.uses:
+        return _describe_protocol_without_learner(plan)
+
+    is_secure = bool(stages) and plan.aggregation.is_secure
+    if example_dp:
+        view = _describe_aggregator_view(plan, stages) if is_secure else _SEES_UPDATES
+        return f"{view}. {example_dp}. There is no client-level guarantee"
+    if is_secure:
+        return f"{_describe_aggregator_view(plan, stages)}. {_NO_NOISE}"
+
+    trusted = "the aggregating party is trusted" if stages else "every receiver sees its messages unprotected"
+    return f"{phrases.NO_GUARANTEE}. {_NO_NOISE}; no secure aggregation, so {trusted}"
+
+
+def qualify_claims(claims: Sequence[DPClaim]) -> Iterator[str]:
+    """Yield the claims' replace-one epsilons, assumptions and exclusions, for readers of the prose alone."""
+    for claim in claims:
+        if claim.replace_epsilon is not None:
+            yield (
+                f"One record of a known member has epsilon {claim.replace_epsilon:.3g} at delta {claim.delta:g}, when"
+                " one party has its data replaced"
+            )
+        for assumption in claim.assumptions:
+            yield f"This assumes that {assumption}"
+
+    exclusions = dict.fromkeys(exclusion for claim in claims for exclusion in claim.exclusions)
+    for exclusion in exclusions:
+        yield f"The guarantee excludes {exclusion}"
+
+
+def describe_visibility(plan: Plan, stages: Sequence[Any], claims: Sequence[DPClaim]) -> str:
+    """Describe who sees individual updates, and whether the DP guarantees trust that party."""
+    if not stages:
+        return ""
+
+    view = _describe_aggregator_view(plan, stages)
+    has_central_noise = any(claim.mechanism.startswith((phrases.CENTRAL, phrases.DP_FTRL)) for claim in claims)
+    if plan.aggregation.is_secure or plan.protocol.exposes:
+        if has_central_noise:
+            return f"{view}; the aggregating party is trusted to add the noise"
+        return view
+
+    if claims and not has_central_noise:
+        return f"{_SEES_UPDATES}, after its sender has added the noise"
+    return view
+
+
+def _describe_protocol_without_learner(plan: Plan) -> str:
+    view = "each role sees only the messages listed for it, and can infer what the threat model describes"
+    for claim in plan.protocol.dp_claims:
+        if claim.unit == "label":
+            return (
+                f"{view}; label differential privacy by {claim.mechanism}: epsilon"
+                f" {claim.epsilon:g} at delta {claim.delta:g}, when one label is replaced; {claim.note}"
+            )
+
+    return f"{view}. {_NO_NOISE}"
+
+
+def _describe_aggregator_view(plan: Plan, stages: Sequence[Any]) -> str:
+    if plan.protocol.exposes:
+        view = plan.protocol.exposes
+    elif stages and plan.aggregation.is_secure:
+        view = "no party sees a single update"
+    else:
+        view = f"{_SEES_UPDATES} and is trusted"
+
+    if stages and plan.aggregation.group_size is not None:
+        group_size = plan.aggregation.group_size
+        view += f", but the aggregating party sees the mean of each group of at least {group_size} parties"
+    return view
+
+
+def _describe_client_dp(plan: Plan, noise_events: Sequence[Event], terms: Terms, population: int | None) -> str:
+    if plan.protocol.allowance is not None:
+        return _describe_budget(plan, plan.protocol.allowance)
+    return "; ".join(_describe_mechanism(event, terms, population) for event in noise_events)
+
+
+def _describe_budget(plan: Plan, allowance: Allowance) -> str:
+    """Describe the mechanism and the epsilon of a budgeted run, and the round at which the budget stops it."""
+    rounds = plan.protocol.terms().rounds or 1
+    event = allowance.after(rounds)
+    text = f"{event}: {account(event, allowance.delta)}. The budget is epsilon {allowance.epsilon:g}"
+
+    planned = plan.protocol.within(None).terms().rounds
+    if rounds != planned:
+        text += f"; the run ends there, after {rounds} of {planned} rounds"
+    return text
+
+
+def _describe_mechanism(release: Event, terms: Terms, population: int | None) -> str:
+    """Describe one mechanism over a run, with its epsilon if the population is known and the accountant installed."""
+    if population is None:
+        return str(release)
+
+    event = terms.event(release, population)
+    try:
+        return f"{event}: {account(event)}"
+    except MissingExtra as missing:
+        return f"{event}; {missing.reason}"
+
+
+def _describe_example_dp(plan: Plan, terms: Terms, sizes: Collection[int]) -> str:
+    """Describe the learner's example-level guarantee with its range of epsilon across parties; empty without DP-SGD."""
+    if "learner" not in plan.protocol.uses or not uses_dp_sgd(plan.learner):
+        return ""
+
+    prefix = "Example-level differential privacy by DP-SGD at each party"
+    allowance = plan.protocol.allowance
+    if allowance is not None and allowance.release is None:
+        return (
+            f"{prefix}: epsilon {allowance.epsilon:g} at most for each party, at delta {allowance.delta:g}, when one"
+            " example is added or removed; a party trains no more often than the budget allows"
+        )
+
+    events = list_example_events(plan.learner, sizes)
+    if not events:
+        return prefix
+
+    ranked_sizes = sorted(events, key=lambda size: estimate_exposure(events[size]))
+    best_size = ranked_sizes[0]
+    worst_size = ranked_sizes[-1]
+    try:
+        guarantees = {size: account(terms.event(events[size], len(sizes))) for size in (best_size, worst_size)}
+    except MissingExtra as missing:
+        return f"{prefix}; {missing.reason}"
+
+    lowest = f"{guarantees[best_size].epsilon:.3g}"
+    highest = f"{guarantees[worst_size].epsilon:.3g}"
+    if lowest == highest:
+        epsilons = f"{lowest} for each party"
+    else:
+        epsilons = f"{lowest} for a party with {best_size} examples to {highest} for a party with {worst_size} examples"
+
+    return (
+        f"{prefix}: epsilon {epsilons}, at delta {guarantees[best_size].delta:g}, when one example is added or removed"
+        " and the party trains in each round"
+    )

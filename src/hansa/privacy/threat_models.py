@@ -1,0 +1,59 @@
+"""Find the threat model that the module of a protocol, query or stage declares."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import re
+from typing import Final
+
+from hansa.core.privacy.threat_model import ThreatModel
+
+THREAT_MODEL: Final = re.compile(r"\*?Threat model\*?:\s*(.*?)(?:\n\n|\Z)", re.DOTALL)
+"""Matches the threat-model paragraph of a docstring."""
+_MARKUP: Final = re.compile(r":\w+:`~?([\w.]+)`|``([^`]+)``")
+"""Matches a cross-reference or a literal in reStructuredText. Its text is in one of the two groups."""
+
+
+def threat_model(module: str) -> list[str]:
+    """Return the threat model that a module declares, preceded by the one that it extends.
+
+    Raises:
+        ValueError: the module states no threat model.
+    """
+    imported = importlib.import_module(module)
+    declared = getattr(imported, "THREAT_MODEL", None)
+    if not isinstance(declared, ThreatModel):
+        declared = _parse_threat_model(inspect.getdoc(imported) or "")
+    if declared is None:
+        raise ValueError(f"{module} must state its threat model: declare THREAT_MODEL = ThreatModel(...)")
+
+    inherited = threat_model(declared.extends) if declared.extends else []
+    if declared.text:
+        return [*inherited, declared.text[0].upper() + declared.text[1:]]
+    return inherited
+
+
+def find_threat_model(component: object) -> list[str]:
+    """Return, as plain text, the threat model of the first class in the component's MRO whose module states one."""
+    for kind in type(component).__mro__:
+        try:
+            paragraphs = threat_model(kind.__module__)
+        except ValueError:
+            continue
+        return [_MARKUP.sub(r"\1\2", paragraph) for paragraph in paragraphs]
+
+    return []
+
+
+def _parse_threat_model(docstring: str) -> ThreatModel | None:
+    """Return the threat model in a module docstring, where extensions written for 0.2.0 state it."""
+    paragraph = THREAT_MODEL.search(docstring)
+    if paragraph is None:
+        return None
+
+    body = " ".join(paragraph[1].split())
+    reference = re.match(r"that of :mod:`(?P<module>[\w.]+)`[.;]?\s*(?P<additions>.*)", body)
+    if reference:
+        return ThreatModel(reference["additions"], extends=reference["module"])
+    return ThreatModel(body)
