@@ -153,7 +153,7 @@ class Comparison:
             metric, value = self.target
             target = {"metric": metric, "value": value}
 
-        data = {
+        data: dict[str, Any] = {
             "runs": [asdict(row) for row in self.rows],
             "spread": {"final": _spreads_to_json(metrics), "credits": _spreads_to_json(credits)},
             "experiments": experiments,

@@ -194,7 +194,8 @@ def _dispatcher(name: str, method: Function, call_former: Function) -> Function:
             return method(self, me, request, state)
         return call_former(self, me, request)
 
-    return {"contribute": contribute, "collect": collect}.get(name, transform)
+    by_name: dict[str, Function] = {"contribute": contribute, "collect": collect}
+    return by_name.get(name, transform)
 
 
 @cache

@@ -115,7 +115,7 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
 
     if statement.visibility.startswith("no party sees a single update"):
         return f"{contribution}, protected by secure aggregation."
-    if "sees every update" not in statement.visibility:
+    if not statement.shows_updates:
         return ""
     if "after its sender has added the noise" in statement.visibility:
         return f"{contribution}, with noise added here."
