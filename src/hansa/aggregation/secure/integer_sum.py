@@ -26,10 +26,12 @@ class Integers(NamedTuple):
 
 def encode_integers(value: Integers) -> EncodedInput:
     """Encode a client's input, with a count of 1 and no weight."""
-    return EncodedInput(np.array([1, 0], "<u8"), value.values.astype(np.int64).view(np.uint64))
+    words = np.array([1, 0], "<u8")
+    return EncodedInput(words, codes=value.values.astype(np.int64).view(np.uint64))
 
 
 def decode_integers(sums: Sequence[EncodedInput], count: int) -> Mean[Any]:
     """Return the total of the groups' sums over ``count`` clients in float64, as a mean with the divisor 1."""
     first, *others = (group.codes.view(np.int64) for group in sums)
-    return Mean(sum(others, first).astype(np.float64), 1.0, count, {}, share=1.0)
+    total = sum(others, first)
+    return Mean(delta=total.astype(np.float64), weight=1.0, count=count, scalars={}, share=1.0)

@@ -6,6 +6,7 @@ instance, and the server applies the rule to the group means. A Byzantine client
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from hansa.aggregation.secure.groups import per_group, split_role, split_roster
 from hansa.aggregation.secure.secagg import SecureSum
 from hansa.aggregation.secure.secure_sum_base import (
     NORM_TOLERANCE,
+    WEIGHT_WORD,
     ClientInbox,
     ExcusedFromRound,
     ServerRound,
@@ -84,16 +86,17 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
                 f"secure_groups: min_group_size must be at least {MIN_CLIENTS}, not {self.min_group_size}: a smaller group reveals"
                 " individual updates"
             )
-        if self.groups < 1 or self.groups < (
-            min_groups := self.rule.count_min_updates(self.rule.count_byzantine(self.groups))
-        ):
+
+        byzantine = self.rule.count_byzantine(self.groups)
+        min_groups = max(1, self.rule.count_min_updates(byzantine))
+        if self.groups < min_groups:
             raise ConfigError(
                 f"secure_groups: {self.rule.called} needs {min_groups} groups to tolerate"
-                f" {self.rule.count_byzantine(self.groups)} Byzantine ones, not {self.groups}; lower its 'byzantine', or raise 'groups'"
+                f" {byzantine} Byzantine ones, not {self.groups}; lower its 'byzantine', or raise 'groups'"
             )
 
         try:
-            _ = self._secagg
+            _ = self._secagg  # building it validates the settings that it takes
         except ConfigError as error:
             raise ConfigError(str(error).replace(SecureSum.called, "secure_groups", 1)) from None
 
@@ -155,7 +158,8 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
                 f" lower 'groups' to {cohort // self.min_group_size} or less, or raise the cohort"
             )
 
-        self._secagg.check(replace(terms, cohort=-(-cohort // self.groups), named=None), before=before)
+        group_size = math.ceil(cohort / self.groups)
+        self._secagg.check(replace(terms, cohort=group_size, named=None), before=before)
 
     @property
     def min_parties(self) -> int:
@@ -197,49 +201,56 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     async def _aggregate_groups(self, steps: ServerRound) -> Collected[Mean[Update]]:
         """Run SecAgg's server in each group, then apply the robust rule to the group means."""
         me = steps.me
-        gathering = steps.gathering
-        round = steps.round
+        request = steps.gathering
+        means = await self._compute_group_means(steps)
 
-        sums = await self._secagg.sums(
-            steps, partial(split_roster, me, self.groups), self.min_group_size, groups=self.groups
-        )
-        means: dict[tuple[str, ...], Mean[Bounded]] = {}
+        byzantine = self.rule.count_byzantine(len(means))
+        min_groups = self.rule.count_min_updates(byzantine)
+        if len(means) < max(1, min_groups):
+            raise QuorumNotReached(
+                f"{self.rule.called} needs {min_groups} groups to tolerate {byzantine} Byzantine ones; {len(means)} remain",
+                party=me.name,
+                round=steps.round,
+                remedy="raise the deadline, or lower 'groups'",
+            )
+
+        members = [name for names in means for name in names]
+        steps.require(members, request.quorum)
+        if request.seen is not None:
+            for names, mean in means.items():
+                request.seen[names] = (mean.delta, float(len(names)))
+
+        # The rule sees each group as one party, named by its index. A group's verdict applies to all its clients.
+        group_names = [str(index) for index in range(len(means))]
+        rule_context = RuleContext(group_names, byzantine, Key.of_secret(me.secret("robust", steps.round)), NOTHING)
+        vectors = Vectors([mean.delta for mean in means.values()])
+        combined, verdicts = await me.compute(self.rule.judged, vectors, rule_context, ())
+        client_verdicts = {name: verdict for names, verdict in zip(means, verdicts, strict=True) for name in names}
+
+        scalars = medians([mean.scalars for mean in means.values()])
+        value: Mean[Update] = Mean(combined.delta, weight=float(len(members)), count=len(members), scalars=scalars)
+        return Collected(value, members, steps.refused, verdicts=client_verdicts, notes=steps.notes)
+
+    async def _compute_group_means(self, steps: ServerRound) -> dict[tuple[str, ...], Mean[Bounded]]:
+        """Return each group's mean by its members. A group whose sum proves that a member cheated is rejected."""
+        partition = partial(split_roster, steps.me, self.groups)
+        sums = await self._secagg.sums(steps, partition, self.min_group_size, groups=self.groups)
+
+        means = {}
         for names, total, max_summands in sums:
-            if int(total.words[1]) != len(names) * encode_weight(1.0, max_summands):
+            if int(total.words[WEIGHT_WORD]) != len(names) * encode_weight(1.0, max_summands):
                 steps.refused |= dict.fromkeys(names, "a client in its group sent a wrong weight")
                 continue
 
-            mean = self._secagg.mean(steps, [(total, max_summands)], len(names))
-
             # By convexity, a mean of clipped updates is within the clip norm.
+            mean = self._secagg.mean(steps, [(total, max_summands)], len(names))
             if mean.bound is not None and not Vectors([mean.delta]).norms[0] <= mean.bound * (1 + NORM_TOLERANCE):
                 steps.refused |= dict.fromkeys(names, "a client in its group exceeded the plan's clip norm")
                 continue
 
             means[tuple(names)] = mean
 
-        faulty = self.rule.count_byzantine(len(means))
-        members = [name for names in means for name in names]
-        if len(means) < max(1, min_groups := self.rule.count_min_updates(faulty)):
-            reason = (
-                f"{self.rule.called} needs {min_groups} groups to tolerate {faulty} Byzantine ones; {len(means)} remain"
-            )
-            raise QuorumNotReached(reason, party=me.name, round=round, remedy="raise the deadline, or lower 'groups'")
-
-        steps.require(members, gathering.quorum)
-        context = RuleContext(
-            [str(number) for number in range(len(means))], faulty, Key.of_secret(me.secret("robust", round)), NOTHING
-        )
-        vectors = Vectors([mean.delta for mean in means.values()])
-        if gathering.seen is not None:
-            gathering.seen.update((names, (mean.delta, float(len(names)))) for names, mean in means.items())
-
-        combined, verdicts = await me.compute(self.rule.judged, vectors, context, ())
-        client_verdicts = {name: verdict for names, verdict in zip(means, verdicts, strict=True) for name in names}
-        scalars = medians([mean.scalars for mean in means.values()])
-        value: Mean[Update] = Mean(combined.delta, float(len(members)), len(members), scalars)
-
-        return Collected(value, members, steps.refused, verdicts=client_verdicts, notes=steps.notes)
+        return means
 
 
 @accepts_spellings_of(SecureGroups)
@@ -267,7 +278,7 @@ def secure_groups(
 
     Args:
         rule: a rule with a ``byzantine`` setting, such as :func:`trimmed_mean`; the setting counts corrupted groups.
-        groups: the number of groups. A round needs ``groups * least`` clients plus a margin: 50% more with client
+        groups: the number of groups. A round needs ``groups * min_group_size`` clients plus a margin: 50% more with client
             sampling, which fills the groups unevenly.
         min_group_size: the minimum number of clients in a group's sum, 3 or more.
         max_colluding_fraction: the fraction of the planned group size, cohort / groups, that may collude with the server; at least one

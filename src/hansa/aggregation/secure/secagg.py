@@ -20,6 +20,7 @@ server can grind the keys of colluding clients for a favourable order. Each atte
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
@@ -29,7 +30,7 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple, TypeAlias, final
 
 import numpy as np
 
-from hansa.aggregation.secure.fixed_point import add_packed, pack, pack_in_place
+from hansa.aggregation.secure.fixed_point import add_packed, pack_in_place
 from hansa.aggregation.secure.groups import per_group, split_role, split_roster
 from hansa.aggregation.secure.integer_sum import WORD_BITS, Integers, decode_integers, encode_integers
 from hansa.aggregation.secure.messages import (
@@ -44,6 +45,7 @@ from hansa.aggregation.secure.messages import (
     Witnesses,
 )
 from hansa.aggregation.secure.secure_sum_base import (
+    COUNT_WORD,
     ClientInbox,
     EncodedInput,
     M,
@@ -53,6 +55,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     Take,
     check_consistency,
     check_roster,
+    validate_masked,
 )
 from hansa.aggregation.secure.side_values import get_summed_layout
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
@@ -97,8 +100,13 @@ THREAT_MODEL: Final = ThreatModel(
 
 MAX_GROUP_SIZE: Final = 2000
 """The maximum number of clients in one sum. A larger cohort is split into groups, whose sums the server adds."""
-_PHASE_ENDS: Final = (0.7, 0.78, 0.86, 0.93, 1.0)
-"""Each phase's deadline as a fraction of the round; the first phase includes local training."""
+
+# Each phase's deadline as a fraction of the round. The first phase includes local training.
+_KEYS_END: Final = 0.7
+_SHARES_END: Final = 0.78
+_MASKED_INPUT_END: Final = 0.86
+_CONSISTENCY_END: Final = 0.93
+_UNMASKING_END: Final = 1.0
 _KEYS_LABEL = "secure-sum/keys/2"
 _SURVIVORS_LABEL = "secure-sum/survivors"
 
@@ -181,7 +189,7 @@ class SecureSum(SecureSumBase[S]):
         answers: ClientInbox,
         occasion: RoundContext,
         value: Bounded | Discretized | Integers,
-        least: int,
+        min_size: int,
         group: Collection[str] | None = None,
     ) -> None:
         """Run the client's side of one SecAgg instance.
@@ -189,7 +197,7 @@ class SecureSum(SecureSumBase[S]):
         Args:
             me, answers, value: as in :meth:`take_part`.
             occasion: the round context, with the planned size of this sum as its cohort.
-            least: the minimum number of clients in every phase, from the roster to the survivor list.
+            min_size: the minimum number of clients in every phase, from the roster to the survivor list.
             group: the only clients allowed in the sum; None for all parties in this client's role.
 
         Raises:
@@ -197,61 +205,76 @@ class SecureSum(SecureSumBase[S]):
             RunError: the server's lists do not give this client the protection that the plan specifies.
         """
         round = occasion.round
-        to = answers.aggregator
-        least = max(least, min_summands(occasion.cohort, self.max_colluding_fraction))
+        server = answers.aggregator
+        min_size = max(min_size, min_summands(occasion.cohort, self.max_colluding_fraction))
         secrets = Secrets(*(me.secret(name, round) for name in ("masking", "sealing", "own mask", "shares")))
+
+        # 1. Advertise keys.
         masking = public_key(secrets.masking)
         sealing = public_key(secrets.sealing)
         signature = await me.sign(_KEYS_LABEL, occasion.binding() + masking + sealing)
-        await me.send(to, Keys(round, masking, sealing, signature))
+        await me.send(server, Keys(round, masking, sealing, signature))
 
+        # 2. Share keys.
         roster = await answers.next(KeyRoster)
-        keys = roster.masking, roster.sealing
         check_roster(
             me,
             occasion,
             label=_KEYS_LABEL,
             names=roster.names,
             signatures=roster.signatures,
-            keys=keys,
+            keys=(roster.masking, roster.sealing),
             local_keys=(masking, sealing),
-            min_size=least,
+            min_size=min_size,
             group=group,
         )
         circle = self.circle(occasion, roster)
-        await me.send(to, Shares(round, *await me.compute(deal_shares, circle, me.name, secrets)))
+        dealt = await me.compute(deal_shares, circle, me.name, secrets)
+        await me.send(server, Shares(round, dealt.sealed, dealt.digests, dealt.commitment))
 
+        # 3. Send the masked input. No variable holds it, so that it is freed once it is sent.
         delivery = await answers.next(Delivery)
         circle.check_dealers(me.name, delivery.dealers)
         shares = await me.compute(decrypt_shares, circle, me.name, secrets.sealing, delivery.sealed, delivery.digests)
-        mask_call = self._mask_input, circle, me.name, secrets, delivery.dealers, value, occasion.scalars
-        await me.send(
-            to, Masked(round, *await me.compute(*mask_call, me.secret("rounding", round), get_summed_layout(occasion)))
-        )
+        await me.send(server, await self._make_masked(me, occasion, circle, secrets, delivery.dealers, value))
 
+        # 4. Sign the lists of dealers and survivors, for the consistency check.
         survivors = (await answers.next(Survivors)).names
         circle.check_survivors(me.name, survivors, delivery.dealers)
-        if isinstance(value, Discretized) and len(survivors) < occasion.quorum:
-            reason = f"the DP noise is split among {occasion.quorum} clients, but only {len(survivors)} are in the sum"
-            raise RunError(f"survivor list rejected: {reason}", party=me.name, round=round)
-        if len(survivors) < least:
-            reason = f"a sum of {len(survivors)} clients is below the plan's minimum of {least}"
-            raise RunError(f"survivor list rejected: {reason}", party=me.name, round=round)
+        _check_survivor_count(me, occasion, len(survivors), min_size, has_noise=isinstance(value, Discretized))
         lists = repr((sorted(delivery.dealers), sorted(survivors))).encode()
         statement = circle.binding + blake2b(lists, digest_size=32).digest()
-        await me.send(to, Witnessed(round, await me.sign(_SURVIVORS_LABEL, statement)))
+        await me.send(server, Witnessed(round, await me.sign(_SURVIVORS_LABEL, statement)))
 
-        signatures = (await answers.next(Witnesses)).signatures
+        # 5. Reveal the unmasking shares, but only if enough clients saw the same lists.
+        witnesses = await answers.next(Witnesses)
         check_consistency(
             me,
             round,
             label=_SURVIVORS_LABEL,
             statement=statement,
-            signatures=signatures,
+            signatures=witnesses.signatures,
             signers=survivors,
             threshold=circle.witnesses,
         )
-        await me.send(to, Opened(round, reveal_shares(shares, survivors)))
+        await me.send(server, Opened(round, reveal_shares(shares, survivors)))
+
+    async def _make_masked(
+        self,
+        me: Party,
+        occasion: RoundContext,
+        circle: MaskingGroup,
+        secrets: Secrets,
+        dealers: Sequence[str],
+        value: Bounded | Discretized | Integers,
+    ) -> Masked:
+        """Return a client's message of the third phase."""
+        rounding = me.secret("rounding", occasion.round)
+        layout = get_summed_layout(occasion)
+        vector, words = await me.compute(
+            self._mask_input, circle, me.name, secrets, dealers, value, occasion.scalars, rounding, layout
+        )
+        return Masked(occasion.round, vector, words)
 
     async def sum_up(self, steps: ServerRound) -> Collected[Mean[S]]:
         """Run the server's side of one round."""
@@ -265,28 +288,30 @@ class SecureSum(SecureSumBase[S]):
 
         return Collected(mean, names, steps.refused, notes=steps.notes)
 
-    async def sums(self, steps: ServerRound, divide: Partition, least: int = 0, *, groups: int = 1) -> list[GroupSum]:
+    async def sums(
+        self, steps: ServerRound, partition: Partition, min_size: int = 0, *, groups: int = 1
+    ) -> list[GroupSum]:
         """Run the server's side of one SecAgg instance per group.
 
         Args:
             steps: the server's round.
-            divide: partitions the clients that advertised keys into groups.
-            least: the minimum group size. A group that falls below it, or whose unmasking a client corrupts, is
+            partition: divides the clients that advertised keys into groups.
+            min_size: the minimum group size. A group that falls below it, or whose unmasking a client corrupts, is
                 excluded; with 0, a failed group aborts the round instead.
             groups: the planned number of groups; thresholds follow the planned size of one.
 
         Raises:
             QuorumNotReached: too few clients remain.
         """
-        return await _Server(stage=self, steps=steps, partition=divide, min_size=least, n_groups=groups).run()
+        return await _Server(self, steps, partition, min_size=min_size, n_groups=groups).run()
 
     def circle(self, occasion: RoundContext, roster: KeyRoster) -> MaskingGroup:
         """Build a roster's masking graph. Masks cancel only among clients with the same roster and round context."""
         binding = blake2b(occasion.binding() + encode(roster), digest_size=32, person=b"hansa.secure-sum").digest()
-        keys = tuple(roster.masking), tuple(roster.sealing)
         return MaskingGroup(
             tuple(roster.names),
-            *keys,
+            tuple(roster.masking),
+            tuple(roster.sealing),
             binding,
             self.max_colluding_fraction,
             self.dropout_rate,
@@ -317,9 +342,25 @@ class SecureSum(SecureSumBase[S]):
         return Tensor(pack_in_place(codes, bits)), words.tobytes()
 
 
+def _check_survivor_count(me: Party, occasion: RoundContext, count: int, min_size: int, *, has_noise: bool) -> None:
+    """Check that enough clients are in the sum, for its distributed DP noise if it has any, and for the plan's minimum.
+
+    Raises:
+        RunError: they are too few.
+    """
+    if has_noise and count < occasion.quorum:
+        reason = f"the DP noise is split among {occasion.quorum} clients, but only {count} are in the sum"
+    elif count < min_size:
+        reason = f"a sum of {count} clients is below the plan's minimum of {min_size}"
+    else:
+        return
+
+    raise RunError(f"survivor list rejected: {reason}", party=me.name, round=occasion.round)
+
+
 def _count_groups(cohort: int) -> int:
     """Return the number of separate sums in a cohort."""
-    return max(1, -(-cohort // MAX_GROUP_SIZE))
+    return max(1, math.ceil(cohort / MAX_GROUP_SIZE))
 
 
 @accepts_spellings_of(SecureSum)
@@ -400,9 +441,8 @@ class _GroupState:
         """Return the encrypted shares that the dealers addressed to client ``name``."""
         incoming = {dealer: dealt for dealer, dealt in self.dealt.items() if name in dealt.sealed}
         sealed = {dealer: dealt.sealed[name] for dealer, dealt in incoming.items()}
-        return Delivery(
-            round, list(self.dealt), sealed, {dealer: dealt.digests[name] for dealer, dealt in incoming.items()}
-        )
+        digests = {dealer: dealt.digests[name] for dealer, dealt in incoming.items()}
+        return Delivery(round, dealers=list(self.dealt), sealed=sealed, digests=digests)
 
 
 @final
@@ -419,7 +459,7 @@ class _Server:
         self.min_size = min_size
         self.n_groups = n_groups
         self.bits = WORD_BITS if steps.gathering.dtype == "int64" else stage.bits
-        self.groups: dict[str, _GroupState] = {}
+        self.groups: dict[str, _GroupState] = {}  # by client; those of an excluded group are removed
 
     async def run(self) -> list[GroupSum]:
         """Run all phases and return the sum of each remaining group.
@@ -427,40 +467,48 @@ class _Server:
         Raises:
             QuorumNotReached: too few clients survived, or unmasking failed and groups may not be excluded.
         """
-        me = self.me
-        steps = self.steps
-        round = self.steps.round
         await self._exchange_keys()
-        names = await steps.run_phase(
-            _PHASE_ENDS[1], Shares, list(self.groups), self._accept_shares, has_threshold=self._has_threshold
+        dealers = await self._relay_shares()
+        await self._collect_masked_inputs(dealers)
+        await self._run_consistency_check()
+        await self._confirm(_UNMASKING_END, Opened, self._accept_unmasking_shares, _GroupState.can_unmask)
+
+        sums = []
+        for group in self._active_groups():
+            total = await self._unmask_sum(group)
+            if total is not None:
+                sums.append(GroupSum(group.survivors, total, max_summands=len(group.circle.names)))
+        return sums
+
+    async def _relay_shares(self) -> list[str]:
+        """Collect the encrypted shares and deliver them to their holders; return the dealers in the remaining groups."""
+        dealers = await self.steps.run_phase(
+            _SHARES_END, Shares, list(self.groups), self._accept_shares, has_threshold=self._has_threshold
         )
         for group in self._active_groups():
-            group.dealt = {name: group.dealt[name] for name in names if name in group.dealt}
+            group.dealt = {name: group.dealt[name] for name in dealers if name in group.dealt}
             if await self._check_group_size(group, list(group.dealt)):
                 for name in group.dealt:
-                    await me.send(name, group.delivery(round, name))
-        names = await steps.run_phase(
-            _PHASE_ENDS[2],
-            Masked,
-            [name for name in names if name in self.groups],
-            self._accept_masked,
-            has_threshold=self._has_threshold,
+                    await self.me.send(name, group.delivery(self.steps.round, name))
+
+        return [name for name in dealers if name in self.groups]
+
+    async def _collect_masked_inputs(self, dealers: Sequence[str]) -> None:
+        """Add up each group's masked inputs, and send its survivors their list."""
+        survivors = await self.steps.run_phase(
+            _MASKED_INPUT_END, Masked, dealers, self._accept_masked, has_threshold=self._has_threshold
         )
         for group in self._active_groups():
-            group.survivors = [name for name in names if self.groups.get(name) is group]
+            group.survivors = [name for name in survivors if self.groups.get(name) is group]
             if await self._check_group_size(group, group.survivors):
-                await broadcast(me, group.survivors, Survivors(round, group.survivors))
+                await broadcast(self.me, group.survivors, Survivors(self.steps.round, group.survivors))
 
-        await self._confirm(_PHASE_ENDS[3], Witnessed, self._accept_signature, _GroupState.is_consistent)
+    async def _run_consistency_check(self) -> None:
+        """Collect the signatures on each group's lists, and show them to its survivors."""
+        await self._confirm(_CONSISTENCY_END, Witnessed, self._accept_signature, _GroupState.is_consistent)
         for group in self._active_groups():
             group.openings = RevealedShares(group.circle, group.dealt, group.survivors)
-            await broadcast(me, group.survivors, Witnesses(round, group.signatures))
-        await self._confirm(_PHASE_ENDS[4], Opened, self._accept_unmasking_shares, _GroupState.can_unmask)
-        return [
-            GroupSum(group.survivors, total, len(group.circle.names))
-            for group in self._active_groups()
-            if (total := await self._unmask_sum(group)) is not None
-        ]
+            await broadcast(self.me, group.survivors, Witnesses(self.steps.round, group.signatures))
 
     def _active_groups(self) -> list[_GroupState]:
         """Return the groups that are still in the round."""
@@ -504,8 +552,8 @@ class _Server:
     async def _exchange_keys(self) -> None:
         """Collect the advertised keys, partition their senders into groups, and send each group its roster."""
         steps = self.steps
-        binding = self.steps.occasion.binding()
-        keys = dict[str, Keys]()
+        binding = steps.occasion.binding()
+        keys: dict[str, Keys] = {}
 
         def take(sender: str, message: Keys) -> str | None:
             public_keys = message.masking, message.sealing
@@ -517,18 +565,16 @@ class _Server:
 
             return reason
 
-        occasion = per_group(steps.occasion, self.n_groups)
-        invited = list(steps.gathering.invited)
-        enough = steps.gathering.enough
-
         names = await steps.run_phase(
-            _PHASE_ENDS[0],
+            _KEYS_END,
             Keys,
-            invited,
+            list(steps.gathering.invited),
             take,
-            lambda: len(keys) >= enough,
+            enough=lambda: len(keys) >= steps.gathering.enough,
             has_threshold=lambda names: len(names) >= self.n_groups * self.min_size,
         )
+
+        occasion = per_group(steps.occasion, self.n_groups)
         for members in self.partition(names):
             adverts = [keys[name] for name in members]
             roster = KeyRoster(
@@ -555,17 +601,11 @@ class _Server:
 
     def _accept_masked(self, sender: str, message: Masked) -> str | None:
         group = self.groups[sender]
-        vector = message.vector
-        numbers = message.numbers
-        empty = pack(group.codes[:0], self.bits)
-        if vector.dtype != empty.dtype or vector.shape != (group.codes.size * self.bits // 8 // empty.itemsize,):
-            return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
-        if len(numbers) != group.words.nbytes:
-            return f"masked metadata of {len(numbers)} bytes"
-
-        add_packed(group.codes, vector.array, self.bits)
-        group.words += np.frombuffer(numbers, "<u8")
-        return None
+        reason = validate_masked(message.vector, message.numbers, EncodedInput(group.words, group.codes), self.bits)
+        if reason is None:
+            add_packed(group.codes, message.vector.array, self.bits)
+            group.words += np.frombuffer(message.numbers, "<u8")
+        return reason
 
     def _accept_signature(self, sender: str, message: Witnessed) -> str | None:
         self.groups[sender].signatures[sender] = message.signature
@@ -585,20 +625,14 @@ class _Server:
             QuorumNotReached: unmasking failed and groups may not be excluded.
         """
         commitments = {name: dealt.commitment for name, dealt in group.dealt.items()}
-        unmask_call = (
-            unmask,
-            group.circle,
-            [group.words, group.codes],
-            group.survivors,
-            group.openings.shares,
-            commitments,
-        )
         try:
-            words, codes = await self.me.compute(*unmask_call)
+            words, codes = await self.me.compute(
+                unmask, group.circle, [group.words, group.codes], group.survivors, group.openings.shares, commitments
+            )
         except SealError as error:
             reason = str(error)
         else:
-            if words[0] == len(group.survivors):
+            if words[COUNT_WORD] == len(group.survivors):
                 return EncodedInput(words, codes)
             reason = "the masks do not cancel: a client masked with keys that are not in its roster"
 

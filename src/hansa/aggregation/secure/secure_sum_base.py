@@ -22,7 +22,7 @@ import numpy as np
 
 from hansa.aggregation.contributions import make_quorum_error
 from hansa.aggregation.secure.fidelity import describe_rounding, describe_weights, note_coarse_rounding
-from hansa.aggregation.secure.fixed_point import FixedPoint, bound_rounded_norm
+from hansa.aggregation.secure.fixed_point import FixedPoint, bound_rounded_norm, pack
 from hansa.aggregation.secure.side_values import (
     count_side_words,
     decode_side_values,
@@ -68,6 +68,11 @@ _ROUNDING_TAIL: Final = 12.0
 """The tail parameter of the norm bound after stochastic rounding, for a failure probability below 10^-31."""
 _MIN_LEVELS: Final = 256
 """The minimum number of quantization levels between 0 and the clip norm."""
+
+# The positions in :attr:`EncodedInput.words`. The side values follow the header.
+COUNT_WORD: Final = 0
+WEIGHT_WORD: Final = 1
+HEADER_WORDS: Final = 2
 
 
 class EncodedInput(NamedTuple):
@@ -254,9 +259,8 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             raise ConfigError(f"{self.called}: clipping does not bound the model's running statistics; keep them local")
 
         if not grouped:  # clients would reject a smaller sum
-            gathering = replace(
-                gathering, quorum=max(gathering.quorum, min_summands(occasion.cohort, self.max_colluding_fraction))
-            )
+            min_size = min_summands(occasion.cohort, self.max_colluding_fraction)
+            gathering = replace(gathering, quorum=max(gathering.quorum, min_size))
 
         try:
             return await sum_up(ServerRound(me, gathering, occasion, min_size=self.min_summands(occasion)))
@@ -306,43 +310,46 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             count: the total number of clients in the sums.
         """
         gathering = steps.gathering
-        vectors = list[tuple[Array, FixedPoint | None]]()
-        weight = 0.0
         assert gathering.bound is not None
 
+        vectors: list[tuple[Array, FixedPoint | None]] = []
+        sides = []
+        weight = 0.0
+        coarsest_lsb = 0.0
         norm_inflation = 1.0
-        step = 0.0
-        sides = list[Array]()
         for (words, codes), parties in sums:
-            weight += float(words[1].astype(np.int64)) / word_scale(parties)
-            sides.append(words[2:])
+            weight += float(words[WEIGHT_WORD].astype(np.int64)) / word_scale(parties)
+            sides.append(words[HEADER_WORDS:])
 
-            if gathering.read is not None:
-                vectors.append((gathering.read({"sum": Tensor(codes.view(np.int32))}, steps.round).array, None))
+            if gathering.read is not None:  # a DP mechanism's codec decodes its own codes
+                decoded = gathering.read({"sum": Tensor(codes.view(np.int32))}, steps.round)
+                vectors.append((decoded.array, None))
             else:
                 encoding = FixedPoint(self.bits, parties)
                 vectors.append((codes, encoding))
-                step = max(step, gathering.bound / encoding.steps)
+                coarsest_lsb = max(coarsest_lsb, gathering.bound / encoding.steps)
+
                 # Stochastic rounding can increase an update's norm, and with it the sensitivity of the sum.
-                norm_inflation = max(
-                    norm_inflation, bound_rounded_norm(encoding.steps, gathering.size, _ROUNDING_TAIL) / encoding.steps
-                )
+                rounded_norm = bound_rounded_norm(encoding.steps, gathering.size, _ROUNDING_TAIL)
+                norm_inflation = max(norm_inflation, rounded_norm / encoding.steps)
 
         if not weight > 0:
             raise steps.abort("the clients' weights do not add up to a positive number")
 
-        divisor = float(gathering.cohort) if gathering.fixed else weight
-
         # 16-bit models are held in float32, as their plain mean is.
-        delta = decode_sums(
-            vectors, gathering.bound / divisor, "float64" if gathering.dtype == "float64" else "float32"
-        )
+        dtype = "float64" if gathering.dtype == "float64" else "float32"
+        divisor = float(gathering.cohort) if gathering.fixed else weight
+        delta = decode_sums(vectors, gathering.bound / divisor, dtype)
+
         if not gathering.fixed:  # DP noise follows, and would not cover a note about the exact mean
-            std = math.sqrt(count) * step / (2 * weight)
-            trained = delta[: delta.size - gathering.statistics]
-            model = steps.occasion.params.flat[: steps.occasion.params.layout.trained]
+            model = steps.occasion.params
             steps.notes |= note_coarse_rounding(
-                delta=trained, params=model, std=std, bits=self.bits, bound=gathering.bound, mean_weight=weight / count
+                delta=delta[: delta.size - gathering.statistics],
+                params=model.flat[: model.layout.trained],
+                std=math.sqrt(count) * coarsest_lsb / (2 * weight),
+                bits=self.bits,
+                bound=gathering.bound,
+                mean_weight=weight / count,
             )
 
         scalars, statistics = decode_side_values(sides, weight, steps.scalars)
@@ -367,6 +374,17 @@ def word_scale(parties: int) -> float:
 def encode_weight(weight: float, parties: int) -> int:
     """Return the word that carries a client's weight, at most 1, in a sum of ``parties`` summands."""
     return round(weight * word_scale(parties))
+
+
+def validate_masked(vector: Tensor, numbers: bytes, total: EncodedInput, bits: int) -> str | None:
+    """Return the reason why a packed vector and its metadata words cannot be added to ``total``, or None if they can."""
+    packed_dtype = pack(total.codes[:0], bits).dtype
+    packed_size = total.codes.size * bits // 8 // packed_dtype.itemsize
+    if vector.dtype != packed_dtype or vector.shape != (packed_size,):
+        return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
+    if len(numbers) != total.words.nbytes:
+        return f"masked metadata of {len(numbers)} bytes"
+    return None
 
 
 class ExcusedFromRound(Exception):
@@ -500,15 +518,15 @@ class ServerRound:
         self.gathering = gathering
         self.occasion = occasion
         self.round = occasion.round
-        self.refused = dict[str, str]()
+        self.refused: dict[str, str] = {}
 
         # A DP mechanism's codec carries no scalars, because its noise would not cover them.
         self.scalars = occasion.scalars if gathering.read is None else ()
         self.layout = get_summed_layout(occasion) if gathering.read is None else None
-        self.n_words = 2 + count_side_words(self.scalars, self.layout)
+        self.n_words = HEADER_WORDS + count_side_words(self.scalars, self.layout)
         self.notes: dict[str, str] = {}
         self._start_time = me.now()
-        self._used_keys = set[bytes]()
+        self._used_keys: set[bytes] = set()
 
     async def run_phase(
         self,
@@ -535,18 +553,20 @@ class ServerRound:
         def has_quorum(names: Sequence[str]) -> bool:
             return len(names) >= self._min_size and has_threshold(names)
 
-        responders = frozenset(
-            await self.answers(end, kind, waiting, take, enough, late=self._excuse, has_quorum=has_quorum)
-        )
+        arrived = await self.answers(end, kind, waiting, take, enough, late=self._excuse, has_quorum=has_quorum)
+        responders = frozenset(arrived)
         names = [name for name in waiting if name in responders]
-        await broadcast(self.me, [name for name in waiting if name not in responders], Excused(self.round))
+        dropouts = [name for name in waiting if name not in responders]
+
+        await broadcast(self.me, dropouts, Excused(self.round))
         self.require(names, max(self.gathering.quorum, MIN_CLIENTS))
 
         return names
 
     async def require_all(self, end: float, kind: type[M], waiting: Sequence[str], take: Take[M]) -> None:
         """Run a phase that tolerates no dropout; see :meth:`run_phase`."""
-        self.require(await self.run_phase(end, kind, waiting, take, has_threshold=lambda _: False), len(waiting))
+        names = await self.run_phase(end, kind, waiting, take, has_threshold=lambda _: False)
+        self.require(names, len(waiting))
 
     async def confirm(self, end: float, kind: type[M], waiting: Sequence[str], take: Take[M], enough: Enough) -> None:
         """Receive responses until ``enough`` holds. A client that drops out in such a phase remains in the sum.

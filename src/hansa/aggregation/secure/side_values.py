@@ -39,20 +39,19 @@ def locate_statistics(layout: Layout | None) -> Array:
     if layout is None:
         return np.zeros(0, np.int64)
 
-    spans = [
-        np.arange(start, end)
-        for name, shape, start, end in zip(
-            layout.names, layout.shapes, layout.offsets, layout.offsets[1:], strict=False
-        )
-        if name in layout.buffers and not _is_table(shape)
-    ]
+    spans = []
+    for name, shape, start, end in zip(layout.names, layout.shapes, layout.offsets, layout.offsets[1:], strict=False):
+        if name in layout.buffers and not _is_table(shape):
+            spans.append(np.arange(start, end))
     return np.concatenate([np.zeros(0, np.int64), *spans]) - layout.size
 
 
 def count_side_words(scalars: Sequence[str], layout: Layout | None) -> int:
     """Return the length of the result of :func:`encode_side_values`."""
     count = len(scalars) + locate_statistics(layout).size
-    return count and 1 + LIMBS * count
+    if count == 0:
+        return 0
+    return 1 + LIMBS * count
 
 
 def encode_side_values(
@@ -65,24 +64,24 @@ def encode_side_values(
         NonFinite: a value is not finite, or one that the training depends on is out of range.
     """
     buffers = np.zeros(0)
-    absent = np.zeros(1, np.uint64)
-
     if layout is not None:
         count = layout.size - layout.trained  # compression and algorithms change only the part before the buffers
         dtype = np.float32 if is_half(update.delta.dtype) else update.delta.dtype
         buffers = read_slice(update.delta, update.delta.shape[0] - count, np.empty(count, dtype))
         _require_constant_tables(buffers, layout)
 
+    # The loss is only reported, so one that is missing or too large may be left out.
     values = dict(update.scalars)
+    absent = np.zeros(1, np.uint64)
     loss = values.get("loss", MAX_MAGNITUDE)
-    if "loss" in scalars and MAX_MAGNITUDE <= abs(loss) < np.inf:  # the loss is only reported, so it may be left out
-        values["loss"], absent = 0.0, np.frombuffer(keystream(subkey(seed, "absent"), 8), "<u8")
+    if "loss" in scalars and MAX_MAGNITUDE <= abs(loss) < np.inf:
+        values["loss"] = 0.0
+        absent = np.frombuffer(keystream(subkey(seed, "absent"), 8), "<u8")
 
-    side = np.concatenate(
-        [np.array([values[name] for name in scalars], np.float64), buffers[locate_statistics(layout)]]
-    )
+    scalar_values = np.array([values[name] for name in scalars], np.float64)
+    side = np.concatenate([scalar_values, buffers[locate_statistics(layout)]])
     if not side.size:
-        return absent[:0]
+        return np.zeros(0, np.uint64)
 
     in_range = np.abs(side) < MAX_MAGNITUDE
     if not in_range.all():
@@ -100,7 +99,7 @@ def decode_side_values(sums: Sequence[Array], weight: float, scalars: Sequence[s
     """Return the mean scalars and running statistics, given each group's summed words and the total weight."""
     means = np.sum([decode_wide(words[1:]) for words in sums], axis=0) / weight
     values = dict(zip(scalars, means[: len(scalars)].tolist(), strict=True))
-    if any(words[:1].any() for words in sums):
+    if any(words[:1].any() for words in sums):  # some client's loss was absent
         values.pop("loss", None)
     return values, means[len(scalars) :]
 

@@ -24,7 +24,16 @@ from typing import Any, ClassVar, Final, Literal, NoReturn, final
 import numpy as np
 
 from hansa.aggregation.secure.fixed_point import pack, unpack
-from hansa.aggregation.secure.secure_sum_base import ClientInbox, EncodedInput, M, S, SecureSumBase, ServerRound
+from hansa.aggregation.secure.secure_sum_base import (
+    COUNT_WORD,
+    ClientInbox,
+    EncodedInput,
+    M,
+    S,
+    SecureSumBase,
+    ServerRound,
+    validate_masked,
+)
 from hansa.aggregation.secure.side_values import get_summed_layout
 from hansa.config.aliases import accepts_spellings_of
 from hansa.core.message import Message
@@ -54,8 +63,10 @@ THREAT_MODEL: Final = ThreatModel(
 
 SECOND: Final = "second_server"
 """The name of the second server's role, and of its party."""
-_PHASE_ENDS: Final = (0.7, 0.9)
-"""Each client phase's deadline as a fraction of the round; the first phase includes local training."""
+
+# Each client phase's deadline as a fraction of the round. The first phase includes local training.
+_KEYS_END: Final = 0.7
+_SHARES_END: Final = 0.9
 _KEYS_LABEL = "two-server-sum/keys/2"
 _SECOND_KEY_LABEL = "two-server-sum/second server/2"
 
@@ -182,12 +193,12 @@ class TwoServerSum(SecureSumBase[S]):
             Withdraw: senders,
         }
 
+        server = protocol[collector]
+        client = protocol[contributor]
         return {
             **protocol,
-            collector: replace(protocol[collector], receives={**protocol[collector].receives, **server_receives}),
-            contributor: replace(
-                protocol[contributor], verifies_signatures_of=(*protocol[contributor].verifies_signatures_of, SECOND)
-            ),
+            collector: replace(server, receives={**server.receives, **server_receives}),
+            contributor: replace(client, verifies_signatures_of=(*client.verifies_signatures_of, SECOND)),
             SECOND: Role(
                 partial(self.add_masks, contributor),
                 dict.fromkeys((Opening, MaskQuery, Excused), (collector,)),
@@ -203,26 +214,24 @@ class TwoServerSum(SecureSumBase[S]):
     ) -> None:
         """Run a client's side of one round."""
         round = occasion.round
-        to = answers.aggregator
+        server = answers.aggregator
         binding = occasion.binding()
+
         secret = me.secret("masking", round)
         local_key = public_key(secret)
-        await me.send(
-            to,
-            MaskingKey(
-                round,
-                local_key,
-                await me.sign(_KEYS_LABEL, _client_statement(binding, self.min_summands(occasion), local_key)),
-            ),
-        )
+        signature = await me.sign(_KEYS_LABEL, _client_statement(binding, self.min_summands(occasion), local_key))
+        await me.send(server, MaskingKey(round, local_key, signature))
 
         second = await answers.next(SecondKey)
         me.verify(SECOND, _SECOND_KEY_LABEL, _server_statement(round, second.masking), second.signature)
         key = _derive_mask_key(secret, second.masking, binding, me.name, second.parties)
+
         rounding = me.secret("rounding", round)
         layout = get_summed_layout(occasion)
-        masked = await me.compute(_mask_input, self, value, second.parties, occasion.scalars, rounding, key, layout)
-        await me.send(to, MaskedShare(round, *masked))
+        vector, words = await me.compute(
+            _mask_input, self, value, second.parties, occasion.scalars, rounding, key, layout
+        )
+        await me.send(server, MaskedShare(round, vector, words))
 
     async def add_masks(self, contributor: str, me: Party) -> None:
         """Run the second server's side of one round.
@@ -237,14 +246,15 @@ class TwoServerSum(SecureSumBase[S]):
         first, opening = await me.recv(Opening, within=None)
         if isinstance(me.saved, Answered) and me.saved.agreement == me.agreement and opening.round <= me.saved.round:
             return  # a repeated announcement: a second key would not match the clients' masks
+
         round = opening.round
-        secret = me.secret("masking", opening.round)
+        secret = me.secret("masking", round)
         deadline = me.now() + opening.seconds
         await me.save(Answered(round, me.agreement))
+
         local_key = public_key(secret)
-        await me.send(
-            first, MaskingKey(round, local_key, await me.sign(_SECOND_KEY_LABEL, _server_statement(round, local_key)))
-        )
+        signature = await me.sign(_SECOND_KEY_LABEL, _server_statement(round, local_key))
+        await me.send(first, MaskingKey(round, local_key, signature))
 
         while True:
             _, query = await me.recv((MaskQuery, Excused), within=deadline - me.now(), sender=first)
@@ -252,12 +262,14 @@ class TwoServerSum(SecureSumBase[S]):
                 break
         if isinstance(query, Excused):
             return
+
         try:
             _check_query(me, query, me.roster[contributor])
             masks = await me.compute(_sum_masks, secret, query)
         except (RunError, SealError) as error:
             await me.send(first, Withdraw(round, str(error)))
             raise
+
         await me.send(first, MaskSum(round, Tensor(pack(masks.codes, self.bits)), masks.words.tobytes()))
 
     async def sum_up(self, steps: ServerRound) -> Collected[Mean[S]]:
@@ -330,10 +342,10 @@ def _check_query(me: Party, query: MaskQuery, contributors: Sequence[str]) -> No
     for name, key in query.keys.items():
         if name not in contributors:
             reject(f"'{name}' is not a party in this role")
+
+        statement = _client_statement(query.binding, query.quorum, key)
         try:
-            me.verify(
-                name, _KEYS_LABEL, _client_statement(query.binding, query.quorum, key), query.signatures.get(name, b"")
-            )
+            me.verify(name, _KEYS_LABEL, statement, query.signatures.get(name, b""))
         except IdentityError:
             reject(f"'{name}' did not sign this key for this round and model")
 
@@ -397,46 +409,62 @@ class _FirstServer:
             QuorumNotReached: too few clients survived, the second server did not respond, or the masks did not cancel.
         """
         steps = self.steps
-        stage = self.stage
-        me = self.steps.me
-        round = steps.round
-        gathering = steps.gathering
-        occasion = steps.occasion
-        await me.send(SECOND, Opening(round, gathering.deadline - me.now()))
-        second = await self._receive_from_second(MaskingKey)
-        reason = steps.validate_keys(
-            SECOND, _SECOND_KEY_LABEL, _server_statement(round, second.masking), second.signature, (second.masking,)
+        second = await self._open_round()
+
+        clients = await steps.run_phase(
+            _KEYS_END,
+            MaskingKey,
+            list(steps.gathering.invited),
+            self._accept_key,
+            enough=lambda: len(self.keys) >= steps.gathering.enough,
         )
+        max_summands = len(clients)
+        await broadcast(steps.me, clients, SecondKey(steps.round, second.masking, second.signature, max_summands))
+
+        survivors = await steps.run_phase(_SHARES_END, MaskedShare, clients, self._accept_share)
+        total = await self._unmask(survivors, max_summands)
+        mean = self.stage.mean(steps, [(total, max_summands)], len(survivors))
+        return Collected(mean, survivors, steps.refused, notes=steps.notes)
+
+    async def _open_round(self) -> MaskingKey:
+        """Announce the round to the second server, and return its verified key."""
+        steps = self.steps
+        await steps.me.send(SECOND, Opening(steps.round, seconds=steps.gathering.deadline - steps.me.now()))
+
+        second = await self._receive_from_second(MaskingKey)
+        statement = _server_statement(steps.round, second.masking)
+        reason = steps.validate_keys(SECOND, _SECOND_KEY_LABEL, statement, second.signature, (second.masking,))
         if reason is not None:
             raise steps.abort(f"the second server's key was rejected: {reason}")
-        names = await steps.run_phase(
-            _PHASE_ENDS[0],
-            MaskingKey,
-            list(gathering.invited),
-            self._accept_key,
-            lambda: len(self.keys) >= gathering.enough,
-        )
-        parties = len(names)
-        await broadcast(me, names, SecondKey(round, second.masking, second.signature, parties))
+        return second
 
-        names = await steps.run_phase(_PHASE_ENDS[1], MaskedShare, names, self._accept_share)
-        keys = {name: self.keys[name].masking for name in names}
-        signatures = {name: self.keys[name].signature for name in names}
-        lengths = self.codes.size, self.words.size
-        await me.send(
-            SECOND,
-            MaskQuery(round, occasion.binding(), stage.min_summands(occasion), parties, *lengths, keys, signatures),
+    async def _unmask(self, survivors: Sequence[str], max_summands: int) -> EncodedInput:
+        """Ask the second server for the sum of the survivors' masks, and subtract it from the sum of their shares."""
+        steps = self.steps
+        query = MaskQuery(
+            round=steps.round,
+            binding=steps.occasion.binding(),
+            quorum=self.stage.min_summands(steps.occasion),
+            parties=max_summands,
+            size=self.codes.size,
+            numbers=self.words.size,
+            keys={name: self.keys[name].masking for name in survivors},
+            signatures={name: self.keys[name].signature for name in survivors},
         )
+        await steps.me.send(SECOND, query)
+
         masks = await self._receive_from_second(MaskSum)
         reason = self._validate_share(masks)
         if reason is not None:
             raise steps.abort(f"the second server sent {reason}")
+
         total = EncodedInput(
-            self.words - np.frombuffer(masks.numbers, "<u8"), self.codes - unpack(masks.vector.array, stage.bits)
+            words=self.words - np.frombuffer(masks.numbers, "<u8"),
+            codes=self.codes - unpack(masks.vector.array, self.stage.bits),
         )
-        if total.words[0] != len(names):
+        if total.words[COUNT_WORD] != len(survivors):
             raise steps.abort("the masks do not cancel: a client or the second server used a wrong mask")
-        return Collected(stage.mean(steps, [(total, parties)], len(names)), names, steps.refused, notes=steps.notes)
+        return total
 
     async def _receive_from_second(self, kind: type[M]) -> M:
         """Receive the second server's response for this round.
@@ -476,13 +504,4 @@ class _FirstServer:
 
     def _validate_share(self, share: MaskedShare | MaskSum) -> str | None:
         """Return the reason to reject a share with the wrong dtype or length, or None."""
-        vector = share.vector
-        numbers = share.numbers
-        bits = self.stage.bits
-        empty = pack(self.codes[:0], bits)
-        if vector.dtype != empty.dtype or vector.shape != (self.codes.size * bits // 8 // empty.itemsize,):
-            return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
-        if len(numbers) != self.words.nbytes:
-            return f"masked metadata of {len(numbers)} bytes"
-
-        return None
+        return validate_masked(share.vector, share.numbers, EncodedInput(self.words, self.codes), self.stage.bits)

@@ -19,7 +19,9 @@ def encode_update(delta: Tensor, factor: float, statistics: int, encoding: Fixed
         NonFinite: ``factor`` or an element is NaN or infinite.
     """
     size = delta.shape[0]
-    buffer = np.empty(min(size, BLOCK), np.float32 if is_half(delta.dtype) else np.result_type(delta.dtype, 1.0))
+    dtype = np.float32 if is_half(delta.dtype) else np.result_type(delta.dtype, 1.0)
+    buffer = np.empty(min(size, BLOCK), dtype)
+    first_statistic = size - statistics
 
     def scale_blocks() -> Iterator[Array]:
         for start in range(0, size, BLOCK):
@@ -27,7 +29,7 @@ def encode_update(delta: Tensor, factor: float, statistics: int, encoding: Fixed
             if not (all_finite(block) and np.isfinite(factor)):
                 remedy = "lower the learning rate or check the data"
                 raise NonFinite("the update contains NaN or infinity", remedy=remedy)
-            block[max(size - statistics - start, 0) :] = 0
+            block[max(first_statistic - start, 0) :] = 0
             block *= factor
             yield block
 
@@ -42,7 +44,8 @@ def decode_sums(sums: Sequence[tuple[Array, FixedPoint | None]], factor: float, 
         factor: the clip norm divided by the total weight.
         dtype: the dtype of the result.
     """
-    size = sums[0][0].size
+    first_vector, _ = sums[0]
+    size = first_vector.size
     delta = np.empty(size, dtype)
     buffers = np.empty((2, min(size, BLOCK)))
     for start in range(0, size, BLOCK):

@@ -26,6 +26,7 @@ import numpy as np
 from hansa.aggregation.secure.fixed_point import FixedPoint, bound_rounded_norm
 from hansa.aggregation.secure.messages import KeyRoster, Keys
 from hansa.aggregation.secure.secure_sum_base import (
+    HEADER_WORDS,
     NORM_TOLERANCE,
     ClientInbox,
     EncodedInput,
@@ -69,8 +70,11 @@ THREAT_MODEL: Final = ThreatModel(
     " cohort differs in one client. An eavesdropper who records a round and later breaks X25519 could remove its masks."
 )
 
-_PHASE_ENDS: Final = (0.5, 0.75, 0.8, 1.0)
-"""Each phase's deadline as a fraction of the round. Phase 1 includes training, 2 proving, and 4 all verification."""
+# Each phase's deadline as a fraction of the round.
+_KEYS_END: Final = 0.5  # includes training
+_COMMIT_END: Final = 0.75  # includes proving
+_PROOFS_END: Final = 0.8
+_CHECK_END: Final = 1.0  # includes all verification
 _TIME_MARGIN: Final = 5.0
 """The minimum round duration as a multiple of the proving and verification time: each gets at least a fifth."""
 _ROUNDING_TAIL: Final = 12.0
@@ -163,9 +167,12 @@ class Session:
         self.scalars = occasion.scalars
         self.binding = blake2b(occasion.binding() + encode(roster), digest_size=32, person=b"hansa.proven-sum").digest()
         self.committed = CommittedSum(self.binding.hex(), occasion.round, tuple(roster.names), size)
-        steps = FixedPoint(32, len(roster.names)).steps
-        norm = math.ceil(bound_rounded_norm(steps * (1 + NORM_TOLERANCE), size, _ROUNDING_TAIL))
-        self.bound = NormProof(self.committed, norm, None if largest is None else int(steps * largest))
+
+        # The bounds to prove are in fixed-point units, in which the clip norm is ``levels``.
+        levels = FixedPoint(32, len(roster.names)).steps
+        l2_bound = math.ceil(bound_rounded_norm(levels * (1 + NORM_TOLERANCE), size, _ROUNDING_TAIL))
+        linf_bound = None if largest is None else int(levels * largest)
+        self.bound = NormProof(self.committed, l2_bound, linf_bound)
 
     def commit_and_prove(
         self, stage: SecureSumBase[Bounded], me: str, secrets: Secrets, value: Bounded
@@ -182,9 +189,8 @@ class Session:
         """Encode and mask a client's input. The masks cancel only among clients that received the same ``digests``."""
         encoded = self._encode_input(stage, secrets, value)
         mask_binding = blake2b(self.binding + repr(sorted(digests.items())).encode(), digest_size=32).digest()
-        for peer, key in self._derive_pairwise_keys(
-            me, secrets.masking, self.roster.masking, mask_binding, "proven-sum/mask"
-        ).items():
+        keys = self._derive_pairwise_keys(me, secrets.masking, self.roster.masking, mask_binding, "proven-sum/mask")
+        for peer, key in keys.items():
             add_keystream(encoded, key, subtract=me > peer)
 
         return Tensor(encoded.codes), encoded.words.tobytes()
@@ -253,11 +259,9 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
                 )
 
         bound = Pipeline((*before, self)).bound
-        if (
-            self.linf_bound is not None
-            and bound is not None
-            and not _MIN_LINF_FRACTION * bound <= self.linf_bound < bound
-        ):
+        if self.linf_bound is None or bound is None:
+            return
+        if not _MIN_LINF_FRACTION * bound <= self.linf_bound < bound:
             raise ConfigError(
                 f"verifiable_sum: linf_bound must be below the clip norm of {bound:g}, and at least a thousandth of it,"
                 f" not {self.linf_bound:g}"
@@ -297,59 +301,74 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
     ) -> None:
         """Run a client's side of one round."""
         round = occasion.round
-        to = answers.aggregator
-
-        def reject(reason: str) -> NoReturn:
-            raise RunError(f"server message rejected: {reason}", party=me.name, round=round)
-
+        server = answers.aggregator
         secrets = Secrets(*(me.secret(name, round) for name in ("masking", "blinding", "rounding", "proof")))
-        local_keys = public_key(secrets.masking), public_key(secrets.blinding)
-        await me.send(
-            to, Keys(round, *local_keys, await me.sign(_KEYS_LABEL, occasion.binding() + b"".join(local_keys)))
-        )
+
+        # 1. Exchange keys. The blinding key takes the place of SecAgg's sealing key in the messages.
+        masking_key = public_key(secrets.masking)
+        blinding_key = public_key(secrets.blinding)
+        signature = await me.sign(_KEYS_LABEL, occasion.binding() + masking_key + blinding_key)
+        await me.send(server, Keys(round, masking_key, blinding_key, signature))
 
         roster = await answers.next(KeyRoster)
-        keys = roster.masking, roster.sealing
         check_roster(
             me,
             occasion,
             label=_KEYS_LABEL,
             names=roster.names,
             signatures=roster.signatures,
-            keys=keys,
-            local_keys=local_keys,
+            keys=(roster.masking, roster.sealing),
+            local_keys=(masking_key, blinding_key),
             min_size=self.min_summands(occasion),
         )
+
+        # 2. Commit to the update, and prove its bounds.
         assert isinstance(value, Bounded)
         session = Session(occasion, roster, value.update.delta.array.size, self.share(value.bound))
         point, proof = await me.compute(session.commit_and_prove, self, me.name, secrets, value)
         digest = session.committed.digest(me.name, point)
-        await me.send(to, Committed(round, digest, await me.sign(_DIGEST_LABEL, session.binding + digest)))
+        await me.send(server, Committed(round, digest, await me.sign(_DIGEST_LABEL, session.binding + digest)))
 
-        published = await answers.next(Digests)
-        digests = published.digests
-        if not set(roster.names) == digests.keys() == published.signatures.keys():
-            reject("the digests do not match the roster")
-        for name, signature in published.signatures.items():
-            try:
-                me.verify(name, _DIGEST_LABEL, session.binding + digests[name], signature)
-            except IdentityError:
-                reject(f"'{name}' did not sign its digest for this sum")
-        masked = await me.compute(session.mask_input, self, me.name, secrets, value, digests)
-        await me.send(to, Proven(round, *masked, point, proof))
+        # 3. Once everyone has committed, send the masked update.
+        committed = await answers.next(Digests)
+        _check_digests(me, round, session, committed)
+        vector, words = await me.compute(session.mask_input, self, me.name, secrets, value, committed.digests)
+        await me.send(server, Proven(round, vector, words, point, proof))
 
-        answer = await answers.next(Published)
+        # 4. Verify the sum against the commitments.
+        published = await answers.next(Published)
         try:
-            await me.compute(session.committed.verify, answer.total.array, answer.points, digests)
+            await me.compute(session.committed.verify, published.total.array, published.points, committed.digests)
         except AuditError as error:
-            reject(str(error))
-        await me.send(to, Checked(round))
+            _reject(me, round, str(error))
+        await me.send(server, Checked(round))
 
     async def sum_up(self, steps: ServerRound) -> Collected[Mean[Bounded]]:
         """Run the server's side of one round."""
         gathering = steps.gathering
         self.check_size(gathering.size, len(gathering.invited), steps.occasion.seconds)
         return await _Server(self, steps).run()
+
+
+def _check_digests(me: Party, round: int, session: Session, message: Digests) -> None:
+    """Check that the server sent a signed digest of exactly each client in the roster.
+
+    Raises:
+        RunError: it did not.
+    """
+    names = set(session.roster.names)
+    if message.digests.keys() != names or message.signatures.keys() != names:
+        _reject(me, round, "the digests do not match the roster")
+
+    for name, signature in message.signatures.items():
+        try:
+            me.verify(name, _DIGEST_LABEL, session.binding + message.digests[name], signature)
+        except IdentityError:
+            _reject(me, round, f"'{name}' did not sign its digest for this sum")
+
+
+def _reject(me: Party, round: int, reason: str) -> NoReturn:
+    raise RunError(f"server message rejected: {reason}", party=me.name, round=round)
 
 
 @accepts_spellings_of(VerifiableSum)
@@ -413,42 +432,49 @@ class _Server:
             QuorumNotReached: a client dropped out or sent no valid proof.
         """
         steps = self.steps
-        round = self.steps.round
         me = self.me
-        gathering = self.steps.gathering
-        invited = list(gathering.invited)
-        enough = gathering.enough
-        names = await steps.run_phase(
-            _PHASE_ENDS[0], Keys, invited, self._accept_keys, lambda: len(self.keys) >= enough
-        )
-        adverts = [self.keys[name] for name in names]
-        masking, blinding, signatures = zip(
-            *((advert.masking, advert.sealing, advert.signature) for advert in adverts), strict=True
-        )
-        roster = KeyRoster(
-            round=round, names=names, masking=list(masking), sealing=list(blinding), signatures=list(signatures)
-        )
-        assert gathering.bound is not None
-        self.session = session = Session(steps.occasion, roster, gathering.size, self.stage.share(gathering.bound))
-        await broadcast(me, names, roster)
+        names = await self._exchange_keys()
 
-        await steps.require_all(_PHASE_ENDS[1], Committed, names, self._accept_digest)
+        await steps.require_all(_COMMIT_END, Committed, names, self._accept_digest)
         digests = {name: self.committed[name].digest for name in names}
-        await broadcast(me, names, Digests(round, digests, {name: self.committed[name].signature for name in names}))
+        signatures = {name: self.committed[name].signature for name in names}
+        await broadcast(me, names, Digests(steps.round, digests, signatures))
 
-        await steps.require_all(_PHASE_ENDS[2], Proven, names, self._accept_proof)
+        await steps.require_all(_PROOFS_END, Proven, names, self._accept_proof)
         points = {name: self.proven[name].point for name in names}
         total = await self._verify_and_sum(names, points)
         codes = Tensor(total.codes.view(np.int32))
         try:
-            await me.compute(session.committed.verify, codes.array, points, digests)
+            await me.compute(self.session.committed.verify, codes.array, points, digests)
         except AuditError as error:
             raise steps.abort(str(error)) from None
-        await broadcast(me, names, Published(round, codes, points))
-        await steps.require_all(_PHASE_ENDS[3], Checked, names, _accept_acknowledgement)
-        return Collected(
-            self.stage.mean(steps, [(total, len(names))], len(names)), names, steps.refused, notes=steps.notes
+
+        await broadcast(me, names, Published(steps.round, codes, points))
+        await steps.require_all(_CHECK_END, Checked, names, _accept_acknowledgement)
+
+        mean = self.stage.mean(steps, [(total, len(names))], len(names))
+        return Collected(mean, names, steps.refused, notes=steps.notes)
+
+    async def _exchange_keys(self) -> list[str]:
+        """Collect the clients' keys, set up the session, and broadcast the roster; return the clients in it."""
+        steps = self.steps
+        request = steps.gathering
+        names = await steps.run_phase(
+            _KEYS_END, Keys, list(request.invited), self._accept_keys, enough=lambda: len(self.keys) >= request.enough
         )
+
+        adverts = [self.keys[name] for name in names]
+        roster = KeyRoster(
+            round=steps.round,
+            names=names,
+            masking=[advert.masking for advert in adverts],
+            sealing=[advert.sealing for advert in adverts],
+            signatures=[advert.signature for advert in adverts],
+        )
+        assert request.bound is not None
+        self.session = Session(steps.occasion, roster, request.size, self.stage.share(request.bound))
+        await broadcast(self.me, names, roster)
+        return names
 
     async def _verify_and_sum(self, names: Sequence[str], points: Mapping[str, bytes]) -> EncodedInput:
         """Verify all norm proofs, then add the masked inputs.
@@ -459,10 +485,9 @@ class _Server:
         steps = self.steps
         count = len(names)
 
+        proofs = {name: self.proven[name].proof for name in names}
         try:
-            await self.me.compute(
-                self.session.bound.verify_all, points, {name: self.proven[name].proof for name in names}
-            )
+            await self.me.compute(self.session.bound.verify_all, points, proofs)
         except AuditError as error:
             raise steps.abort(str(error)) from None
 
@@ -471,7 +496,7 @@ class _Server:
             np.add(total.codes, self.proven[name].vector.array, out=total.codes)
             np.add(total.words, np.frombuffer(self.proven[name].numbers, "<u8"), out=total.words)
 
-        if total.words[:2].tolist() != [count, count * encode_weight(1.0, count)]:
+        if total.words[:HEADER_WORDS].tolist() != [count, count * encode_weight(1.0, count)]:
             raise steps.abort("the masks do not cancel, or a client inflated its weight")
         return total
 

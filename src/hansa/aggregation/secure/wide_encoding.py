@@ -41,10 +41,10 @@ def encode_wide(values: Array, parties: int, seed: bytes) -> Array:
     column = values.astype(np.float64).reshape(-1, 1)
     shifted = np.trunc(np.ldexp(column, _FRACTION_BITS - _LIMB_BITS * np.arange(LIMBS, dtype=np.int32)))
     limbs = np.fmod(shifted, 2.0**_LIMB_BITS).astype(np.int64)
-    carries = np.frombuffer(keystream(seed, 8 * values.size * (LIMBS - 1)), "<i8").reshape(-1, LIMBS - 1)
 
-    # Keeps |r_j| 2^24 <= 2^62 / parties, so that no sum of limbs overflows.
-    carries = carries >> (1 + _LIMB_BITS + parties.bit_length())
+    # The r_j. The shift keeps |r_j| 2^24 <= 2^62 / parties, so that no sum of limbs overflows.
+    random_words = np.frombuffer(keystream(seed, 8 * values.size * (LIMBS - 1)), "<i8").reshape(-1, LIMBS - 1)
+    carries = random_words >> (1 + _LIMB_BITS + parties.bit_length())
     limbs[:, :-1] += carries << _LIMB_BITS
     limbs[:, 1:] -= carries
     words: Array = limbs.ravel().view(np.uint64)
@@ -55,6 +55,8 @@ def encode_wide(values: Array, parties: int, seed: bytes) -> Array:
 def decode_wide(words: Array) -> Array:
     """Decode a sum of encodings to ``float64``."""
     limbs = words.astype(np.int64).reshape(-1, LIMBS)
+
+    # Propagate the carries upwards, which removes the r_j and leaves the sign in the last limb.
     for j in range(LIMBS - 1):
         limbs[:, j + 1] += limbs[:, j] >> _LIMB_BITS
         limbs[:, j] &= 2**_LIMB_BITS - 1

@@ -129,10 +129,12 @@ class ExactSum:
             occasion=self._make_context(me),
             cohort=len(parties),
         )
-        collected = await (self._integer_pipeline or self.aggregation).collect(me, request, state)
-        contributors = set(collected.contributors)
+        aggregation = self._integer_pipeline or self.aggregation
+        collected = await aggregation.collect(me, request, state)
 
-        return self._recover_sum(collected.value), [name for name in parties if name in contributors], collected.memory
+        contributors = set(collected.contributors)
+        ordered_contributors = [name for name in parties if name in contributors]
+        return self._recover_sum(collected.value), ordered_contributors, collected.memory
 
     @cached_property
     def _integer_pipeline(self) -> Pipeline | None:
@@ -143,7 +145,8 @@ class ExactSum:
 
         from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
 
-        if self.parties * self.largest > 2.0**63 or not all(isinstance(s, Clip | SecureSum) for s in pipeline.parts):
+        may_overflow = self.parties * self.largest > 2.0**63
+        if may_overflow or not all(isinstance(stage, Clip | SecureSum) for stage in pipeline.parts):
             return None
         return replace(pipeline, parts=(pipeline.core,))
 
@@ -170,7 +173,7 @@ class ExactSum:
     @property
     def _weight(self) -> float:
         """Every party's weight. A secure sum divides it by ``max_weight``, and a quotient below 1 would lose bits."""
-        return max(getattr(stage, "most_examples", None) or 1.0 for stage in stages(self.aggregation))
+        return max(getattr(stage, "max_weight", None) or 1.0 for stage in stages(self.aggregation))
 
     @property
     def _clip_norm(self) -> float:
@@ -198,7 +201,10 @@ class ExactSum:
         if self._integer_pipeline is not None:
             return mean.delta
 
-        total = mean.delta / mean.share if mean.share else mean.delta * (mean.weight / self._weight)
+        if mean.share:  # each party's weight in the mean is known
+            total = mean.delta / mean.share
+        else:
+            total = mean.delta * (mean.weight / self._weight)
         if self._encoding is None:
             return total
         return self._encoding.decode(total / self._clip_norm)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import numpy as np
 
@@ -31,6 +31,13 @@ def check_magnitudes(values: Array, largest: float) -> None:
             f"one of this party's sums is {np.abs(values).max():.3g}, but the plan allows less than"
             f" {largest:g}; raise 'largest' of its protocol"
         )
+
+
+class _Limbs(NamedTuple):
+    """The number of limbs per value, and the bits per limb including the sign."""
+
+    per_value: int
+    bits: int
 
 
 @final
@@ -60,7 +67,7 @@ class LimbEncoding:
     precision: int = field(default=PRECISION_BITS, kw_only=True)
 
     def __post_init__(self) -> None:
-        if self._layout[1] < 2:
+        if self._limbs.bits < 2:
             raise ConfigError(
                 f"a secure sum of {self.bits} bits is too coarse for exact sums over {self.parties} parties"
             )
@@ -68,19 +75,21 @@ class LimbEncoding:
     @property
     def length(self) -> int:
         """The length of the encoded vector."""
-        return self.size * self._layout[0]
+        return self.size * self._limbs.per_value
 
     @cached_property
-    def _layout(self) -> tuple[int, int]:
-        """The number of limbs per value, and the bits per limb including the sign."""
-        # Each party's rounding error is below one LSB, so the sum's error is below `parties` LSBs.
+    def _limbs(self) -> _Limbs:
+        """The fewest limbs that reach the precision. More limbs must be narrower, as they share a norm of 1."""
+        # Each party's rounding error is below one LSB, so the sum's error is below `parties` LSBs. It must stay below
+        # half a unit of a limb.
         levels = 2.0 ** (self.bits - 1) / self.parties
         count = 0
         while True:
             count += 1
-            bits = math.floor(math.log2(0.4 * levels / (self.parties * math.sqrt(self.size * count)))) + 1
+            max_limb = 0.4 * levels / (self.parties * math.sqrt(self.size * count))
+            bits = math.floor(math.log2(max_limb)) + 1
             if bits < 2 or count * (bits - 1) >= self.precision:
-                return count, bits
+                return _Limbs(count, bits)
 
     def encode(self, values: Array) -> Array:
         """Split a party's values into limbs, scaled to an L2 norm of at most 1; return float64 of shape (length,).
@@ -89,7 +98,7 @@ class LimbEncoding:
             DataError: a value is too large, or not finite.
         """
         check_magnitudes(values, self.largest)
-        count, bits = self._layout
+        count, bits = self._limbs
         remainder = values / self.largest
         limbs = np.empty((count, self.size))
         for limb in limbs:
@@ -106,9 +115,9 @@ class LimbEncoding:
         limbs = np.rint(total / self._scale).reshape(-1, self.size)
         sums = np.zeros(self.size)
         for limb in limbs[::-1]:
-            sums = (sums + limb) * 2.0 ** (1 - self._layout[1])
+            sums = (sums + limb) * 2.0 ** (1 - self._limbs.bits)
         return sums * self.largest
 
     @property
     def _scale(self) -> float:
-        return 2.0 ** (1 - self._layout[1]) / math.sqrt(self.length)
+        return 2.0 ** (1 - self._limbs.bits) / math.sqrt(self.length)

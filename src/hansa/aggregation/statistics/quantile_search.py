@@ -43,9 +43,8 @@ class QuantileSearch:
     @staticmethod
     def begin(columns: int, quantiles: int) -> QuantileSearch:
         """Return the initial state, which covers all finite float32 values."""
-        return QuantileSearch(
-            np.full((columns, quantiles), -_MAX_ORDINAL - 1), np.full((columns, quantiles), _MAX_ORDINAL)
-        )
+        shape = (columns, quantiles)
+        return QuantileSearch(low=np.full(shape, -_MAX_ORDINAL - 1), high=np.full(shape, _MAX_ORDINAL))
 
     @property
     def shape(self) -> tuple[int, int, int]:
@@ -86,9 +85,11 @@ class QuantileSearch:
             target_ranks: each quantile's rank, integers of shape (columns, quantiles).
         """
         edges = np.concatenate([self.low[..., None], self._thresholds, self.high[..., None]], axis=-1)
-        # The first threshold whose count reaches the target rank, or the upper end if none does.
-        index = (np.rint(counts) < target_ranks[..., None]).sum(axis=-1)[..., None] + 1
-        low, high = (np.take_along_axis(edges, at, axis=-1)[..., 0] for at in (index - 1, index))
+
+        # The new interval starts at the last edge whose count is below the target rank.
+        n_below = (np.rint(counts) < target_ranks[..., None]).sum(axis=-1, keepdims=True)
+        low = np.take_along_axis(edges, n_below, axis=-1)[..., 0]
+        high = np.take_along_axis(edges, n_below + 1, axis=-1)[..., 0]
         return QuantileSearch(low, high)
 
     @property

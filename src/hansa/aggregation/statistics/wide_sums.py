@@ -33,6 +33,7 @@ def sum_to_limbs(values: Array, groups: Array | None = None, count: int = 1) -> 
     if not largest < _UNITS[0] * 2**_LIMB_BITS:
         raise DataError("a weighted target is not finite or exceeds 1e78; rescale the targets or the weights")
 
+    # From the most significant limb down, skipping those whose digits would all round to 0.
     for index in np.flatnonzero(2 * largest >= _UNITS).tolist():
         digits = np.rint(remainder / _UNITS[index])
         limbs[:, index] = np.bincount(groups, digits, count)
