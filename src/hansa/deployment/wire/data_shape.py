@@ -19,14 +19,17 @@ from hansa.errors import DataError
 if TYPE_CHECKING:
     from hansa.data import FederatedData
 
-Side = Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]
 MAX_CLASSES = 1 << 20
 """Maximum number of classes. The server allocates one dummy example per class."""
 MAX_CODES = 1 << 10
 """Maximum number of per-column digests. A wider table has a single digest over all columns."""
+_MAX_DIMENSIONS = 8
 _MAX_EXAMPLE_ELEMENTS = 1 << 28
 _LAZY = "lazy:"
 _QUERY = "query:"
+
+Side = Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]
+"""The length of one axis."""
 ShortDigest = Annotated[str, msgspec.Meta(max_length=16)]
 
 
@@ -52,13 +55,13 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         units: digests of the name and the unit of each table column that states a unit; omitted under protocol 1.
     """
 
-    features: Annotated[tuple[Side, ...], msgspec.Meta(max_length=8)]
+    features: Annotated[tuple[Side, ...], msgspec.Meta(max_length=_MAX_DIMENSIONS)]
     tokens: bool
-    targets: Annotated[tuple[Side, ...], msgspec.Meta(max_length=8)]
+    targets: Annotated[tuple[Side, ...], msgspec.Meta(max_length=_MAX_DIMENSIONS)]
     classes: Annotated[int, msgspec.Meta(ge=0, le=MAX_CLASSES)]
     names: Annotated[str, msgspec.Meta(max_length=64)]
     standardize: Annotated[str, msgspec.Meta(max_length=16)] = "none"
-    codes: Annotated[tuple[Annotated[str, msgspec.Meta(max_length=16)], ...], msgspec.Meta(max_length=MAX_CODES)] = ()
+    codes: Annotated[tuple[ShortDigest, ...], msgspec.Meta(max_length=MAX_CODES)] = ()
     folded: ShortDigest = ""
     units: Annotated[tuple[tuple[ShortDigest, ShortDigest], ...], msgspec.Meta(max_length=MAX_CODES)] = ()
 
@@ -68,6 +71,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
     @property
     def _folded(self) -> str:
+        """The digest that ignores the case of names, also if ``folded`` is omitted."""
         return self.folded or _digest_shortly(json.dumps([self.names, self.codes]))
 
     @property
@@ -107,16 +111,18 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         if self.is_lazy:
             return "examples that the learner reads lazily"
 
-        targets = f"{self.classes} classes" if self.classes else f"targets of shape {self.targets or (1,)}"
-        if self.classes and math.prod(self.targets) > 1:
+        if not self.classes:
+            targets = f"targets of shape {self.targets or (1,)}"
+        elif math.prod(self.targets) > 1:
             targets = f"integer targets of shape {self.targets}"
+        else:
+            targets = f"{self.classes} classes"
 
         return f"features of shape {self.features} and {targets}"
 
     def matches_ignoring_case(self, features: Sequence[str], classes: Sequence[str], codes: Sequence[str]) -> bool:
         """Return whether the data has these names and codes, except for their case."""
-        columns, labels = ([text.lower() for text in texts] for texts in (features, classes))
-        folded = _digest_encoding(columns, labels, list(map(_fold_code, codes)))
+        folded = _digest_folded_encoding(features, classes, codes)
         return _digest_shortly(json.dumps(folded)) == self._folded
 
     def require_same_names(self, earlier: DataShape) -> None:
@@ -136,48 +142,55 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         Raises:
             DataError: the shapes differ. The message is phrased about the party that has this shape.
         """
-        if self.names.startswith(_QUERY) and self.without_spelling() != other.without_spelling():
-            if self.names != other.names:
-                raise DataError("only some parties have weights; set weight= at all nodes or at none")
+        if self.names.startswith(_QUERY):
+            self._require_same_reading(other)
+
+        if self.is_lazy or other.is_lazy:
+            self._require_same_lazy_classes(other)
+            return
+
+        if self.standardize != other.standardize:
+            raise DataError(
+                f"its features use standardize={self.standardize}, "
+                f"but the other parties use standardize={other.standardize}"
+            )
+
+        matches_ignoring_case = self._folded == other._folded
+        if not matches_ignoring_case:
+            for column, (code, other_code) in enumerate(zip(self.codes, other.codes, strict=False), start=1):
+                if code != other_code:
+                    raise DataError(
+                        f"feature column {column} of its table has different categories or a different scale than the "
+                        "other parties'; add a codebook to the plan"
+                    )
+
+        same_inputs = self.features == other.features and self.tokens == other.tokens
+        same_outputs = self.targets == other.targets and self._class_count == other._class_count
+        if not (same_inputs and same_outputs):
+            raise DataError(f"its dataset has {self}, but the other parties have {other}")
+
+        same_names = self.names == other.names and len(self.codes) == len(other.codes)
+        if not (matches_ignoring_case or same_names):
+            raise DataError("its feature or class names, or their order, differ from the other parties'")
+
+    def _require_same_reading(self, other: DataShape) -> None:
+        """Check that two parties read a query's columns in the same way."""
+        if self.names != other.names:
+            raise DataError("only some parties have weights; set weight= at all nodes or at none")
+        if self.without_spelling() != other.without_spelling():
             raise DataError(
                 "it numbers the categories of a queried column differently from the other parties; list them in the"
                 " plan's codebook, or query 'COLUMN=CATEGORY'"
             )
 
-        if self.is_lazy or other.is_lazy:
-            digests = {shape.names for shape in (self, other) if shape.is_lazy} - {"", _LAZY}
-            if len(digests) > 1:
-                raise DataError(
-                    "its class names, or their order, differ from the other parties'; list all classes in the plan, as"
-                    " [codebook] label.categories"
-                )
-            return
-
-        if self.standardize != other.standardize:
+    def _require_same_lazy_classes(self, other: DataShape) -> None:
+        """Check that two lazy datasets have the same classes, if both know theirs."""
+        digests = {shape.names for shape in (self, other) if shape.is_lazy} - {"", _LAZY}
+        if len(digests) > 1:
             raise DataError(
-                f"its features use standardize={self.standardize}, but the other parties use standardize={other.standardize}"
+                "its class names, or their order, differ from the other parties'; list all classes in the plan, as"
+                " [codebook] label.categories"
             )
-
-        is_respelled = self._folded == other._folded
-        mismatched = [
-            column
-            for column, (code, other_code) in enumerate(zip(self.codes, other.codes, strict=False), 1)
-            if code != other_code
-        ]
-        if mismatched and not is_respelled:
-            raise DataError(
-                f"feature column {mismatched[0]} of its table has different categories or a different scale than the "
-                "other parties'; add a codebook to the plan"
-            )
-        if (self.features, self.tokens, self.targets, self._class_count) != (
-            other.features,
-            other.tokens,
-            other.targets,
-            other._class_count,
-        ):
-            raise DataError(f"its dataset has {self}, but the other parties have {other}")
-        if not is_respelled and (self.names != other.names or len(self.codes) != len(other.codes)):
-            raise DataError("its feature or class names, or their order, differ from the other parties'")
 
     def require_same_units(self, shapes: Sequence[DataShape]) -> None:
         """Check that each column has the unit that most of ``shapes`` state for it.
@@ -185,9 +198,18 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         Raises:
             DataError: a unit differs. The message is phrased about the party that has this shape.
         """
-        counts = Counter(pair for shape in (shapes if self.units else ()) for pair in shape.units)
-        usual = dict(pair for pair, _ in reversed(counts.most_common()))
-        if any(usual.get(column, unit) != unit for column, unit in self.units):
+        if not self.units:
+            return
+
+        counts: Counter[tuple[str, str]] = Counter()
+        for shape in shapes:
+            counts.update(shape.units)
+
+        usual_units: dict[str, str] = {}
+        for (column, unit), _ in counts.most_common():
+            usual_units.setdefault(column, unit)
+
+        if any(usual_units.get(column, unit) != unit for column, unit in self.units):
             raise DataError(
                 "a column of its table has another unit than at the other parties; convert it to their unit"
             )
@@ -212,26 +234,33 @@ def _digest_encoding(
     return digest_names(features, classes), digest_codes(codes)
 
 
+def _digest_folded_encoding(
+    features: Sequence[str], classes: Sequence[str], codes: Sequence[str]
+) -> tuple[str, tuple[str, ...]]:
+    """Return what :func:`_digest_encoding` does for the names and categories in lower case."""
+    return _digest_encoding(
+        features=[name.lower() for name in features],
+        classes=[name.lower() for name in classes],
+        codes=[_fold_code(code) for code in codes],
+    )
+
+
 def _fold_code(code: str) -> str:
     """Lower the categories in a column's code, which is a JSON list if the column is categorical."""
-    if code.startswith("["):
-        return json.dumps(json.loads(json.dumps(json.loads(code), ensure_ascii=False).lower()))
-    return code
+    if not code.startswith("["):
+        return code
+
+    # lower() would miss the letters that JSON writes as escapes.
+    unescaped = json.dumps(json.loads(code), ensure_ascii=False)
+    return json.dumps(json.loads(unescaped.lower()))
 
 
 def shape_of_reading(reading: Reading) -> DataShape:
     """Return the shape that parties must share to answer a query. It ignores the columns that the query does not read."""
-    orders = sha256(
-        json.dumps({name.lower(): order for name, order in reading.orders.items()}, sort_keys=True).encode()
-    ).hexdigest()[:16]
-    return DataShape(
-        features=(1,),
-        tokens=False,
-        targets=(),
-        classes=0,
-        names=_QUERY + "weighted" * reading.weighted,
-        codes=(orders,),
-    )
+    orders = {name.lower(): order for name, order in reading.orders.items()}
+    orders_digest = _digest_shortly(json.dumps(orders, sort_keys=True))
+    names = f"{_QUERY}weighted" if reading.weighted else _QUERY
+    return DataShape(features=(1,), tokens=False, targets=(), classes=0, names=names, codes=(orders_digest,))
 
 
 def shape_of(data: FederatedData) -> DataShape:
@@ -246,24 +275,17 @@ def shape_of(data: FederatedData) -> DataShape:
     ((4,), 3, [0, 1, 2], 0)
     """
     if isinstance(data.example, LocalData):
-        digest = sha256(json.dumps(list(data.classes)).encode()).hexdigest()[:32] if data.classes else ""
-        features = data.example.shape
-
-        return DataShape(
-            features=features if len(features) <= 8 and all(features) else (),
-            tokens=False,
-            targets=(),
-            classes=0,
-            names=_LAZY + digest,
-        )
+        return _shape_of_lazy(data.example, data.classes)
 
     x, y = data.example.base
-    is_regression = y.dtype.kind == "f"
     names, codes = _digest_encoding(data.features, data.classes, data.codes)
-    classes = 0 if is_regression else len(data.classes) or int(y.max(initial=0)) + 1
+
+    if y.dtype.kind == "f":  # regression
+        classes = 0
+    else:
+        classes = len(data.classes) or int(y.max(initial=0)) + 1
     if math.prod(y.shape[1:]) > 1:
         classes = min(classes, 1)
-
     features = x.shape[1:] if all(x.shape[1:]) else ()  # a table may hold only ids and labels
     shape = DataShape(
         features=features,
@@ -275,8 +297,7 @@ def shape_of(data: FederatedData) -> DataShape:
         codes=codes,
     )
     if "reading" in data.recipe:
-        columns, labels = ([text.lower() for text in texts] for texts in (data.features, data.classes))
-        folded = _digest_encoding(columns, labels, list(map(_fold_code, data.codes)))
+        folded = _digest_folded_encoding(data.features, data.classes, data.codes)
         if folded != (names, codes):
             shape = msgspec.structs.replace(shape, folded=_digest_shortly(json.dumps(folded)))
 
@@ -284,3 +305,13 @@ def shape_of(data: FederatedData) -> DataShape:
         return msgspec.convert(msgspec.to_builtins(shape), DataShape)
     except msgspec.ValidationError as error:
         raise DataError(f"this data shape exceeds the wire format's limits: {error}") from None
+
+
+def _shape_of_lazy(example: LocalData, classes: Sequence[str]) -> DataShape:
+    names = _LAZY
+    if classes:
+        names += sha256(json.dumps(list(classes)).encode()).hexdigest()[:32]
+
+    fits_wire_format = len(example.shape) <= _MAX_DIMENSIONS and all(example.shape)
+    features = example.shape if fits_wire_format else ()
+    return DataShape(features=features, tokens=False, targets=(), classes=0, names=names)

@@ -17,20 +17,25 @@ MAX_INTEGER: Final = (1 << 63) - 1
 
 def check_request(request: Submit) -> None:
     """Raise ``ConfigError`` if a name or number of a request is too large to send."""
-    names = [("the plan's name", request.name, MAX_NAME_LENGTH), ("the dataset name", request.data, MAX_NAME_LENGTH)]
-    names += [("the node name", node, MAX_MEMBER_LENGTH) for node in (*request.parties, request.server)]
-    for role, placement in request.roles.items():
-        names += [("the role name", role, MAX_MEMBER_LENGTH), ("the dataset name", placement.data, MAX_NAME_LENGTH)]
-        names += [("the node name", node, MAX_MEMBER_LENGTH) for node in placement.nodes]
+    _check_length("the plan's name", request.name, MAX_NAME_LENGTH)
+    _check_length("the dataset name", request.data, MAX_NAME_LENGTH)
+    for node in (*request.parties, request.server):
+        _check_length("the node name", node, MAX_MEMBER_LENGTH)
 
-    for what, name, limit in names:
-        if len(name) > limit:
-            raise ConfigError(
-                f"{what} {name[:20] + '...'!r} has {len(name):,} characters; shorten it to at most {limit}"
-            )
+    for role, placement in request.roles.items():
+        _check_length("the role name", role, MAX_MEMBER_LENGTH)
+        _check_length("the dataset name", placement.data, MAX_NAME_LENGTH)
+        for node in placement.nodes:
+            _check_length("the node name", node, MAX_MEMBER_LENGTH)
 
     if abs(request.least) > MAX_INTEGER:
         raise ConfigError("min_parties must be between 0 and the number of invited parties")
+
+
+def _check_length(label: str, name: str, limit: int) -> None:
+    if len(name) > limit:
+        excerpt = name[:20] + "..."
+        raise ConfigError(f"{label} {excerpt!r} has {len(name):,} characters; shorten it to at most {limit}")
 
 
 def check_integers(table: Mapping[str, Any]) -> None:
@@ -41,6 +46,7 @@ def check_integers(table: Mapping[str, Any]) -> None:
 
 
 def _find_oversized(value: object, key: str) -> Iterator[str]:
+    """Yield the dotted key of each integer in plain data that is too large."""
     if isinstance(value, Mapping):
         for name, item in value.items():
             yield from _find_oversized(item, f"{key}.{name}" if key else str(name))

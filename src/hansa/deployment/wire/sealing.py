@@ -52,10 +52,10 @@ SEGMENT: Final = 1 << 20
 _MAGIC = b"HNSE"
 _VERSION = 1
 _FIXED: Final = struct.Struct("<4sBBHQQ32s32s32s")
-_MIN_LOG2_SEGMENT, _MAX_LOG2_SEGMENT = (
-    10,
-    20,
-)  # log2 of bytes; tiny segments would let a sender waste the receiver's CPU
+"""The start of a header: magic, version, log2 of the segment size, header size, sequence number, plaintext length, the
+ephemeral key, and the sender's and the receiver's key ID. The names follow, each after one byte with its length."""
+_MIN_LOG2_SEGMENT = 10  # tiny segments would let a sender waste the receiver's CPU
+_MAX_LOG2_SEGMENT = 20
 _KEY_BYTES = 32
 _TAG_BYTES = 16
 _SIGNATURE_BYTES = 64
@@ -89,6 +89,7 @@ class Envelope:
 
 
 _NAMES: Final = tuple(item.name for item in fields(Envelope) if item.name != "sequence")
+_MAX_HEADER_BYTES: Final = _FIXED.size + len(_NAMES) * (_MAX_NAME_BYTES + 1)
 
 
 @final
@@ -143,7 +144,7 @@ class Header:
     @property
     def segments(self) -> int:
         """The number of segments; an empty plaintext has one."""
-        return max(1, -(-self.length // self.segment))
+        return max(1, (self.length + self.segment - 1) // self.segment)
 
     @property
     def size(self) -> int:
@@ -208,12 +209,14 @@ def seal(
     """
     sender = _public(mine)
     with _open_source(plaintext) as (size, read):
-        fresh = X25519PrivateKey.generate() if ephemeral is None else ephemeral
+        if ephemeral is None:
+            ephemeral = X25519PrivateKey.generate()
         header = _build_header(
-            envelope, length=size, segment=segment, ephemeral_key=fresh, sender=sender, receiver=theirs
+            envelope, length=size, segment=segment, ephemeral_key=ephemeral, sender=sender, receiver=theirs
         )
         transcript = _hash_transcript(header, sender, theirs)
-        key, commitment = _derive_key_and_commitment(_exchange(fresh, theirs.agree), transcript)
+        key, commitment = _derive_key_and_commitment(_exchange(ephemeral, theirs.agree), transcript)
+
         with _open_target(to) as (write, result):
             write(header.raw)
             write(commitment)
@@ -276,6 +279,7 @@ def open_sealed(
         _check_size(header, size, limit)
         _check_context(header.envelope, expected)
         transcript = _check_signature(header, read, theirs, _public(mine))
+
         key, commitment = _derive_key_and_commitment(_exchange(mine.agree, header.ephemeral), transcript)
         if not hmac.compare_digest(commitment, _read_exactly(read, len(header.raw), _KEY_BYTES)):
             raise _decryption_error()
@@ -314,27 +318,43 @@ def _build_header(
     if not 1 <= envelope.sequence < 2**64:
         raise SealError(f"sequence number must be in [1, 2**64), got {envelope.sequence}")
 
+    names = _encode_names(envelope)
+    header_size = _FIXED.size + len(names)
+    ephemeral = ephemeral_key.public_key().public_bytes_raw()
+    sender_id = key_id(sender)
+    receiver_id = key_id(receiver)
+    fixed = _FIXED.pack(
+        _MAGIC, _VERSION, log2_segment, header_size, envelope.sequence, length, ephemeral, sender_id, receiver_id
+    )
+
+    return Header(
+        envelope=envelope,
+        length=length,
+        segment=segment,
+        ephemeral=ephemeral,
+        sender_keys=sender_id,
+        receiver_keys=receiver_id,
+        raw=fixed + names,
+    )
+
+
+def _encode_names(envelope: Envelope) -> bytes:
+    """Encode an envelope's strings, each after one byte with its length."""
     names = b""
     for name in _NAMES:
         text: str = getattr(envelope, name)
         try:
             raw = text.encode()
         except UnicodeEncodeError:
-            raw = b""
+            raw = b""  # rejected below
 
         if not 1 <= len(raw) <= _MAX_NAME_BYTES:
             raise SealError(
                 f"envelope {name.replace('_', ' ')} must be 1 to {_MAX_NAME_BYTES} bytes of UTF-8, got {text[:300]!r}"
             )
-
         names += bytes([len(raw)]) + raw
 
-    ephemeral = ephemeral_key.public_key().public_bytes_raw()
-    ids = key_id(sender), key_id(receiver)
-    size = _FIXED.size + len(names)
-    raw = _FIXED.pack(_MAGIC, _VERSION, log2_segment, size, envelope.sequence, length, ephemeral, *ids) + names
-
-    return Header(envelope, length, segment, ephemeral, *ids, raw)
+    return names
 
 
 def _read_header(size: int, read: _Read) -> Header:
@@ -347,33 +367,16 @@ def _read_header(size: int, read: _Read) -> Header:
         raise SealError(f"malformed envelope header: truncated after {size} bytes")
 
     _, _, log2_segment, header_size, sequence, length, ephemeral, sender, receiver = _FIXED.unpack(prefix)
-    if not (
-        _MIN_LOG2_SEGMENT <= log2_segment <= _MAX_LOG2_SEGMENT
-        and sequence
-        and _FIXED.size < header_size <= _FIXED.size + len(_NAMES) * (_MAX_NAME_BYTES + 1)
-    ):
+    is_valid_segment = _MIN_LOG2_SEGMENT <= log2_segment <= _MAX_LOG2_SEGMENT
+    is_valid_size = _FIXED.size < header_size <= _MAX_HEADER_BYTES
+    if not is_valid_segment or not is_valid_size or sequence == 0:
         raise SealError("malformed envelope header: field out of range")
     if size < header_size:
         raise SealError(f"malformed envelope header: truncated after {size} bytes")
 
     raw = prefix + _read_exactly(read, _FIXED.size, header_size - _FIXED.size)
-    names: dict[str, str] = {}
-    offset = _FIXED.size
-    for name in _NAMES:
-        end = offset + 1 + raw[offset] if offset < header_size else 0
-        try:
-            names[name] = raw[offset + 1 : end].decode()
-        except UnicodeDecodeError:
-            raise SealError("malformed envelope header: name is not valid UTF-8") from None
-        if not offset + 1 < end <= header_size:
-            raise SealError("malformed envelope header: name length out of bounds")
-        offset = end
-
-    if offset != header_size:
-        raise SealError("malformed envelope header: trailing bytes")
-
     return Header(
-        envelope=Envelope(sequence=sequence, **names),
+        envelope=Envelope(sequence=sequence, **_decode_names(raw[_FIXED.size :])),
         length=length,
         segment=1 << log2_segment,
         ephemeral=ephemeral,
@@ -381,6 +384,27 @@ def _read_header(size: int, read: _Read) -> Header:
         receiver_keys=receiver,
         raw=raw,
     )
+
+
+def _decode_names(encoded: bytes) -> dict[str, str]:
+    """Decode what :func:`_encode_names` returns, by the name of the envelope's field."""
+    names = {}
+    offset = 0
+    for name in _NAMES:
+        length = encoded[offset] if offset < len(encoded) else 0
+        start = offset + 1
+        end = start + length
+        try:
+            names[name] = encoded[start:end].decode()
+        except UnicodeDecodeError:
+            raise SealError("malformed envelope header: name is not valid UTF-8") from None
+        if length == 0 or end > len(encoded):
+            raise SealError("malformed envelope header: name length out of bounds")
+        offset = end
+
+    if offset != len(encoded):
+        raise SealError("malformed envelope header: trailing bytes")
+    return names
 
 
 def _check_size(header: Header, size: int, limit: int) -> None:
@@ -413,11 +437,10 @@ def _check_signature(header: Header, read: _Read, sender: SealingPublic, receive
     for _, start, count in _iter_segments(header):
         digest.update(hashlib.sha256(_read_exactly(read, start, count)).digest())
 
-    signed = _build_signed_data(transcript, bytes(_read_exactly(read, len(header.raw), _KEY_BYTES)), digest.digest())
+    commitment = bytes(_read_exactly(read, len(header.raw), _KEY_BYTES))
+    signature = bytes(_read_exactly(read, header.size - _SIGNATURE_BYTES, _SIGNATURE_BYTES))
     try:
-        _verifier(sender.sign).verify(
-            bytes(_read_exactly(read, header.size - _SIGNATURE_BYTES, _SIGNATURE_BYTES)), signed
-        )
+        _verifier(sender.sign).verify(signature, _build_signed_data(transcript, commitment, digest.digest()))
     except (InvalidSignature, ValueError):
         raise SealError("invalid envelope signature: the message was forged or altered") from None
 
@@ -459,7 +482,8 @@ def _derive_key_and_commitment(secret: bytes, transcript: bytes) -> tuple[bytes,
 
 
 def _nonce(header: Header, index: int) -> bytes:
-    return struct.pack("<QI", index, index == header.segments - 1)
+    is_last = index == header.segments - 1
+    return struct.pack("<QI", index, is_last)
 
 
 def _iter_segments(header: Header) -> Iterator[tuple[int, int, int]]:
@@ -467,8 +491,8 @@ def _iter_segments(header: Header) -> Iterator[tuple[int, int, int]]:
     first_offset = len(header.raw) + _KEY_BYTES
     stride = header.segment + _TAG_BYTES
     for index in range(header.segments):
-        start = index * header.segment
-        yield index, first_offset + index * stride, min(header.segment, header.length - start) + _TAG_BYTES
+        plaintext_size = min(header.segment, header.length - index * header.segment)
+        yield index, first_offset + index * stride, plaintext_size + _TAG_BYTES
 
 
 @lru_cache(maxsize=1024)
@@ -517,8 +541,11 @@ def _open_source(source: bytes | Path) -> Iterator[tuple[int, _Read]]:
         view = memoryview(buffer)[:count]
         done = 0
         try:
-            while done < count and (more := os.preadv(file.fileno(), [view[done:]], start + done)):
-                done += more
+            while done < count:
+                received = os.preadv(file.fileno(), [view[done:]], start + done)
+                if not received:  # the end of the file
+                    break
+                done += received
         except OSError as error:
             raise _store_error(source, error) from error
 

@@ -49,12 +49,22 @@ class Timeline:
             return None
 
         progress = decode_progress(event.progress)
-        seconds = 0.0 if self._since is None else max(0.0, event.time - self._since)
-        self.began, self._since, self._elapsed = self.began or event.time, event.time, self._elapsed + seconds
-        self.counted = progress if isinstance(progress, PooledProgress) else self.counted
+        if isinstance(progress, PooledProgress):
+            self.counted = progress
+
+        seconds = self._measure_round(event.time)
+        self.began = self.began or event.time
+        self._since = event.time
+        self._elapsed += seconds
 
         return build_round_record(progress, self._elapsed, seconds, decode_timing(event.pace))
 
     def measure_seconds(self, now: float | None) -> float:
         """Return the time in completed rounds, plus that of the current one up to ``now``."""
-        return self._elapsed + (0.0 if self._since is None or now is None else max(0.0, now - self._since))
+        return self._elapsed + self._measure_round(now)
+
+    def _measure_round(self, now: float | None) -> float:
+        """Return the time in the current round up to ``now``; 0 between attempts."""
+        if self._since is None or now is None:
+            return 0.0
+        return max(0.0, now - self._since)

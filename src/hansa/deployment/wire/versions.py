@@ -99,9 +99,10 @@ def require_hub_protocol(software: str, newest: int, oldest: int) -> None:
         VersionMismatch: it does not.
     """
     if newest < OLDEST or oldest > PROTOCOL:
+        older_side = "the hub" if newest < OLDEST else "this machine"
         raise VersionMismatch(
-            f"the hub runs Hansa {software[:40]} (protocol {oldest} to {newest}), which cannot work with Hansa {SOFTWARE} "
-            f"(protocol {OLDEST} to {PROTOCOL}) at this machine: upgrade {'the hub' if newest < OLDEST else 'this machine'}"
+            f"the hub runs Hansa {software[:40]} (protocol {oldest} to {newest}), which cannot work with Hansa "
+            f"{SOFTWARE} (protocol {OLDEST} to {PROTOCOL}) at this machine: upgrade {older_side}"
         )
 
 
@@ -159,8 +160,14 @@ def required_protocol(plan: Described) -> int:
 
     The aggregation declares it. The tags cover descriptions stored by 0.2.0, and third-party code that wraps a secure sum.
     """
-    changed = any(tag.startswith(_SECURE_TAGS + _LABEL_PROTECTION_TAGS + _BINNING_TAGS) for tag in plan.classes)
-    return max(plan.summary.min_protocol, 2 if changed or plan.summary.question else 1)
+    rules_changed = _uses_tags(plan, _SECURE_TAGS + _LABEL_PROTECTION_TAGS + _BINNING_TAGS)
+    if rules_changed or plan.summary.question:
+        return max(plan.summary.min_protocol, 2)
+    return max(plan.summary.min_protocol, 1)
+
+
+def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
+    return any(tag.startswith(prefixes) for tag in plan.classes)
 
 
 def _name_feature(plan: Described, required: int) -> tuple[str, str]:
@@ -170,16 +177,17 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
         return "a code bundle", release
     if plan.summary.question:
         return "federated analytics", release
-    if any(name.startswith("hf:") for name in plan.summary.code) and not any(
-        tag.startswith(_SECURE_TAGS) for tag in plan.classes
-    ):
-        return "LoRA", release
-    if set(_BINNING_TAGS) & set(plan.classes) and not any(
-        tag.startswith(_SECURE_TAGS + _LABEL_PROTECTION_TAGS) for tag in plan.classes
-    ):
-        return "feature binning", release
 
-    return "label protection" if _VERTICAL_TAG in plan.classes else feature, release
+    # Secure aggregation and label protection are named in preference to LoRA and binning.
+    uses_pretrained_model = any(name.startswith("hf:") for name in plan.summary.code)
+    if uses_pretrained_model and not _uses_tags(plan, _SECURE_TAGS):
+        return "LoRA", release
+    uses_binning = any(tag in plan.classes for tag in _BINNING_TAGS)
+    if uses_binning and not _uses_tags(plan, _SECURE_TAGS + _LABEL_PROTECTION_TAGS):
+        return "feature binning", release
+    if _VERTICAL_TAG in plan.classes:
+        return "label protection", release
+    return feature, release
 
 
 def began_under_old_rules(plan: Described) -> bool:

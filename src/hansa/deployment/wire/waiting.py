@@ -28,7 +28,10 @@ class Wait(NamedTuple):
     def __str__(self) -> str:
         if self.reason == "queued":
             return "a free run slot at the hub"
-        return _TEXTS[self.reason][len(self.nodes) > 1].format(join_names(self.nodes))
+
+        singular, plural = _TEXTS[self.reason]
+        template = plural if len(self.nodes) > 1 else singular
+        return template.format(join_names(self.nodes))
 
 
 def find_waits(view: RunView) -> list[Wait]:
@@ -38,9 +41,14 @@ def find_waits(view: RunView) -> list[Wait]:
     """
     if view.status == "queued":
         return [Wait("queued")]
-    reasons = {participant.host: _find_reason(view.status, participant) for participant in view.participants}
-    waits = [Wait(reason, tuple(node for node in reasons if reasons[node] == reason)) for reason in _TEXTS]
-    return [wait for wait in waits if wait.nodes]
+
+    reason_by_node = {participant.host: _find_reason(view.status, participant) for participant in view.participants}
+    waits = []
+    for reason in _TEXTS:
+        nodes = tuple(node for node in reason_by_node if reason_by_node[node] == reason)
+        if nodes:
+            waits.append(Wait(reason, nodes))
+    return waits
 
 
 def describe_wait(view: RunView) -> str:
@@ -49,7 +57,9 @@ def describe_wait(view: RunView) -> str:
     if not waits:
         return "waiting to start" if view.status == "joining" else ""
     if view.status == "running":
-        return f"{join_names(waits[0].nodes)} {'is' if len(waits[0].nodes) == 1 else 'are'} offline"
+        (offline,) = waits
+        verb = "is" if len(offline.nodes) == 1 else "are"
+        return f"{join_names(offline.nodes)} {verb} offline"
     return "waiting for " + "; and for ".join(map(str, waits))
 
 
