@@ -446,7 +446,7 @@ class _Server:
         self.shares: dict[str, dict[str, bytes]] = {}
         self.signatures: dict[str, bytes] = {}
         self.sums: dict[str, Array] = {}
-        words = _LIMBS * steps.n_words + stage.words_of(steps.gathering.size)
+        words = _LIMBS * steps.n_words + stage.words_of(steps.request.size)
         self.total: Array = np.zeros(words, np.uint64)
 
     async def run(self) -> Collected[Mean[Any]]:
@@ -467,8 +467,8 @@ class _Server:
     async def _exchange_keys(self) -> list[str]:
         """Run step 1: collect and broadcast the clients' public keys, choose the key holders, and return the roster."""
         steps = self.steps
-        invited = list(steps.gathering.invited)
-        enough = steps.gathering.enough
+        invited = list(steps.request.invited)
+        enough = steps.request.enough
         roster = await steps.run_phase(
             _PHASE_ENDS[0], SealingKey, invited, self._accept_key, lambda: len(self.keys) >= enough
         )
@@ -480,7 +480,7 @@ class _Server:
             sealing=[message.sealing for message in messages],
             signatures=[message.signature for message in messages],
         )
-        self.holders = self.stage.holders(steps.occasion, keys)
+        self.holders = self.stage.holders(steps.context, keys)
         if self.holders.witnesses > self.holders.count:
             raise steps.abort(f"all {self.holders.count} key holders could collude; raise key_holders")
 
@@ -535,7 +535,7 @@ class _Server:
         holders = self.holders
 
         async def decrypt_with(sums: Mapping[str, Array]) -> EncodedInput:
-            size = steps.gathering.size
+            size = steps.request.size
             return await steps.me.compute(decrypt_sum, self.stage, holders, sums, self.total, size)
 
         total = await decrypt_with(self.sums)
@@ -559,7 +559,7 @@ class _Server:
         raise steps.abort("a client shared a key other than its encryption key, or key holders sent wrong sums")
 
     def _accept_key(self, sender: str, message: SealingKey) -> str | None:
-        signed = self.steps.occasion.binding() + message.sealing
+        signed = self.steps.context.binding() + message.sealing
         reason = self.steps.validate_keys(sender, _KEYS_LABEL, signed, message.signature, (message.sealing,))
         if reason is None:
             self.keys[sender] = message

@@ -201,7 +201,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     async def _aggregate_groups(self, steps: ServerRound) -> Collected[Mean[Update]]:
         """Run SecAgg's server in each group, then apply the robust rule to the group means."""
         me = steps.me
-        request = steps.gathering
+        request = steps.request
         means = await self._compute_group_means(steps)
 
         byzantine = self.rule.count_byzantine(len(means))

@@ -189,7 +189,7 @@ class SecureSum(SecureSumBase[S]):
         answers: ClientInbox,
         occasion: RoundContext,
         value: Bounded | Discretized | Integers,
-        min_size: int,
+        least: int,
         group: Collection[str] | None = None,
     ) -> None:
         """Run the client's side of one SecAgg instance.
@@ -197,7 +197,7 @@ class SecureSum(SecureSumBase[S]):
         Args:
             me, answers, value: as in :meth:`take_part`.
             occasion: the round context, with the planned size of this sum as its cohort.
-            min_size: the minimum number of clients in every phase, from the roster to the survivor list.
+            least: the minimum number of clients in every phase, from the roster to the survivor list.
             group: the only clients allowed in the sum; None for all parties in this client's role.
 
         Raises:
@@ -206,7 +206,7 @@ class SecureSum(SecureSumBase[S]):
         """
         round = occasion.round
         server = answers.aggregator
-        min_size = max(min_size, min_summands(occasion.cohort, self.max_colluding_fraction))
+        min_size = max(least, min_summands(occasion.cohort, self.max_colluding_fraction))
         secrets = Secrets(*(me.secret(name, round) for name in ("masking", "sealing", "own mask", "shares")))
 
         # 1. Advertise keys.
@@ -228,22 +228,22 @@ class SecureSum(SecureSumBase[S]):
             min_size=min_size,
             group=group,
         )
-        circle = self.circle(occasion, roster)
-        dealt = await me.compute(deal_shares, circle, me.name, secrets)
+        graph = self.circle(occasion, roster)
+        dealt = await me.compute(deal_shares, graph, me.name, secrets)
         await me.send(server, Shares(round, dealt.sealed, dealt.digests, dealt.commitment))
 
         # 3. Send the masked input. No variable holds it, so that it is freed once it is sent.
         delivery = await answers.next(Delivery)
-        circle.check_dealers(me.name, delivery.dealers)
-        shares = await me.compute(decrypt_shares, circle, me.name, secrets.sealing, delivery.sealed, delivery.digests)
-        await me.send(server, await self._make_masked(me, occasion, circle, secrets, delivery.dealers, value))
+        graph.check_dealers(me.name, delivery.dealers)
+        shares = await me.compute(decrypt_shares, graph, me.name, secrets.sealing, delivery.sealed, delivery.digests)
+        await me.send(server, await self._make_masked(me, occasion, graph, secrets, delivery.dealers, value))
 
         # 4. Sign the lists of dealers and survivors, for the consistency check.
         survivors = (await answers.next(Survivors)).names
-        circle.check_survivors(me.name, survivors, delivery.dealers)
+        graph.check_survivors(me.name, survivors, delivery.dealers)
         _check_survivor_count(me, occasion, len(survivors), min_size, has_noise=isinstance(value, Discretized))
         lists = repr((sorted(delivery.dealers), sorted(survivors))).encode()
-        statement = circle.binding + blake2b(lists, digest_size=32).digest()
+        statement = graph.binding + blake2b(lists, digest_size=32).digest()
         await me.send(server, Witnessed(round, await me.sign(_SURVIVORS_LABEL, statement)))
 
         # 5. Reveal the unmasking shares, but only if enough clients saw the same lists.
@@ -255,7 +255,7 @@ class SecureSum(SecureSumBase[S]):
             statement=statement,
             signatures=witnesses.signatures,
             signers=survivors,
-            threshold=circle.witnesses,
+            threshold=graph.witnesses,
         )
         await me.send(server, Opened(round, reveal_shares(shares, survivors)))
 
@@ -263,7 +263,7 @@ class SecureSum(SecureSumBase[S]):
         self,
         me: Party,
         occasion: RoundContext,
-        circle: MaskingGroup,
+        graph: MaskingGroup,
         secrets: Secrets,
         dealers: Sequence[str],
         value: Bounded | Discretized | Integers,
@@ -272,38 +272,36 @@ class SecureSum(SecureSumBase[S]):
         rounding = me.secret("rounding", occasion.round)
         layout = get_summed_layout(occasion)
         vector, words = await me.compute(
-            self._mask_input, circle, me.name, secrets, dealers, value, occasion.scalars, rounding, layout
+            self._mask_input, graph, me.name, secrets, dealers, value, occasion.scalars, rounding, layout
         )
         return Masked(occasion.round, vector, words)
 
     async def sum_up(self, steps: ServerRound) -> Collected[Mean[S]]:
         """Run the server's side of one round."""
-        groups = _count_groups(steps.occasion.cohort)
+        groups = _count_groups(steps.context.cohort)
         sums = await self.sums(steps, partial(split_roster, steps.me, groups), groups=groups)
         names = [name for group in sums for name in group.names]
-        if steps.gathering.dtype == "int64":
+        if steps.request.dtype == "int64":
             mean = decode_integers([group.numbers for group in sums], len(names))
         else:
             mean = self.mean(steps, [(group.numbers, group.max_summands) for group in sums], len(names))
 
         return Collected(mean, names, steps.refused, notes=steps.notes)
 
-    async def sums(
-        self, steps: ServerRound, partition: Partition, min_size: int = 0, *, groups: int = 1
-    ) -> list[GroupSum]:
+    async def sums(self, steps: ServerRound, divide: Partition, least: int = 0, *, groups: int = 1) -> list[GroupSum]:
         """Run the server's side of one SecAgg instance per group.
 
         Args:
             steps: the server's round.
-            partition: divides the clients that advertised keys into groups.
-            min_size: the minimum group size. A group that falls below it, or whose unmasking a client corrupts, is
+            divide: partitions the clients that advertised keys into groups.
+            least: the minimum group size. A group that falls below it, or whose unmasking a client corrupts, is
                 excluded; with 0, a failed group aborts the round instead.
             groups: the planned number of groups; thresholds follow the planned size of one.
 
         Raises:
             QuorumNotReached: too few clients remain.
         """
-        return await _Server(self, steps, partition, min_size=min_size, n_groups=groups).run()
+        return await _Server(self, steps, partition=divide, min_size=least, n_groups=groups).run()
 
     def circle(self, occasion: RoundContext, roster: KeyRoster) -> MaskingGroup:
         """Build a roster's masking graph. Masks cancel only among clients with the same roster and round context."""
@@ -321,7 +319,7 @@ class SecureSum(SecureSumBase[S]):
 
     def _mask_input(
         self,
-        circle: MaskingGroup,
+        graph: MaskingGroup,
         me: str,
         secrets: Secrets,
         dealers: Sequence[str],
@@ -335,10 +333,10 @@ class SecureSum(SecureSumBase[S]):
             words, codes = encode_integers(value)
             bits = WORD_BITS
         else:
-            words, codes = self.numbers(value, len(circle.names), scalars, rounding, layout)
+            words, codes = self.numbers(value, len(graph.names), scalars, rounding, layout)
             bits = self.bits
 
-        mask(circle, me, secrets, dealers, [words, codes])
+        mask(graph, me, secrets, dealers, [words, codes])
         return Tensor(pack_in_place(codes, bits)), words.tobytes()
 
 
@@ -420,18 +418,18 @@ def secure_sum(
 class _GroupState:
     """The server's state for one SecAgg instance."""
 
-    def __init__(self, circle: MaskingGroup, size: int, bits: int, n_words: int) -> None:
-        self.circle = circle
+    def __init__(self, graph: MaskingGroup, size: int, bits: int, n_words: int) -> None:
+        self.graph = graph
         self.dealt: dict[str, DealtShares] = {}
         self.survivors: list[str] = []
         self.codes: Array = np.zeros(size, np.uint64 if bits == WORD_BITS else np.uint32)
         self.words: Array = np.zeros(n_words, np.uint64)
         self.signatures: dict[str, bytes] = {}
-        self.openings = RevealedShares(circle, {}, ())
+        self.openings = RevealedShares(graph, {}, ())
 
     def is_consistent(self) -> bool:
         """Return whether enough clients signed the survivor list."""
-        return len(self.signatures) >= self.circle.witnesses
+        return len(self.signatures) >= self.graph.witnesses
 
     def can_unmask(self) -> bool:
         """Return whether enough shares have arrived to unmask the sum."""
@@ -458,7 +456,7 @@ class _Server:
         self.partition = partition
         self.min_size = min_size
         self.n_groups = n_groups
-        self.bits = WORD_BITS if steps.gathering.dtype == "int64" else stage.bits
+        self.bits = WORD_BITS if steps.request.dtype == "int64" else stage.bits
         self.groups: dict[str, _GroupState] = {}  # by client; those of an excluded group are removed
 
     async def run(self) -> list[GroupSum]:
@@ -477,7 +475,7 @@ class _Server:
         for group in self._active_groups():
             total = await self._unmask_sum(group)
             if total is not None:
-                sums.append(GroupSum(group.survivors, total, max_summands=len(group.circle.names)))
+                sums.append(GroupSum(group.survivors, total, max_summands=len(group.graph.names)))
         return sums
 
     async def _relay_shares(self) -> list[str]:
@@ -507,7 +505,7 @@ class _Server:
         """Collect the signatures on each group's lists, and show them to its survivors."""
         await self._confirm(_CONSISTENCY_END, Witnessed, self._accept_signature, _GroupState.is_consistent)
         for group in self._active_groups():
-            group.openings = RevealedShares(group.circle, group.dealt, group.survivors)
+            group.openings = RevealedShares(group.graph, group.dealt, group.survivors)
             await broadcast(self.me, group.survivors, Witnesses(self.steps.round, group.signatures))
 
     def _active_groups(self) -> list[_GroupState]:
@@ -517,13 +515,13 @@ class _Server:
     def _has_threshold(self, names: Sequence[str]) -> bool:
         """Return whether every group can be unmasked with only these clients."""
         sizes = Counter(self.groups[name] for name in names)
-        return all(sizes[group] >= max(group.circle.witnesses, self.min_size) for group in self._active_groups())
+        return all(sizes[group] >= max(group.graph.witnesses, self.min_size) for group in self._active_groups())
 
     async def _check_group_size(self, group: _GroupState, remaining: list[str]) -> bool:
         """Return whether enough of a group's clients remain; otherwise exclude the group or abort the round."""
         if not self.min_size:
-            self.steps.require(remaining, group.circle.witnesses)
-        elif len(remaining) < max(group.circle.witnesses, self.min_size):
+            self.steps.require(remaining, group.graph.witnesses)
+        elif len(remaining) < max(group.graph.witnesses, self.min_size):
             await self._exclude_group(group, remaining, f"too few clients remain in its group ({len(remaining)})")
             return False
         return True
@@ -552,7 +550,7 @@ class _Server:
     async def _exchange_keys(self) -> None:
         """Collect the advertised keys, partition their senders into groups, and send each group its roster."""
         steps = self.steps
-        binding = steps.occasion.binding()
+        binding = steps.context.binding()
         keys: dict[str, Keys] = {}
 
         def take(sender: str, message: Keys) -> str | None:
@@ -568,13 +566,13 @@ class _Server:
         names = await steps.run_phase(
             _KEYS_END,
             Keys,
-            list(steps.gathering.invited),
+            list(steps.request.invited),
             take,
-            enough=lambda: len(keys) >= steps.gathering.enough,
+            enough=lambda: len(keys) >= steps.request.enough,
             has_threshold=lambda names: len(names) >= self.n_groups * self.min_size,
         )
 
-        occasion = per_group(steps.occasion, self.n_groups)
+        occasion = per_group(steps.context, self.n_groups)
         for members in self.partition(names):
             adverts = [keys[name] for name in members]
             roster = KeyRoster(
@@ -584,15 +582,15 @@ class _Server:
                 sealing=[advert.sealing for advert in adverts],
                 signatures=[advert.signature for advert in adverts],
             )
-            circle = self.stage.circle(occasion, roster)
-            group = _GroupState(circle, steps.gathering.size, self.bits, steps.n_words)
+            graph = self.stage.circle(occasion, roster)
+            group = _GroupState(graph, steps.request.size, self.bits, steps.n_words)
             self.groups |= dict.fromkeys(members, group)
             if await self._check_group_size(group, members):
                 await broadcast(self.me, members, roster)
 
     def _accept_shares(self, sender: str, message: Shares) -> str | None:
         group = self.groups[sender]
-        holders = frozenset(group.circle.holders(sender))
+        holders = frozenset(group.graph.holders(sender))
         if message.sealed.keys() != holders or message.digests.keys() != holders:
             return "share recipients do not match the expected holders"
 
@@ -627,7 +625,7 @@ class _Server:
         commitments = {name: dealt.commitment for name, dealt in group.dealt.items()}
         try:
             words, codes = await self.me.compute(
-                unmask, group.circle, [group.words, group.codes], group.survivors, group.openings.shares, commitments
+                unmask, group.graph, [group.words, group.codes], group.survivors, group.openings.shares, commitments
             )
         except SealError as error:
             reason = str(error)

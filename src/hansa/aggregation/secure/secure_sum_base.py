@@ -309,8 +309,8 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             sums: each sum with the maximum number of summands that :meth:`numbers` was given.
             count: the total number of clients in the sums.
         """
-        gathering = steps.gathering
-        assert gathering.bound is not None
+        request = steps.request
+        assert request.bound is not None
 
         vectors: list[tuple[Array, FixedPoint | None]] = []
         sides = []
@@ -321,34 +321,34 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             weight += float(words[WEIGHT_WORD].astype(np.int64)) / word_scale(parties)
             sides.append(words[HEADER_WORDS:])
 
-            if gathering.read is not None:  # a DP mechanism's codec decodes its own codes
-                decoded = gathering.read({"sum": Tensor(codes.view(np.int32))}, steps.round)
+            if request.read is not None:  # a DP mechanism's codec decodes its own codes
+                decoded = request.read({"sum": Tensor(codes.view(np.int32))}, steps.round)
                 vectors.append((decoded.array, None))
             else:
                 encoding = FixedPoint(self.bits, parties)
                 vectors.append((codes, encoding))
-                coarsest_lsb = max(coarsest_lsb, gathering.bound / encoding.steps)
+                coarsest_lsb = max(coarsest_lsb, request.bound / encoding.steps)
 
                 # Stochastic rounding can increase an update's norm, and with it the sensitivity of the sum.
-                rounded_norm = bound_rounded_norm(encoding.steps, gathering.size, _ROUNDING_TAIL)
+                rounded_norm = bound_rounded_norm(encoding.steps, request.size, _ROUNDING_TAIL)
                 norm_inflation = max(norm_inflation, rounded_norm / encoding.steps)
 
         if not weight > 0:
             raise steps.abort("the clients' weights do not add up to a positive number")
 
         # 16-bit models are held in float32, as their plain mean is.
-        dtype = "float64" if gathering.dtype == "float64" else "float32"
-        divisor = float(gathering.cohort) if gathering.fixed else weight
-        delta = decode_sums(vectors, gathering.bound / divisor, dtype)
+        dtype = "float64" if request.dtype == "float64" else "float32"
+        divisor = float(request.cohort) if request.fixed else weight
+        delta = decode_sums(vectors, request.bound / divisor, dtype)
 
-        if not gathering.fixed:  # DP noise follows, and would not cover a note about the exact mean
-            model = steps.occasion.params
+        if not request.fixed:  # DP noise follows, and would not cover a note about the exact mean
+            model = steps.context.params
             steps.notes |= note_coarse_rounding(
-                delta=delta[: delta.size - gathering.statistics],
+                delta=delta[: delta.size - request.statistics],
                 params=model.flat[: model.layout.trained],
                 std=math.sqrt(count) * coarsest_lsb / (2 * weight),
                 bits=self.bits,
-                bound=gathering.bound,
+                bound=request.bound,
                 mean_weight=weight / count,
             )
 
@@ -361,7 +361,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             weight=weight * (self.max_weight or 1.0),
             count=count,
             scalars=scalars,
-            bound=gathering.bound * norm_inflation,
+            bound=request.bound * norm_inflation,
             share=client_weight,
         )
 
@@ -507,22 +507,22 @@ class ServerRound:
 
     Args:
         me: the server.
-        gathering: the collect request.
-        occasion: the round context.
+        request: the collect request.
+        context: the round context.
         min_size: the size of the smallest sum that a client joins.
     """
 
-    def __init__(self, me: Party, gathering: CollectRequest, occasion: RoundContext, *, min_size: int = 0) -> None:
-        self._min_size = max(min_size, gathering.quorum, MIN_CLIENTS)
+    def __init__(self, me: Party, request: CollectRequest, context: RoundContext, *, min_size: int = 0) -> None:
+        self._min_size = max(min_size, request.quorum, MIN_CLIENTS)
         self.me = me
-        self.gathering = gathering
-        self.occasion = occasion
-        self.round = occasion.round
+        self.request = request
+        self.context = context
+        self.round = context.round
         self.refused: dict[str, str] = {}
 
         # A DP mechanism's codec carries no scalars, because its noise would not cover them.
-        self.scalars = occasion.scalars if gathering.read is None else ()
-        self.layout = get_summed_layout(occasion) if gathering.read is None else None
+        self.scalars = context.scalars if request.read is None else ()
+        self.layout = get_summed_layout(context) if request.read is None else None
         self.n_words = HEADER_WORDS + count_side_words(self.scalars, self.layout)
         self.notes: dict[str, str] = {}
         self._start_time = me.now()
@@ -559,7 +559,7 @@ class ServerRound:
         dropouts = [name for name in waiting if name not in responders]
 
         await broadcast(self.me, dropouts, Excused(self.round))
-        self.require(names, max(self.gathering.quorum, MIN_CLIENTS))
+        self.require(names, max(self.request.quorum, MIN_CLIENTS))
 
         return names
 
@@ -576,7 +576,7 @@ class ServerRound:
         """
         names = await self.answers(end, kind, waiting, take, enough)
         if not enough() and len(names) < len(waiting):
-            raise self._make_quorum_error(list(names), self.gathering.quorum)
+            raise self._make_quorum_error(list(names), self.request.quorum)
 
     async def answers(
         self,
@@ -590,7 +590,7 @@ class ServerRound:
         has_quorum: Callable[[Sequence[str]], bool] | None = None,
     ) -> Sequence[str]:
         """Return the clients that responded, in arrival order; the arguments are those of :meth:`run_phase`."""
-        until = self._start_time + end * (self.gathering.deadline - self._start_time)
+        until = self._start_time + end * (self.request.deadline - self._start_time)
         arrived = await gather(
             self.me,
             kind,
@@ -646,12 +646,12 @@ class ServerRound:
         """
         if len(names) < min_size:
             # The protocol's threshold can exceed the plan's quorum, and is then the number that was missed.
-            raise self._make_quorum_error(names, max(self.gathering.quorum, min_size))
+            raise self._make_quorum_error(names, max(self.request.quorum, min_size))
 
     def _make_quorum_error(self, names: list[str], quorum: int) -> QuorumNotReached:
         responders = {*names, *self.refused}
-        dropouts = {name: 0 for name in self.gathering.invited if name not in responders}
-        return make_quorum_error(self.me, replace(self.gathering, quorum=quorum), names, dropouts, self.refused)
+        dropouts = {name: 0 for name in self.request.invited if name not in responders}
+        return make_quorum_error(self.me, replace(self.request, quorum=quorum), names, dropouts, self.refused)
 
     def abort(self, reason: str) -> QuorumNotReached:
         """Build the error for a sum that cannot be recovered."""

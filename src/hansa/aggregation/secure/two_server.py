@@ -399,7 +399,7 @@ class _FirstServer:
         self.stage = stage
         self.steps = steps
         self.keys: dict[str, MaskingKey] = {}
-        self.codes: Array = np.zeros(steps.gathering.size, np.uint32)
+        self.codes: Array = np.zeros(steps.request.size, np.uint32)
         self.words: Array = np.zeros(steps.n_words, np.uint64)
 
     async def run(self) -> Collected[Mean[Any]]:
@@ -414,9 +414,9 @@ class _FirstServer:
         clients = await steps.run_phase(
             _KEYS_END,
             MaskingKey,
-            list(steps.gathering.invited),
+            list(steps.request.invited),
             self._accept_key,
-            enough=lambda: len(self.keys) >= steps.gathering.enough,
+            enough=lambda: len(self.keys) >= steps.request.enough,
         )
         max_summands = len(clients)
         await broadcast(steps.me, clients, SecondKey(steps.round, second.masking, second.signature, max_summands))
@@ -429,7 +429,7 @@ class _FirstServer:
     async def _open_round(self) -> MaskingKey:
         """Announce the round to the second server, and return its verified key."""
         steps = self.steps
-        await steps.me.send(SECOND, Opening(steps.round, seconds=steps.gathering.deadline - steps.me.now()))
+        await steps.me.send(SECOND, Opening(steps.round, seconds=steps.request.deadline - steps.me.now()))
 
         second = await self._receive_from_second(MaskingKey)
         statement = _server_statement(steps.round, second.masking)
@@ -443,8 +443,8 @@ class _FirstServer:
         steps = self.steps
         query = MaskQuery(
             round=steps.round,
-            binding=steps.occasion.binding(),
-            quorum=self.stage.min_summands(steps.occasion),
+            binding=steps.context.binding(),
+            quorum=self.stage.min_summands(steps.context),
             parties=max_summands,
             size=self.codes.size,
             numbers=self.words.size,
@@ -473,7 +473,7 @@ class _FirstServer:
             QuorumNotReached: it timed out or withdrew.
         """
         me = self.steps.me
-        until = self.steps.gathering.deadline
+        until = self.steps.request.deadline
         while True:
             try:
                 _, answer = await me.recv((kind, Withdraw), within=until - me.now(), sender=SECOND)
@@ -487,7 +487,7 @@ class _FirstServer:
             return answer
 
     def _accept_key(self, sender: str, message: MaskingKey) -> str | None:
-        occasion = self.steps.occasion
+        occasion = self.steps.context
         signed = _client_statement(occasion.binding(), self.stage.min_summands(occasion), message.masking)
         reason = self.steps.validate_keys(sender, _KEYS_LABEL, signed, message.signature, (message.masking,))
         if reason is None:

@@ -345,8 +345,8 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
 
     async def sum_up(self, steps: ServerRound) -> Collected[Mean[Bounded]]:
         """Run the server's side of one round."""
-        gathering = steps.gathering
-        self.check_size(gathering.size, len(gathering.invited), steps.occasion.seconds)
+        request = steps.request
+        self.check_size(request.size, len(request.invited), steps.context.seconds)
         return await _Server(self, steps).run()
 
 
@@ -458,7 +458,7 @@ class _Server:
     async def _exchange_keys(self) -> list[str]:
         """Collect the clients' keys, set up the session, and broadcast the roster; return the clients in it."""
         steps = self.steps
-        request = steps.gathering
+        request = steps.request
         names = await steps.run_phase(
             _KEYS_END, Keys, list(request.invited), self._accept_keys, enough=lambda: len(self.keys) >= request.enough
         )
@@ -472,7 +472,7 @@ class _Server:
             signatures=[advert.signature for advert in adverts],
         )
         assert request.bound is not None
-        self.session = Session(steps.occasion, roster, request.size, self.stage.share(request.bound))
+        self.session = Session(steps.context, roster, request.size, self.stage.share(request.bound))
         await broadcast(self.me, names, roster)
         return names
 
@@ -491,7 +491,7 @@ class _Server:
         except AuditError as error:
             raise steps.abort(str(error)) from None
 
-        total = EncodedInput(np.zeros(steps.n_words, np.uint64), np.zeros(steps.gathering.size, np.uint32))
+        total = EncodedInput(np.zeros(steps.n_words, np.uint64), np.zeros(steps.request.size, np.uint32))
         for name in names:
             np.add(total.codes, self.proven[name].vector.array, out=total.codes)
             np.add(total.words, np.frombuffer(self.proven[name].numbers, "<u8"), out=total.words)
@@ -502,7 +502,7 @@ class _Server:
 
     def _accept_keys(self, sender: str, message: Keys) -> str | None:
         keys = message.masking, message.sealing
-        signed = self.steps.occasion.binding() + b"".join(keys)
+        signed = self.steps.context.binding() + b"".join(keys)
         reason = self.steps.validate_keys(sender, _KEYS_LABEL, signed, message.signature, keys)
         if reason is None:
             self.keys[sender] = message
@@ -523,7 +523,7 @@ class _Server:
 
     def _accept_proof(self, sender: str, message: Proven) -> str | None:
         vector = message.vector
-        size = self.steps.gathering.size
+        size = self.steps.request.size
         if vector.dtype != np.uint32 or vector.shape != (size,):
             return f"a masked vector of dtype {vector.dtype} and shape {vector.shape}"
         if len(message.numbers) != 8 * self.steps.n_words:
