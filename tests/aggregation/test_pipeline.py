@@ -31,7 +31,7 @@ from tests.typing.stand_ins import gaussian
 
 
 def test_client_stage_after_aggregation_is_rejected() -> None:
-    with pytest.raises(ConfigError, match="'Clip' cannot follow 'Averaging': clip bounds one client's influence"):
+    with pytest.raises(ConfigError, match="'Clip' cannot follow 'WeightedMean': clip bounds one client's influence"):
         mean() | clip(1.0)  # type: ignore[operator]
 
 

@@ -9,7 +9,7 @@ import hansa as hs
 from hansa.artifacts import model_file
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork
-from hansa.core.party import begun
+from hansa.core.party import apply_inputs
 from hansa.core.rng import Key
 from hansa.core.site import Site
 from hansa.errors import ConfigError
@@ -110,7 +110,7 @@ def test_server_starts_from_a_file_without_the_model_code(programs, tmp_path):
     model_file.write(tmp_path / "initial.safetensors", learner.build_initial_model())
     server = replace(learner, model="missing:make_model")
     inputs = {"model": model_file.load_initial_model(tmp_path / "initial.safetensors")}
-    start = begun("server", inputs, server, server.init(KEY, LocalData.empty()))
+    start = apply_inputs("server", inputs, server, server.init(KEY, LocalData.empty()))
     assert learner.fit(start, make_party(tmp_path), LocalWork(1), KEY).delta.array.any()
     other_base = replace(learner, model=lambda: programs.add_adapters(programs.make_llama(seed=1)))
     with pytest.raises(ConfigError, match="frozen parameter mismatch"):

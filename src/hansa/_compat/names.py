@@ -82,6 +82,7 @@ RENAMED: Final = {
     },
     "hansa.core.message": {"require_few": "check_scalar_count"},
     "hansa.core.party": {
+        "begun": "apply_inputs",
         "first_model": "get_initial_model",
         "whence": "format_senders",
         "due": "is_due",
@@ -156,6 +157,8 @@ def attach_aliases(module: ModuleType) -> None:
     """Bind the former names of a module in :data:`RENAMED`."""
     for old, new in RENAMED[module.__name__].items():
         setattr(module, old, getattr(module, new))
+        if hasattr(module, "__all__"):  # a star import provides them too
+            module.__all__.append(old)
 
 
 def attach_submodules(package: ModuleType) -> None:

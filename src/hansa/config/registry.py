@@ -295,14 +295,14 @@ BUILT_IN: Final[Mapping[str, Mapping[str, str]]] = {
 """Import paths of the built-in entries, by group and canonical name. :func:`names` has the user-facing spellings."""
 
 ABSTRACT: Final[Mapping[str, str]] = {
-    "hansa.core.protocol:Protocol": "protocols",
+    "hansa.core.protocol.base:Protocol": "protocols",
     "hansa.core.learner:Learner": "learners",
     "hansa.horizontal.engine.sampling:Sampling": "samplings",
     "hansa.decentralized.topology:Topology": "topologies",
     "hansa.core.privacy.events:Correlation": "correlations",
     "hansa.analytics.query:Query": "queries",
     "hansa.data.dataset:Partitioner": "partitioners",
-    "hansa.core.pipeline:Codec": "stages",
+    "hansa.core.pipeline.stage:Codec": "stages",
     "hansa.aggregation.robust.rule:Tolerant": "stages",
     "hansa.attacks.poisoning.attack:Attack": "attacks",
 }

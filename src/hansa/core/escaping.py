@@ -23,9 +23,13 @@ def printable(text: str, longest: int = LONGEST) -> str:
     >>> printable("x" * 500, longest=10)
     'xxxxxxxxxx...(+490)'
     """
-    prefix = text[:longest]
-    safe = prefix if prefix.isprintable() else "".join(c if c.isprintable() else _escape(c) for c in prefix)
-    return safe if len(text) <= longest else f"{safe}...(+{len(text) - longest})"
+    shown = text[:longest]
+    if not shown.isprintable():
+        shown = "".join(character if character.isprintable() else _escape(character) for character in shown)
+
+    if len(text) > longest:
+        shown += f"...(+{len(text) - longest})"
+    return shown
 
 
 def printable_lines(text: str) -> str:
@@ -50,16 +54,23 @@ def unmistakable(text: str, longest: int = LONGEST) -> str:
     'he\u0430rts [he\\u0430rts: CYRILLIC and LATIN letters]'
     """
     escaped = printable(text, longest)
-    letters = [
-        c for c in unicodedata.normalize("NFD", text) if not unicodedata.combining(c) and c not in _DISTINCT_LETTERS
-    ]
+
+    # Decomposition separates an accent from its letter, which is then ASCII.
+    decomposed = unicodedata.normalize("NFD", text)
+    letters = [c for c in decomposed if not unicodedata.combining(c) and c not in _DISTINCT_LETTERS]
     if all(c.isascii() or not c.isprintable() for c in letters):
         return escaped
 
-    scripts = sorted({unicodedata.name(c, "UNKNOWN").split(" ")[0].split("-")[0] for c in letters if c.isalpha()})
+    scripts = sorted({_get_script(c) for c in letters if c.isalpha()})
     spelled = escaped.encode("ascii", "backslashreplace").decode()
     script_note = f": {' and '.join(scripts)} letters" if scripts else ""
     return f"{escaped} [{spelled}{script_note}]"
+
+
+def _get_script(letter: str) -> str:
+    """Return the first word of a letter's Unicode name, such as "CYRILLIC"."""
+    name = unicodedata.name(letter, "UNKNOWN")
+    return name.replace("-", " ").partition(" ")[0]
 
 
 def _escape(character: str) -> str:

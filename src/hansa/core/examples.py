@@ -238,7 +238,8 @@ class LocalData(Examples):
         self._load = load
         self._shape = shape
         self.has_dicts = has_dicts
-        self._size: list[int | None] = [] if size is None else [size]  # shared with copies, which thus count once
+        # The list is empty until the examples are counted. Copies share it, so that they count only once.
+        self._size: list[int | None] = [] if size is None else [size]
         self.options = options or {}
 
     @staticmethod
@@ -252,7 +253,8 @@ class LocalData(Examples):
 
     def _count(self) -> int | None:
         if not self._size:
-            self._size.append(None if self._load is None else count_examples(self._load()))
+            size = None if self._load is None else count_examples(self._load())
+            self._size.append(size)
         return self._size[0]
 
     @property
@@ -300,7 +302,9 @@ class LocalData(Examples):
         self._reject()
 
     def subset(self, places: npt.NDArray[Any]) -> Examples:
-        return self._reject() if len(places) else LocalData.empty(self._shape)
+        if len(places):
+            self._reject()
+        return LocalData.empty(self._shape)
 
     def read_by(self, features: Callable[[Array, npt.NDArray[np.integer] | None], Array]) -> Examples:
         self._reject()
@@ -319,17 +323,19 @@ class LocalData(Examples):
 
 def count_examples(source: Any) -> int | None:
     """Return the number of examples that one pass over a loader or dataset reads; None if it has no length."""
-    if hasattr(source, "num_batches") and hasattr(source, "on_epoch_end"):  # a Keras PyDataset's length is in batches
+    # A Keras PyDataset's length is in batches.
+    if hasattr(source, "num_batches") and hasattr(source, "on_epoch_end"):
         return None
 
+    # A DataLoader's length is in batches too. Its sampler knows how many examples a pass draws, or else its dataset does.
     batch_sampler = getattr(source, "batch_sampler", None)
-    samplers = (getattr(batch_sampler, "sampler", None), getattr(source, "dataset", source))
-    for sized in samplers:
+    sampler: Any = getattr(batch_sampler, "sampler", None)
+    dataset = getattr(source, "dataset", source)
+    for candidate in (sampler, dataset):
         try:
-            return len(sized)  # type: ignore[arg-type]
+            return len(candidate)
         except TypeError:
             continue
-
     return None
 
 
@@ -407,15 +413,18 @@ def require_numbers(classes: Sequence[str]) -> None:
         ConfigError: the class indices are not meaningful as numbers.
     """
     integers = has_integer_names(classes)
-    if has_index_names(classes) or (len(classes) == 2 and not integers):
+    are_two_named_classes = len(classes) == 2 and not integers
+    if has_index_names(classes) or are_two_named_classes:
         return
 
-    hint = (
-        "add task=regression to the source"
-        if integers
-        else "write numbers, or choose a model of classes, such as softmax"
-    )
-    preview = f"{', '.join(classes[:3])}{', ...' if len(classes) > 3 else ''}"
+    if integers:
+        hint = "add task=regression to the source"
+    else:
+        hint = "write numbers, or choose a model of classes, such as softmax"
+
+    preview = ", ".join(classes[:3])
+    if len(classes) > 3:
+        preview += ", ..."
     raise ConfigError(f"the targets are read as the classes {preview}, and this model predicts numbers; {hint}")
 
 
@@ -428,12 +437,14 @@ def require_independent_rows(mixed_by: str) -> None:
     Raises:
         ConfigError: preprocessing mixes information across rows.
     """
-    if mixed_by:
-        raise ConfigError(
-            f"the data are read with {mixed_by}, which lets each row change the"
-            f" {'split' if mixed_by.startswith(('split_by', 'an unrecorded')) else 'features'} of others and so breaks"
-            f" row-level differential privacy; {suggest_remedy(mixed_by)}"
-        )
+    if not mixed_by:
+        return
+
+    affected = "split" if mixed_by.startswith(("split_by", "an unrecorded")) else "features"
+    raise ConfigError(
+        f"the data are read with {mixed_by}, which lets each row change the {affected} of others and so breaks"
+        f" row-level differential privacy; {suggest_remedy(mixed_by)}"
+    )
 
 
 def suggest_remedy(step: str) -> str:

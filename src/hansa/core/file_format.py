@@ -28,6 +28,7 @@ MAGIC: Final = b"\x89HANSA\r\n"
 HEADER_SIZE: Final = 64
 """Keeps the tensors after the header aligned."""
 _CRC_SIZE: Final = 4
+_MAX_VERSION_DIGITS: Final = 9
 
 
 @final
@@ -65,7 +66,8 @@ class FileFormat:
             return
 
         name, _, version = str(marker).partition("/")
-        if name != self.name or not (version.isascii() and version.isdecimal() and len(version) < 10):
+        is_number = version.isascii() and version.isdecimal() and len(version) <= _MAX_VERSION_DIGITS
+        if name != self.name or not is_number:
             raise self.error(f"{file} is damaged or of another kind: expected format {self.name}, found {marker!a:.60}")
         if int(version) > self.version:
             raise self.error(

@@ -30,14 +30,16 @@ _PEFT_PREFIX: Final = "base_model.model."
 
 def serialize_layout(layout: Layout) -> dict[str, Any]:
     """Convert a layout to JSON-compatible data for :func:`hansa.artifacts.model_file.build_params`."""
-    return {
+    data: dict[str, Any] = {
         "names": layout.names,
         "shapes": layout.shapes,
         "dtype": layout.dtype,
         "buffers": sorted(layout.buffers),
         "frozen": layout.frozen.hex(),
-        **({"groups": dict(layout.groups)} if layout.groups else {}),
     }
+    if layout.groups:
+        data["groups"] = dict(layout.groups)
+    return data
 
 
 def files_of(inputs: Mapping[str, str]) -> dict[str, str]:
@@ -105,26 +107,19 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
 
     loaded = given.tensors()
     layout = fresh.layout
-    peft_names = [_to_peft_name(name) for name in layout.names]
     is_adapter = layout.omits_base and all(name.startswith(_PEFT_PREFIX) for name in loaded)
     if is_adapter and not loaded.keys() >= set(layout.names):
-        odd = sorted(loaded.keys() ^ set(peft_names))
-        if odd:
-            raise _make_mismatch_error(f"only one of them trains {odd[0]!r}")
-        loaded = {name: loaded[peft_name] for name, peft_name in zip(layout.names, peft_names, strict=True)}
+        loaded = _rename_from_peft(loaded, layout)
 
-    for name, tensor in fresh.tensors().items():
-        if name not in loaded:
-            raise _make_mismatch_error(f"it has no {name!r}; its first tensor is {next(iter(loaded), '')!r}")
-        if loaded[name].shape != tensor.shape:
-            raise _make_mismatch_error(f"{name!r} has the shape {loaded[name].shape} there and {tensor.shape} here")
-        if not np.isfinite(loaded[name]).all():
-            raise ConfigError(f"[inputs] model: {name!r} has values in the file that are no finite numbers")
-
+    _check_sent_tensors(loaded, fresh)
     model = fresh.replaced(np.concatenate([np.ravel(loaded[name]) for name in layout.names]))
-    if (is_adapter or layout.frozen == given.layout.frozen) and set(loaded) == set(layout.names):
+
+    # What remains is to verify the parts of the model that are not in the flat vector.
+    has_same_frozen_parts = is_adapter or layout.frozen == given.layout.frozen
+    if has_same_frozen_parts and set(loaded) == set(layout.names):
         return model
 
+    # A file that Hansa wrote identifies the frozen parts by their fingerprint.
     if given.layout.frozen:
         extra = sorted(loaded.keys() - given.layout.buffers - set(layout.names))
         if extra:
@@ -134,17 +129,40 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
             raise _make_mismatch_error("the parts that are frozen here were others when it was trained")
         return adopted
 
-    _check_unsent_tensors(
-        loaded,
-        with_standard_names(learner).to_state_dict(model) if isinstance(learner, SupportsUnsharedTensors) else {},
-        model,
-    )
+    # Any other file holds their values.
+    expected: Mapping[str, Array] = {}
+    if isinstance(learner, SupportsUnsharedTensors):
+        expected = with_standard_names(learner).to_state_dict(model)
+    _check_unsent_tensors(loaded, expected, model)
     return model
+
+
+def _rename_from_peft(loaded: Mapping[str, Array], layout: Layout) -> dict[str, Array]:
+    """Return the tensors of a ``peft`` adapter file under the names that they have in ``layout``."""
+    peft_names = {name: _to_peft_name(name) for name in layout.names}
+    unmatched = sorted(loaded.keys() ^ set(peft_names.values()))
+    if unmatched:
+        raise _make_mismatch_error(f"only one of them trains {unmatched[0]!r}")
+    return {name: loaded[peft_name] for name, peft_name in peft_names.items()}
 
 
 def _to_peft_name(name: str) -> str:
     """Return a parameter's name in ``adapter_model.safetensors``, which omits wrappers and the adapter's name."""
-    return name[max(name.find(_PEFT_PREFIX), 0) :].replace(".modules_to_save.", ".").replace(".default", "")
+    if _PEFT_PREFIX in name:
+        name = name[name.index(_PEFT_PREFIX) :]
+    return name.replace(".modules_to_save.", ".").replace(".default", "")
+
+
+def _check_sent_tensors(loaded: Mapping[str, Array], fresh: Params) -> None:
+    """Check that the file has finite values of the right shape for every tensor that is trained or averaged."""
+    for name, tensor in fresh.tensors().items():
+        if name not in loaded:
+            first_name = next(iter(loaded), "")
+            raise _make_mismatch_error(f"it has no {name!r}; its first tensor is {first_name!r}")
+        if loaded[name].shape != tensor.shape:
+            raise _make_mismatch_error(f"{name!r} has the shape {loaded[name].shape} there and {tensor.shape} here")
+        if not np.isfinite(loaded[name]).all():
+            raise ConfigError(f"[inputs] model: {name!r} has values in the file that are no finite numbers")
 
 
 def adopt_frozen(learner: Learner, model: Params, fingerprint: bytes) -> Params | None:
@@ -174,7 +192,8 @@ def load_trained_tensors(learner: Learner, fresh: Params, given: Params) -> Para
     """
     layout = given.layout
     count = len(fresh.layout.names)
-    if (layout.omits_base and len(layout.names) != count) or layout.shapes[:count] != fresh.layout.shapes:
+    has_extra_tensors = layout.omits_base and len(layout.names) != count
+    if has_extra_tensors or layout.shapes[:count] != fresh.layout.shapes:
         raise _make_mismatch_error(f"it trains {given!r}, and the plan {fresh!r}")
 
     # Release 0.2.0 stored the base after the trained tensors.
@@ -210,8 +229,10 @@ def _check_unsent_tensors(loaded: Mapping[str, Array], expected: Mapping[str, Ar
     for name in loaded:
         if name not in expected and name not in model.layout.names:
             raise _make_mismatch_error(f"this plan's model has no {name!r}")
+
     for name, tensor in expected.items():
-        if name in model.layout.names or tensor.dtype.kind in "iu":
+        is_counter = tensor.dtype.kind in "iu"
+        if name in model.layout.names or is_counter:
             continue
         if name not in loaded and model.layout.frozen:
             raise _make_mismatch_error(f"it has no {name!r}, which is frozen here")

@@ -46,12 +46,18 @@ MAX_FRAME: Final = 1 << 33
 MAX_BODY: Final = 1 << 26
 """The size limit of a frame's body, excluding tensors: 64 MiB."""
 
-_HEADER = struct.Struct("<4sBBHIQ")
-_MAGIC = b"HNSA"
-_VERSION = 1
-_TENSOR = 1
-_ALIGN = 16
-_MAX_DIMENSIONS = 8
+_HEADER: Final = struct.Struct("<4sBBHIQ")
+_HEADER_SIZE: Final = _HEADER.size
+_MAGIC: Final = b"HNSA"
+_VERSION: Final = 1
+_TAG_LENGTH_OFFSET: Final = 5
+_ALIGN: Final = 16
+
+_TENSOR_EXTENSION: Final = 1
+_EXTENSION_FIXED_BYTES: Final = 10
+"""The bytes of a tensor's extension besides its dimensions: the dtype code, the number of dimensions and the offset."""
+_DIMENSION_BYTES: Final = 8
+_MAX_DIMENSIONS: Final = 8
 _MAX_ELEMENTS: Final = 1 << 48
 _DTYPES: Final[dict[int, np.dtype[Any]]] = {
     1: np.dtype("<f4"),
@@ -116,37 +122,39 @@ def parts(message: Message) -> list[bytes | memoryview]:
     """
     tag = _encode_tag(type(message))
     tensors: list[Tensor] = []
-    end = 0
+    section_length = 0
 
-    def hook(value: Any) -> Any:
-        nonlocal end
+    def encode_custom(value: Any) -> Any:
+        nonlocal section_length
         if isinstance(value, Params):
-            return _wire_params(value)
+            return _to_wire_params(value)
         if not isinstance(value, Tensor):
             return _to_python_number(value)
 
-        start = end
-        end = end + _align(value.nbytes)
+        # The body only describes the tensor. Its bytes follow in the tensor section.
+        offset = section_length
+        section_length += _align(value.nbytes)
         tensors.append(value)
-        return _make_extension(value, start)
+        return _make_extension(value, offset)
 
     try:
-        body = msgspec.msgpack.Encoder(enc_hook=hook, order="deterministic").encode(message)
+        body = msgspec.msgpack.Encoder(enc_hook=encode_custom, order="deterministic").encode(message)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise MalformedMessage(f"cannot encode {type(message).__name__}: {error}") from None
-
     if len(body) > MAX_BODY:
         raise OversizedMessage(f"{type(message).__name__}: a body of {len(body)} bytes; at most {MAX_BODY} can be sent")
 
-    head = _HEADER.pack(_MAGIC, _VERSION, len(tag), 0, len(body), end) + tag + body
+    head = _HEADER.pack(_MAGIC, _VERSION, len(tag), 0, len(body), section_length) + tag + body
     chunks: list[bytes | memoryview] = [head + bytes(_align(len(head)) - len(head))]
+
     for tensor in tensors:
         array = tensor.stored
-        if array.size:
-            chunks.append(array.data.cast("B"))
-            padding = _align(array.nbytes) - array.nbytes
-            if padding:
-                chunks.append(bytes(padding))
+        if not array.size:
+            continue
+        chunks.append(array.data.cast("B"))
+        padding = _align(array.nbytes) - array.nbytes
+        if padding:
+            chunks.append(bytes(padding))
 
     return chunks
 
@@ -154,32 +162,51 @@ def parts(message: Message) -> list[bytes | memoryview]:
 def wire_size(message: Message) -> int:
     """Return ``len(encode(message))`` without materializing any tensor."""
     try:
-        sizer = _sizers.one
+        sizer: _Sizer = _thread_state.sizer
     except AttributeError:
-        sizer = _sizers.one = _Sizer()
+        sizer = _Sizer()
+        _thread_state.sizer = sizer
 
-    sizer.tensors = 0
-    head = _HEADER_SIZE + len(type(message).tag) + len(sizer.encoder.encode(message))
-    tensors: int = sizer.tensors
-    return -(-head // _ALIGN) * _ALIGN + tensors
+    sizer.tensor_bytes = 0
+    body = sizer.encoder.encode(message)
+    head_bytes = _HEADER_SIZE + len(type(message).tag) + len(body)
+
+    # The simulator measures every message, so the functions that measure repeat the formula of _align instead of calling it.
+    return -(-head_bytes // _ALIGN) * _ALIGN + sizer.tensor_bytes
 
 
 def list_wire_sizes(messages: Sequence[Message]) -> list[int]:
     """Return the :func:`wire_size` of each message; fast if they have one class, and each holds one row of one batch."""
-    values: list[Any] = []
+    # The hook collects the values that MessagePack cannot encode without running Python code, and leaves one nil byte for each.
+    tensors: list[Any] = []
+    encode_body = msgspec.msgpack.Encoder(enc_hook=tensors.append).encode
 
-    # This hook runs no Python code, and leaves one nil byte in place of each tensor.
-    encode_body = msgspec.msgpack.Encoder(enc_hook=values.append).encode
-    lengths = [len(body) for count, body in enumerate(map(encode_body, messages), 1) if len(values) == count]
-    if len(lengths) == len(messages) and len(set(map(type, messages))) == 1 and set(map(type, values)) == {Tensor}:
-        rows = values[0].rows
-        dtype = values[0].dtype
-        if rows is not None and not [value for value in values if value.rows is not rows or value.dtype is not dtype]:
-            head = _HEADER_SIZE + len(messages[0].tag) + len(encode_body(_PLACEHOLDERS[1])) - 1
-            tensor_bytes = _align(values[0].nbytes)
-            return [-(-(head + length) // _ALIGN) * _ALIGN + tensor_bytes for length in lengths]
+    # The bodies are encoded one by one, and a length counts only if the hook has collected one value per message so far.
+    bodies = enumerate(map(encode_body, messages), start=1)
+    body_lengths = [len(body) for count, body in bodies if len(tensors) == count]
 
-    return list(map(wire_size, messages))
+    has_one_value_each = len(body_lengths) == len(messages)
+    has_one_class = len(set(map(type, messages))) == 1
+    if not (has_one_value_each and has_one_class and _are_rows_of_one_batch(tensors)):
+        return list(map(wire_size, messages))
+
+    # A row has one dimension, and its extension takes the place of the nil byte.
+    extension_bytes = len(encode_body(_PLACEHOLDERS[1])) - 1
+    other_head_bytes = _HEADER_SIZE + len(messages[0].tag) + extension_bytes
+    tensor_bytes = _align(tensors[0].nbytes)
+    return [-(-(other_head_bytes + length) // _ALIGN) * _ALIGN + tensor_bytes for length in body_lengths]
+
+
+def _are_rows_of_one_batch(values: Sequence[Any]) -> bool:
+    if set(map(type, values)) != {Tensor}:
+        return False
+
+    rows = values[0].rows
+    dtype = values[0].dtype
+    if rows is None:
+        return False
+    others = [value for value in values if value.rows is not rows or value.dtype is not dtype]
+    return not others
 
 
 @overload
@@ -225,8 +252,9 @@ def decode(
             f"frame length mismatch or non-zero padding: header says {tensor_start + tensor_length} bytes, got {len(view)}"
         )
 
+    accepted = (kinds,) if isinstance(kinds, type) else tuple(kinds)
     tag = bytes(view[_HEADER.size : body_start])
-    kind = _index_by_tag((kinds,) if isinstance(kinds, type) else tuple(kinds)).get(tag)
+    kind = _index_by_tag(accepted).get(tag)
     if kind is None or not tag:
         raise UnknownMessage(f"a message tagged {tag.decode('ascii', 'replace')[:80]!r} is not accepted here")
 
@@ -251,9 +279,8 @@ def fields_of(frame: Frame) -> dict[str, Any]:
     """
     view = memoryview(frame).cast("B")
     try:
-        _, _, tag_length, _, length, _ = _HEADER.unpack_from(view)
-        start = _HEADER.size + tag_length
-        fields = msgspec.msgpack.decode(view[start : start + length])
+        body_start, body_end = _locate_body(view)
+        fields = msgspec.msgpack.decode(view[body_start:body_end])
     except (struct.error, msgspec.DecodeError, UnicodeDecodeError, RecursionError, ValueError) as error:
         raise MalformedMessage(f"not a Hansa frame: {error}") from None
 
@@ -269,18 +296,19 @@ def tag_in(frame: Frame) -> str:
     view = memoryview(frame).cast("B")
     if len(view) < _HEADER.size or view[:4] != _MAGIC:
         raise MalformedMessage("not a Hansa frame of version 1")
-    return bytes(view[_HEADER.size :][: view[5]]).decode("ascii", "replace")
+
+    tag_end = _HEADER.size + view[_TAG_LENGTH_OFFSET]
+    return bytes(view[_HEADER.size : tag_end]).decode("ascii", "replace")
 
 
 def open_fields(frame: Frame) -> dict[str, Any]:
     """Return the fields of a frame with its tensors, for a migration; a ``Params`` stays a map of its wire fields."""
     view = memoryview(frame).cast("B").toreadonly()
-    _, _, tag_length, _, length, _ = _HEADER.unpack_from(view)
-    start = _HEADER.size + tag_length
-    reader = _TensorReader(view[_align(start + length) :])
-    fields = msgspec.msgpack.decode(view[start : start + length], type=dict[str, Any], ext_hook=reader.read)
-    reader.finish()
+    body_start, body_end = _locate_body(view)
 
+    reader = _TensorReader(view[_align(body_end) :])
+    fields = msgspec.msgpack.decode(view[body_start:body_end], type=dict[str, Any], ext_hook=reader.read)
+    reader.finish()
     return fields
 
 
@@ -289,25 +317,34 @@ def from_fields(fields: Mapping[str, Any], kind: type[M]) -> M:
     return msgspec.convert(fields, kind, dec_hook=_decode_custom)
 
 
+def _locate_body(frame: memoryview) -> tuple[int, int]:
+    """Return where the body starts and ends according to the header, which is not validated."""
+    _, _, tag_length, _, body_length, _ = _HEADER.unpack_from(frame)
+    start = _HEADER.size + tag_length
+    return start, start + body_length
+
+
 def _check_canonical(body: memoryview, message: Message) -> None:
     """Reject a non-canonical encoding of ``message``: duplicate or unordered keys, or non-minimal forms."""
-    offset = 0
+    section_length = 0
 
-    def hook(value: Any) -> Any:
-        nonlocal offset
+    def encode_custom(value: Any) -> Any:
+        nonlocal section_length
         if isinstance(value, Params):
-            return _wire_params(value)
+            return _to_wire_params(value)
 
-        start = offset
-        offset = offset + _align(value.nbytes)
-        return _make_extension(value, start)
+        offset = section_length
+        section_length += _align(value.nbytes)
+        return _make_extension(value, offset)
 
-    canonical = msgspec.msgpack.Encoder(enc_hook=hook, order="deterministic").encode(message)
+    canonical = msgspec.msgpack.Encoder(enc_hook=encode_custom, order="deterministic").encode(message)
     if canonical == body:
         return
 
-    untyped: Any = msgspec.msgpack.decode(body)
-    if msgspec.msgpack.encode(untyped) != body or not _are_equivalent(untyped, msgspec.msgpack.decode(canonical)):
+    # The bytes may still differ where the sender stored an int in a float field, which decoding has made a float.
+    sent: Any = msgspec.msgpack.decode(body)
+    is_minimal = msgspec.msgpack.encode(sent) == body
+    if not is_minimal or not _are_equivalent(sent, msgspec.msgpack.decode(canonical)):
         raise MalformedMessage(f"{type(message).tag}: the body is not canonical MessagePack")
 
 
@@ -319,7 +356,9 @@ def _are_equivalent(sent: Any, expected: Any) -> bool:
         return len(sent) == len(expected) and all(map(_are_equivalent, sent, expected))
     if type(sent) is int and type(expected) is float:
         return sent == expected
-    return type(sent) is type(expected) and (sent == expected or (type(sent) is float and math.isnan(sent)))
+    if type(sent) is not type(expected):
+        return False
+    return bool(sent == expected) or (type(sent) is float and math.isnan(sent))
 
 
 @lru_cache(maxsize=256)
@@ -352,19 +391,25 @@ class _TensorReader:
         self.section = section
         self.offset = 0
 
-    def read(self, code: int, data: memoryview) -> Tensor:
-        raw = bytes(data)
-        if code != _TENSOR or len(raw) < 10 or len(raw) != 10 + 8 * raw[1] or raw[1] > _MAX_DIMENSIONS:
+    def read(self, extension_type: int, data: memoryview) -> Tensor:
+        """Return the tensor that a MessagePack extension describes, which must be the next in the section."""
+        extension = bytes(data)
+        if extension_type != _TENSOR_EXTENSION or len(extension) < _EXTENSION_FIXED_BYTES:
             raise MalformedMessage("an extension that is not a tensor")
 
-        dtype = _DTYPES.get(raw[0])
-        if dtype is None:
-            raise MalformedMessage(f"a tensor of unknown dtype code {raw[0]}")
+        dtype_code = extension[0]
+        n_dimensions = extension[1]
+        if n_dimensions > _MAX_DIMENSIONS or len(extension) != _EXTENSION_FIXED_BYTES + _DIMENSION_BYTES * n_dimensions:
+            raise MalformedMessage("an extension that is not a tensor")
 
-        *shape, start = struct.unpack_from(f"<{raw[1]}QQ", raw, 2)
+        dtype = _DTYPES.get(dtype_code)
+        if dtype is None:
+            raise MalformedMessage(f"a tensor of unknown dtype code {dtype_code}")
+
+        _, _, *shape, start = _extension_format(n_dimensions).unpack(extension)
         count = math.prod(shape)
         nbytes = count * dtype.itemsize
-        if math.prod(max(side, 1) for side in shape) >= _MAX_ELEMENTS:
+        if math.prod(max(side, 1) for side in shape) >= _MAX_ELEMENTS:  # a dimension of 0 must not hide the others
             raise MalformedMessage("a tensor with an impossible dimension")
         if start != self.offset or start + nbytes > len(self.section):
             raise MalformedMessage(
@@ -375,8 +420,11 @@ class _TensorReader:
         if any(self.section[start + nbytes : self.offset]):
             raise MalformedMessage("a tensor whose padding is not zero")
 
-        array = np.frombuffer(self.section, dtype, count, start) if count else np.zeros(0, dtype)
-        if dtype.kind == "b" and count and array.view(np.uint8).max() > 1:
+        if not count:
+            return Tensor(np.zeros(0, dtype).reshape(shape))
+
+        array = np.frombuffer(self.section, dtype, count, start)
+        if dtype.kind == "b" and array.view(np.uint8).max() > 1:
             raise MalformedMessage("a boolean tensor with a byte other than 0 or 1")
         return Tensor(array.reshape(shape))
 
@@ -386,27 +434,32 @@ class _TensorReader:
 
 
 def _decode_custom(expected: type, value: Any) -> Any:
+    """Convert a decoded value to a field's type that MessagePack lacks: ``Tensor`` or ``Params``."""
     if expected in (Tensor, Params) and isinstance(value, expected):
         return value
+    if expected is not Params:
+        raise MalformedMessage(f"expected a {expected.__name__}")
 
-    if expected is Params:
-        wire = msgspec.convert(value, _WireParams, dec_hook=_decode_custom)
-        if len(set(wire.names)) != len(wire.names) or not wire.buffers <= set(wire.names):
-            raise MalformedMessage("parameters with duplicate names or unknown buffers")
-        if any(side < 0 for shape in wire.shapes for side in shape) or len(wire.shapes) != len(wire.names):
-            raise MalformedMessage("parameters whose shapes do not fit their names")
-        if not {name for names in wire.groups.values() for name in names} <= set(wire.names):
-            raise MalformedMessage("parameters whose layer groups name unknown tensors")
+    wire = msgspec.convert(value, _WireParams, dec_hook=_decode_custom)
+    names = set(wire.names)
+    if len(names) != len(wire.names) or not wire.buffers <= names:
+        raise MalformedMessage("parameters with duplicate names or unknown buffers")
 
-        layout = Layout(wire.names, wire.shapes, wire.dtype, wire.buffers, wire.frozen, groups=wire.groups)
-        if wire.flat.shape != (layout.size,) or wire.flat.dtype != dtype_of(wire.dtype):
-            raise MalformedMessage("parameters whose values do not fit their layout")
-        return Params(wire.flat.array, layout)
+    has_negative_dimension = any(side < 0 for shape in wire.shapes for side in shape)
+    if has_negative_dimension or len(wire.shapes) != len(wire.names):
+        raise MalformedMessage("parameters whose shapes do not fit their names")
+    if not all(map(names.issuperset, wire.groups.values())):
+        raise MalformedMessage("parameters whose layer groups name unknown tensors")
 
-    raise MalformedMessage(f"expected a {expected.__name__}")
+    layout = Layout(wire.names, wire.shapes, wire.dtype, wire.buffers, wire.frozen, groups=wire.groups)
+    if wire.flat.shape != (layout.size,) or wire.flat.dtype != dtype_of(wire.dtype):
+        raise MalformedMessage("parameters whose values do not fit their layout")
+    return Params(wire.flat.array, layout)
 
 
 class _WireParams(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """The form in which :class:`Params` travel: the flat vector, and the fields of its layout."""
+
     flat: Tensor
     names: tuple[str, ...]
     shapes: tuple[tuple[int, ...], ...]
@@ -416,7 +469,7 @@ class _WireParams(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True
     groups: dict[str, tuple[str, ...]] = {}
 
 
-def _wire_params(params: Params) -> _WireParams:
+def _to_wire_params(params: Params) -> _WireParams:
     layout = params.layout
     dtype: Any = layout.dtype
 
@@ -431,16 +484,20 @@ def _wire_params(params: Params) -> _WireParams:
     )
 
 
-def _make_extension(tensor: Tensor, start: int) -> msgspec.msgpack.Ext:
+def _make_extension(tensor: Tensor, offset: int) -> msgspec.msgpack.Ext:
+    """Describe a tensor whose bytes start at ``offset`` in the tensor section."""
     dtype = tensor.dtype
-    shape = tensor.shape
-    code = _CODES.get(dtype.newbyteorder("<") if dtype.byteorder == ">" else dtype)
-    if code is None:
+    little_endian = dtype.newbyteorder("<") if dtype.byteorder == ">" else dtype
+    dtype_code = _CODES.get(little_endian)
+    if dtype_code is None:
         raise MalformedMessage(f"cannot encode a tensor of dtype {dtype}")
+
+    shape = tensor.shape
     if len(shape) > _MAX_DIMENSIONS:
         raise MalformedMessage(f"cannot encode a tensor of {len(shape)} dimensions; the limit is {_MAX_DIMENSIONS}")
 
-    return msgspec.msgpack.Ext(_TENSOR, _extension_format(len(shape)).pack(code, len(shape), *shape, start))
+    extension = _extension_format(len(shape)).pack(dtype_code, len(shape), *shape, offset)
+    return msgspec.msgpack.Ext(_TENSOR_EXTENSION, extension)
 
 
 @lru_cache(maxsize=_MAX_DIMENSIONS + 1)
@@ -449,33 +506,42 @@ def _extension_format(dimensions: int) -> struct.Struct:
 
 
 def _align(size: int) -> int:
+    """Round ``size`` up to a multiple of 16."""
     return -(-size // _ALIGN) * _ALIGN
 
 
 class _Sizer:
     """An encoder that measures a body and accumulates its tensors' sizes, which the hook cannot return."""
 
-    __slots__ = ("encoder", "tensors")
+    __slots__ = ("encoder", "tensor_bytes")
 
     def __init__(self) -> None:
-        self.tensors = 0
-        self.encoder = msgspec.msgpack.Encoder(enc_hook=self._hook)
+        self.tensor_bytes = 0
+        self.encoder = msgspec.msgpack.Encoder(enc_hook=self._encode_custom)
 
-    def _hook(self, value: Any) -> Any:
-        # A placeholder suffices: an extension's length depends only on the number of dimensions.
-        if isinstance(value, Tensor):
-            rows = value.rows
-            if rows is not None:
-                self.tensors += -(-rows.size * value.dtype.itemsize // _ALIGN) * _ALIGN
-                return _PLACEHOLDERS[1]
-            self.tensors += -(-value.nbytes // _ALIGN) * _ALIGN
-            return _PLACEHOLDERS[value.array.ndim]
-        return _wire_params(value) if isinstance(value, Params) else _to_python_number(value)
+    def _encode_custom(self, value: Any) -> Any:
+        if not isinstance(value, Tensor):
+            return _to_wire_params(value) if isinstance(value, Params) else _to_python_number(value)
+
+        rows = value.rows
+        if rows is None:
+            nbytes = value.nbytes
+            n_dimensions = value.array.ndim
+        else:  # a row of a batch, which must not be materialized
+            nbytes = rows.size * value.dtype.itemsize
+            n_dimensions = 1
+
+        self.tensor_bytes += -(-nbytes // _ALIGN) * _ALIGN
+        return _PLACEHOLDERS[n_dimensions]
 
 
-_HEADER_SIZE: Final = _HEADER.size
-_PLACEHOLDERS: Final = tuple(msgspec.msgpack.Ext(_TENSOR, bytes(10 + 8 * count)) for count in range(65))
-_sizers = threading.local()
+_MAX_NUMPY_DIMENSIONS: Final = 64
+_PLACEHOLDERS: Final = tuple(
+    msgspec.msgpack.Ext(_TENSOR_EXTENSION, bytes(_EXTENSION_FIXED_BYTES + _DIMENSION_BYTES * n_dimensions))
+    for n_dimensions in range(_MAX_NUMPY_DIMENSIONS + 1)
+)
+"""By number of dimensions, an extension as long as a tensor's. Its length depends on nothing else."""
+_thread_state = threading.local()
 
 
 MAX_SCALARS = 100

@@ -61,16 +61,15 @@ class Layout:
     trained: int = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
-        ends = [0]
+        offsets = [0]
         for shape in self.shapes:
-            ends.append(ends[-1] + math.prod(shape))
+            offsets.append(offsets[-1] + math.prod(shape))
+        object.__setattr__(self, "offsets", tuple(offsets))
 
-        object.__setattr__(self, "offsets", tuple(ends))
-        count = sum(name not in self.buffers for name in self.names)
-        if not self.buffers.isdisjoint(self.names[:count]):
+        n_trained_tensors = sum(name not in self.buffers for name in self.names)
+        if not self.buffers.isdisjoint(self.names[:n_trained_tensors]):
             raise ValueError(f"the buffers {sorted(self.buffers)} must follow the trained tensors")
-
-        object.__setattr__(self, "trained", ends[count])
+        object.__setattr__(self, "trained", offsets[n_trained_tensors])
 
     @property
     def size(self) -> int:
@@ -116,15 +115,20 @@ class Params:
     @staticmethod
     def of(tensors: Mapping[str, Array], buffers: Sequence[str] = (), dtype: str = "float32") -> Params:
         """Copy named tensors into one flat buffer, in the mapping's order but the buffers last."""
-        names = tuple(sorted(tensors, key=lambda name: name in buffers))
-        layout = Layout(names, tuple(tuple(tensors[name].shape) for name in names), dtype, frozenset(buffers))
+        names = tuple(sorted(tensors, key=lambda name: name in buffers))  # the sort is stable
+        shapes = tuple(tuple(tensors[name].shape) for name in names)
+        layout = Layout(names, shapes, dtype, frozenset(buffers))
+
         parts = [np.ravel(tensors[name]) for name in names]
-        return Params(_cast_to_buffer(np.concatenate(parts) if parts else np.zeros(0), dtype), layout)
+        flat = np.concatenate(parts) if parts else np.zeros(0)
+        return Params(_cast_to_buffer(flat, dtype), layout)
 
     def __repr__(self) -> str:
         tensors = [f"{name} {shape}" for name, shape in zip(self.layout.names, self.layout.shapes, strict=True)]
-        more = f" and {len(tensors) - _MAX_REPR_TENSORS} more" if len(tensors) > _MAX_REPR_TENSORS else ""
-        return f"<Params: {', '.join(tensors[:_MAX_REPR_TENSORS])}{more}>"
+        listed = ", ".join(tensors[:_MAX_REPR_TENSORS])
+        if len(tensors) > _MAX_REPR_TENSORS:
+            listed += f" and {len(tensors) - _MAX_REPR_TENSORS} more"
+        return f"<Params: {listed}>"
 
     def __getitem__(self, name: str) -> Array:
         if name not in self.layout.names:

@@ -49,7 +49,8 @@ def check_size(aggregation: Aggregation[Any, Any], size: int, parties: int, seco
         ConfigError: proving would take too long.
     """
     for stage in stages(aggregation):
-        size = stage.length(size) if isinstance(stage, Projection) else size
+        if isinstance(stage, Projection):
+            size = stage.length(size)
         if isinstance(stage, Verified):
             stage.check_size(size, parties, seconds)
 
@@ -57,12 +58,11 @@ def check_size(aggregation: Aggregation[Any, Any], size: int, parties: int, seco
 def list_accuracy_warnings(aggregation: Aggregation[Any, Any]) -> list[str]:
     """Return the warnings of each stage whose optional ``warn_after(before)`` expects poor accuracy after those stages."""
     parts = stages(aggregation)
-    return [
-        text
-        for index, part in enumerate(parts)
-        if hasattr(part, "warn_after")
-        for text in part.warn_after(parts[:index])
-    ]
+    warnings = []
+    for index, part in enumerate(parts):
+        if hasattr(part, "warn_after"):
+            warnings += part.warn_after(parts[:index])
+    return warnings
 
 
 def compose(parts: Sequence[Any], names: Sequence[str] = ()) -> Aggregation[Any, Any]:
@@ -76,35 +76,49 @@ def compose(parts: Sequence[Any], names: Sequence[str] = ()) -> Aggregation[Any,
         ConfigError: two stages are incompatible; the message names the stage, the input that it needs, and why.
     """
     names = list(names) or [type(part).__name__.lower() for part in parts]
-    value: Any = Update
+
+    # Follow the type of the value from the learner's update through each stage.
+    value_type: Any = Update
     producer = "the learner"
     aggregation: Aggregation[Any, Any] | None = None
     for part, name in zip(parts, names, strict=True):
-        input_type, output_type = _signature(part.__class__)
+        input_type, output_type = _get_stage_types(part.__class__)
         bindings: dict[Any, Any] = {}
-        if not _fits(input_type, value, bindings):
+        if not _unify(input_type, value_type, bindings):
             raise ConfigError(
-                f"'{name}' cannot follow {producer}: it takes {_describe(input_type)}, but {producer} gives {_describe(value)}; {part.ordering_hint}"
+                f"'{name}' cannot follow {producer}: it takes {_describe(input_type)}, but {producer} gives"
+                f" {_describe(value_type)}; {part.ordering_hint}"
             )
-        if isinstance(part, Mechanism) and aggregation is not None and not aggregation.uniform:
-            raise ConfigError(
-                f"'{name}' cannot follow an aggregation in which parties count by their examples or by weights: the"
-                " sensitivity is unbounded; write weights = 'uniform'"
-            )
-        if isinstance(part, Mechanism) and isinstance(aggregation, Verified):
-            raise ConfigError(
-                f"'{name}' cannot follow {producer}, whose sum all parties see before the noise is added; write"
-                " 'secure_sum', or use DP-SGD in the learner"
-            )
+        if aggregation is not None and isinstance(part, Mechanism):
+            _check_central_noise(name, aggregation, producer)
 
-        aggregation = part if isinstance(part, Aggregation) else aggregation
-        value = _filled(output_type, bindings)
+        if isinstance(part, Aggregation):
+            aggregation = part
+        value_type = _substitute(output_type, bindings)
         producer = f"'{name}'"
 
     _check_lengths(parts, names)
-    if not any(isinstance(part, Aggregation) for part in parts):
+    if aggregation is None:
         raise ConfigError("no stage aggregates the parties' updates; end with 'mean' or another aggregation")
     return reduce(or_, parts)
+
+
+def _check_central_noise(name: str, aggregation: Aggregation[Any, Any], producer: str) -> None:
+    """Check that the mechanism ``name`` protects the parties if it adds its noise after ``aggregation``.
+
+    Raises:
+        ConfigError: it does not.
+    """
+    if not aggregation.uniform:
+        raise ConfigError(
+            f"'{name}' cannot follow an aggregation in which parties count by their examples or by weights: the"
+            " sensitivity is unbounded; write weights = 'uniform'"
+        )
+    if isinstance(aggregation, Verified):
+        raise ConfigError(
+            f"'{name}' cannot follow {producer}, whose sum all parties see before the noise is added; write"
+            " 'secure_sum', or use DP-SGD in the learner"
+        )
 
 
 def _check_lengths(parts: Sequence[Any], names: Sequence[str]) -> None:
@@ -113,22 +127,29 @@ def _check_lengths(parts: Sequence[Any], names: Sequence[str]) -> None:
     Raises:
         ConfigError: the message names the stage and the remedy.
     """
-    adaptive = nonlinear = ""
+    changes_length = any(isinstance(part, Projection | Adaptive) for part in parts)
+
+    # The names of the latest such stages so far; empty if there is none.
+    adaptive = ""
+    nonlinear_projection = ""
     for part, name in zip(parts, names, strict=True):
-        if nonlinear and isinstance(part, Mechanism) and isinstance(part, ServerStage):
+        is_central_noise = isinstance(part, Mechanism) and isinstance(part, ServerStage)
+        if is_central_noise and nonlinear_projection:
             raise ConfigError(
-                f"'{name}' cannot follow '{nonlinear}', whose largest elements one party may decide, so the sensitivity is"
-                " unbounded; use distributed noise, such as 'skellam'"
+                f"'{name}' cannot follow '{nonlinear_projection}', whose largest elements one party may decide, so the"
+                " sensitivity is unbounded; use distributed noise, such as 'skellam'"
             )
-        if isinstance(part, Codec) and part.shaped and any(isinstance(other, Projection | Adaptive) for other in parts):
+        if isinstance(part, Codec) and part.shaped and changes_length:
             raise ConfigError(
                 f"'{name}' cannot follow a stage that changes the length of updates: {part.ordering_hint}"
             )
         if isinstance(part, Projection) and adaptive:
             raise ConfigError(f"'{name}' cannot follow '{adaptive}', which appends a number to updates; write it first")
 
-        adaptive = name if isinstance(part, Adaptive) else adaptive
-        nonlinear = name if isinstance(part, Projection) and not part.linear else nonlinear
+        if isinstance(part, Adaptive):
+            adaptive = name
+        if isinstance(part, Projection) and not part.linear:
+            nonlinear_projection = name
 
 
 _STAGE_BASES: Final = (ClientStage, Aggregation, ServerStage)
@@ -157,64 +178,74 @@ _DESCRIPTIONS: Final[Mapping[Any, str]] = {
 
 
 @lru_cache(maxsize=1024)
-def _signature(kind: Any) -> tuple[Any, Any]:
+def _get_stage_types(kind: Any) -> tuple[Any, Any]:
     """Return the input and output types of a stage class, from the type arguments of its generic base."""
     for base in getattr(kind, "__orig_bases__", kind.__bases__):
-        origin = get_origin(base) or base
-        if not (isinstance(origin, type) and issubclass(origin, _STAGE_BASES)):
+        base_class = get_origin(base) or base
+        is_stage = isinstance(base_class, type) and issubclass(base_class, _STAGE_BASES)
+        if not is_stage:
             continue
 
         arguments = get_args(base)
-        if origin in _STAGE_BASES:
+        if base_class in _STAGE_BASES:
             return arguments
 
-        bindings = dict(zip(getattr(origin, "__parameters__", ()), arguments, strict=bool(arguments)))
-        input_type, output_type = _signature(origin)
-        return _filled(input_type, bindings), _filled(output_type, bindings)
+        # An intermediate class, such as Projection[V], has the types in terms of its own type variables.
+        variables = getattr(base_class, "__parameters__", ())
+        bindings = dict(zip(variables, arguments, strict=bool(arguments)))
+        input_type, output_type = _get_stage_types(base_class)
+        return _substitute(input_type, bindings), _substitute(output_type, bindings)
+
     raise ConfigError(f"{kind.__name__} is no stage: build it on ClientStage, Aggregation or ServerStage")
 
 
-def _fits(takes: Any, value: Any, bindings: dict[Any, Any]) -> bool:
-    """Return whether the type ``value`` unifies with ``takes``, recording type variables in ``bindings``."""
-    if takes is Any or value is Any or takes == value:
+def _unify(expected: Any, actual: Any, bindings: dict[Any, Any]) -> bool:
+    """Return whether the type ``actual`` matches ``expected``, and record the values of type variables in ``bindings``."""
+    if expected is Any or actual is Any or expected == actual:
         return True
-    if get_origin(takes) in _UNIONS:
-        return value in get_args(takes)
+    if get_origin(expected) in _UNIONS:
+        return actual in get_args(expected)
 
-    if isinstance(takes, TypeVar):
-        bindings[takes] = value
-        return not takes.__constraints__ or value in takes.__constraints__
+    if isinstance(expected, TypeVar):
+        bindings[expected] = actual
+        return not expected.__constraints__ or actual in expected.__constraints__
 
-    pairs = zip(get_args(takes), get_args(value), strict=False)
-    same_origin = get_origin(takes) is not None and get_origin(takes) is get_origin(value)
-    return same_origin and all(_fits(expected, actual, bindings) for expected, actual in pairs)
+    # Generic types, such as Mean[U] and Mean[Bounded], match if their classes and their arguments do.
+    generic_class = get_origin(expected)
+    if generic_class is None or generic_class is not get_origin(actual):
+        return False
+    pairs = zip(get_args(expected), get_args(actual), strict=False)
+    return all(_unify(expected_argument, argument, bindings) for expected_argument, argument in pairs)
 
 
-def _filled(generic: Any, bindings: Mapping[Any, Any]) -> Any:
+def _substitute(generic: Any, bindings: Mapping[Any, Any]) -> Any:
     """Substitute ``bindings`` for the type variables in a type."""
     if isinstance(generic, TypeVar):
         return bindings.get(generic, generic)
 
-    parameters = getattr(generic, "__parameters__", ())
-    if parameters:
-        return generic[tuple(bindings.get(variable, variable) for variable in parameters)]
-    return generic
+    variables = getattr(generic, "__parameters__", ())
+    if not variables:
+        return generic
+    arguments = tuple(bindings.get(variable, variable) for variable in variables)
+    return generic[arguments]
 
 
-def _describe(value: Any) -> str:
-    if isinstance(value, TypeVar):
-        alternatives = value.__constraints__
-    elif get_origin(value) in _UNIONS:
-        alternatives = get_args(value)
+def _describe(value_type: Any) -> str:
+    """Describe the values of a type for an error."""
+    if isinstance(value_type, TypeVar):
+        alternatives = value_type.__constraints__
+    elif get_origin(value_type) in _UNIONS:
+        alternatives = get_args(value_type)
     else:
         alternatives = ()
 
-    if alternatives:
-        if len(alternatives) < _SUMMARIZE_FROM:
-            return " or ".join(map(_describe, alternatives))
+    if len(alternatives) >= _SUMMARIZE_FROM:
         return "one party's update"
+    if alternatives:
+        return " or ".join(map(_describe, alternatives))
 
-    return _DESCRIPTIONS.get(value, f"a {getattr(value, '__name__', value)}")
+    class_name = getattr(value_type, "__name__", value_type)
+    return _DESCRIPTIONS.get(value_type, f"a {class_name}")
 
 
 @runtime_checkable

@@ -52,6 +52,7 @@ class Replay(Generic[S]):
         trail: the hash chain over those messages, from :meth:`record`. If empty, only their number is compared.
 
     Attributes:
+        trail_then: the head of the hash chain before the crash. ``trail`` is the head so far in this execution.
         exact: whether every computed value equals the logged one. A value recomputed on a device that rounds
             differently can change the low bits of later messages; then only their number is compared.
     """
@@ -91,15 +92,20 @@ class Replay(Generic[S]):
         Raises:
             Diverged: the program sends more or different messages than before.
         """
-        if self.sent:
-            self.sent -= 1
-            if self.trail_then and self.record(to, digest()) != self.trail_then and not self.sent and self.exact:
-                raise Diverged("it sends something else than it had sent")
-            return True
+        if not self.sent:
+            if self.steps:
+                raise Diverged("it sends a message that it had not sent")
+            return False
 
-        if self.steps:
-            raise Diverged("it sends a message that it had not sent")
-        return False
+        self.sent -= 1
+        if self.trail_then:
+            self.record(to, digest())
+
+            # Only the chain's final head was logged, so a difference shows at the last of the messages.
+            is_last = not self.sent
+            if is_last and self.exact and self.trail != self.trail_then:
+                raise Diverged("it sends something else than it had sent")
+        return True
 
     def finish(self) -> None:
         """Check that the program has replayed the whole log when it saves or ends.

@@ -16,12 +16,14 @@ import numpy as np
 import numpy.typing as npt
 from numpy.random.bit_generator import ISeedSequence
 
-_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
-_MIX_1 = np.uint64(0xBF58476D1CE4E5B9)
-_MIX_2 = np.uint64(0x94D049BB133111EB)
 _PUBLIC_BYTES = 16
 _SECRET_BYTES = 32
 """The lengths of a public and of a secret key, in bytes. The length is what distinguishes them."""
+
+# The constants of SplitMix64: the increment of its state, and the multipliers and shifts of its output function.
+_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+_MIX_1 = np.uint64(0xBF58476D1CE4E5B9)
+_MIX_2 = np.uint64(0x94D049BB133111EB)
 _S30 = np.uint64(30)
 _S27 = np.uint64(27)
 _S31 = np.uint64(31)
@@ -113,13 +115,20 @@ def permutations(keys: Sequence[Key], size: int, epoch: int = 0) -> npt.NDArray[
     The function sorts 64-bit draws of SplitMix64 (Steele, Lea and Flood, "Fast splittable pseudorandom number
     generators", OOPSLA 2014), started at the key's two halves.
     """
-    halves = np.frombuffer(b"".join([key.digest[:_PUBLIC_BYTES] for key in keys]), dtype="<u8").reshape(-1, 2)
-    start = halves[:, :1] ^ _mix(halves[:, 1:] + np.uint64(epoch * int(_GOLDEN) % 2**64))
-    draws = _mix(start + np.arange(1, size + 1, dtype=np.uint64) * _GOLDEN)
-    return np.argsort(draws, axis=1)  # SplitMix64 is a bijection, so a row has no ties and every sort gives this order
+    digests = b"".join([key.digest[:_PUBLIC_BYTES] for key in keys])
+    halves = np.frombuffer(digests, dtype="<u8").reshape(-1, 2)
+    epoch_offset = np.uint64(epoch * int(_GOLDEN) % 2**64)
+    seeds = halves[:, :1] ^ _mix(halves[:, 1:] + epoch_offset)
+
+    states = seeds + np.arange(1, size + 1, dtype=np.uint64) * _GOLDEN
+    draws = _mix(states)
+
+    # The output function is a bijection, so a row has no ties, and every sorting algorithm gives the same order.
+    return np.argsort(draws, axis=1)
 
 
 def _mix(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+    """Apply SplitMix64's output function to each element."""
     x = (x ^ (x >> _S30)) * _MIX_1
     x = (x ^ (x >> _S27)) * _MIX_2
     return x ^ (x >> _S31)

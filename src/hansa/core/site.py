@@ -122,10 +122,11 @@ class Site:
 
         rounds = self._list_rounds()
         earlier = [other for other in rounds if other < round]
-        checkpoint = (round - 1) // self.checkpoint_every * self.checkpoint_every
+        last_checkpoint = (round - 1) // self.checkpoint_every * self.checkpoint_every
+        checkpointed = [other for other in earlier if other <= last_checkpoint]
 
-        # Keep what a replay of this round, or a resume from the last checkpoint, starts from.
-        needed = {*earlier[-1:], *[other for other in earlier if other <= checkpoint][-1:]}
+        # A replay of this round starts from the latest earlier state, and a resumed run from the latest checkpointed one.
+        needed = {*earlier[-1:], *checkpointed[-1:]}
         for other in set(rounds) - needed:
             shutil.rmtree(self._get_path(other))
 

@@ -27,6 +27,7 @@ MAX_NORM: Final = 1e19
 
 _BLOCK_SIZE = 16_384
 """Elements upcast at a time, chosen to fit in the CPU cache."""
+_BFLOAT16_NAN: Final = 0x7FC0
 
 
 class Rows(ABC):
@@ -106,32 +107,37 @@ class Dense(Rows):
 
         # Callers ask for the norm of every row of a batch, one by one.
         if size not in self._norms:
-            matrix = self.matrix[:, :size]
-            if size > _BLOCK_SIZE:
-                squares = np.array([_sum_squares(row) for row in matrix])
-            else:
-                rows_per_block = max(1, 2 * _BLOCK_SIZE // max(1, size))
-                parts = [matrix[start : start + rows_per_block] for start in range(0, self.count, rows_per_block)]
-                squares = np.concatenate(
-                    [_sum_squares_per_row(part.astype(np.float64)) for part in parts] or [np.zeros(0)]
-                )
-
-            self._norms[size] = np.sqrt(squares)
-
+            self._norms[size] = np.sqrt(self._compute_squared_norms(size))
         return self._norms[size]
+
+    def _compute_squared_norms(self, size: int) -> npt.NDArray[np.float64]:
+        """Sum the squares in float64, converting only as much at a time as fits in the CPU cache."""
+        matrix = self.matrix[:, :size]
+        if size > _BLOCK_SIZE:
+            return np.array([_sum_squares(row) for row in matrix])
+        if not self.count:
+            return np.zeros(0)
+
+        rows_per_block = max(1, 2 * _BLOCK_SIZE // max(1, size))
+        blocks = [matrix[start : start + rows_per_block] for start in range(0, self.count, rows_per_block)]
+        return np.concatenate([_sum_squares_per_row(block.astype(np.float64)) for block in blocks])
 
     def gram(self) -> npt.NDArray[np.float64]:
         wide = self.matrix.astype(np.float64)
         return wide @ wide.T
 
     def finite(self) -> npt.NDArray[np.bool_]:
-        if self._finite is None:
-            if self.size not in self._norms and self.matrix.flags.c_contiguous and _is_far_below_limit(self.matrix):
-                self._finite = np.ones(self.count, np.bool_)
-            elif self.size > _BLOCK_SIZE and self.size not in self._norms:
-                self._finite = np.array([_is_finite(row) for row in self.matrix])
-            else:
-                self._finite = self.norms() <= MAX_NORM
+        if self._finite is not None:
+            return self._finite
+
+        # Cached norms answer at no cost. Without them, one dot product for the whole matrix, or for each long row, is cheaper.
+        has_norms = self.size in self._norms
+        if not has_norms and self.matrix.flags.c_contiguous and _is_far_below_limit(self.matrix):
+            self._finite = np.ones(self.count, np.bool_)
+        elif not has_norms and self.size > _BLOCK_SIZE:
+            self._finite = np.array([_is_finite(row) for row in self.matrix])
+        else:
+            self._finite = self.norms() <= MAX_NORM
         return self._finite
 
 
@@ -168,12 +174,16 @@ class Tensor:
         if array is None:
             assert self.rows is not None
             array = self.rows.row(self.index, self.scale)
-            self._array = array = array if self._dtype is None else rounded(array, self._dtype)
+            if self._dtype is not None:
+                array = rounded(array, self._dtype)
+            self._array = array
         elif is_half(array.dtype):
+            # Remember the wire dtype, and keep a received tensor read-only.
             self._dtype = array.dtype
             writeable = array.flags.writeable
-            self._array = array = upcast(array)
+            array = upcast(array)
             array.flags.writeable = writeable
+            self._array = array
 
         return array
 
@@ -291,11 +301,14 @@ def downcast(array: Array, dtype: np.dtype[Any]) -> Array:
     with np.errstate(over="ignore", under="ignore", invalid="ignore"):
         if dtype != BFLOAT16:
             return array.astype(dtype)
+
+        # A bfloat16 is the upper half of a float32. Adding just under half of its last place rounds to nearest, and adding
+        # its last bit too sends a tie to the even neighbour.
         single: Array = np.ascontiguousarray(array, dtype=np.float32)
         bits = single.view(np.uint32)
         nearest = (bits + (0x7FFF + ((bits >> 16) & 1))) >> 16
 
-    nearest[np.isnan(single)] = 0x7FC0  # rounding up could turn a NaN into an infinity
+    nearest[np.isnan(single)] = _BFLOAT16_NAN  # rounding up could turn a NaN into an infinity
     return nearest.astype("<u2").view(BFLOAT16).reshape(array.shape)
 
 
@@ -312,15 +325,21 @@ def stacked(rows: Sequence[Array]) -> Array:
     (True, False)
     """
     matrix: Array | None = rows[0].base
-    if matrix is not None and matrix.shape == (len(rows), *rows[0].shape) and matrix.dtype == rows[0].dtype:
-        first = matrix.__array_interface__["data"][0]
-        stride = matrix.strides[0]
-        are_views = all(row.base is matrix and row.strides == matrix.strides[1:] for row in rows)
-        addresses = [row.__array_interface__["data"][0] for row in rows] if are_views else []
-        if addresses == [first + stride * i for i in range(len(rows))]:
-            return matrix
-
+    if matrix is not None and _are_rows_of(matrix, rows):
+        return matrix
     return np.stack(rows)
+
+
+def _are_rows_of(matrix: Array, rows: Sequence[Array]) -> bool:
+    """Return whether ``rows`` are views of all rows of ``matrix``, in order."""
+    if matrix.shape != (len(rows), *rows[0].shape) or matrix.dtype != rows[0].dtype:
+        return False
+    if not all(row.base is matrix and row.strides == matrix.strides[1:] for row in rows):
+        return False
+
+    first_address = matrix.__array_interface__["data"][0]
+    expected = [first_address + matrix.strides[0] * index for index in range(len(rows))]
+    return [row.__array_interface__["data"][0] for row in rows] == expected
 
 
 def all_finite(array: Array) -> bool:
@@ -333,6 +352,8 @@ def all_finite(array: Array) -> bool:
     with np.errstate(over="ignore", invalid="ignore"):
         if math.isfinite(np.dot(flat, flat)):
             return True
+
+    # The dot product also overflows for large finite values, so look at the elements.
     return all(np.isfinite(flat[start : start + _BLOCK_SIZE]).all() for start in range(0, flat.size, _BLOCK_SIZE))
 
 

@@ -91,8 +91,10 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
         >>> Terms(5, 600.0, cohort=10, quorum=0.5, sampling="uniform").min_contributions([f"party-{i}" for i in range(20)])
         5
         """
-        wanted = self.target_contributions(parties)
-        return min(wanted, 1 if self.sampling in ("poisson", "any") else share_of(wanted, self.quorum))
+        target = self.target_contributions(parties)
+        has_variable_cohorts = self.sampling in ("poisson", "any")
+        quorum = 1 if has_variable_cohorts else share_of(target, self.quorum)
+        return min(target, quorum)
 
     def event(self, release: Event, population: int) -> Event:
         """Return the event of a whole run over ``population`` parties, given the per-round event ``release``.
@@ -105,10 +107,13 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
         Gaussian noise with multiplier 1.1, on 10 of 100 parties drawn without replacement, 50 times
         """
         separation = self.separation(population)
+        is_sampled = self.cohort is not None and self.cohort < population
         if isinstance(release, Correlated):
+            # The mechanism's sensitivity accounts for the separation, so every round is composed.
             release = replace(release, separation=separation)
             separation = 1
-        elif self.cohort is not None and self.cohort < population and not isinstance(release, _CLIENT_SIDE_NOISE):
+        elif is_sampled and not isinstance(release, _CLIENT_SIDE_NOISE):
+            assert self.cohort is not None
             if self.sampling == "poisson":
                 release = PoissonSampled(release, self.cohort / population)
             elif self.sampling == "uniform":
@@ -116,7 +121,8 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
 
         if self.rounds is None:
             return release
-        return SelfComposed(release, math.ceil(self.rounds / separation))
+        max_participations = math.ceil(self.rounds / separation)
+        return SelfComposed(release, max_participations)
 
     def separation(self, population: int) -> int:
         """Return the minimum separation, in rounds, between a party's participations; 1 allows every round.

@@ -21,7 +21,7 @@ from hansa.config.settings import coerce_fields
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import Party, begun, broadcast, fit_key
+from hansa.core.party import Party, apply_inputs, broadcast, fit_key
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Protocol, Role, Withdraw, sent_by
@@ -188,7 +188,7 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
     )
     _check_quorum(protocol, me, len(clients), arrived.parties, "trained")
     if "model" in me.inputs:
-        models[COMMON] = begun(me.name, {"model": me.inputs["model"]}, learner, fresh)
+        models[COMMON] = apply_inputs(me.name, {"model": me.inputs["model"]}, learner, fresh)
 
     results = dict[tuple[str, str], dict[str, float]]()
 

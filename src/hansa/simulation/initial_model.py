@@ -8,7 +8,7 @@ from hansa.artifacts import model_file
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import SupportsAddedLayers, SupportsGivenLayout
 from hansa.core.params import Params
-from hansa.core.party import begun
+from hansa.core.party import apply_inputs
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -38,7 +38,7 @@ def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
     params = learner.init(Key.root(plan.seed).child("server/init"), LocalData.empty() if data is None else data.example)
     lineage = ""
     if "model" in plan.files:
-        params = begun("server", {"model": model_file.load_initial_model(plan.files["model"])}, learner, params)
+        params = apply_inputs("server", {"model": model_file.load_initial_model(plan.files["model"])}, learner, params)
         with plan.files["model"].open("rb") as given:
             lineage = model_file.read_lineage(given)
     elif not params.size:

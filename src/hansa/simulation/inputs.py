@@ -17,7 +17,7 @@ from hansa.config.plan_files import content_of
 from hansa.core.initial_model import SCHEME, InitialModel
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import begun
+from hansa.core.party import apply_inputs
 from hansa.data import FederatedData
 from hansa.data.signature.alignment import align
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
@@ -182,7 +182,7 @@ def resolve_initial_params(plan: Plan, inputs: Mapping[str, Earlier], fresh: Par
         for party, state in earlier.states.items()
         if party == server or isinstance(state, InitialModel)
     }
-    return begun(server, states, plan.learner, fresh)
+    return apply_inputs(server, states, plan.learner, fresh)
 
 
 def distribute_model(plan: Plan, model: InitialModel, role_data: Mapping[str, FederatedData]) -> SavedStates:

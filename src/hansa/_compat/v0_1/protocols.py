@@ -160,7 +160,7 @@ def adapt_party(module: ModuleType) -> None:
     """Let a user's ``Party`` omit what 0.1.0 did not have: ``secret``, ``sign``, ``verify``, ``agreement`` and ``inputs``."""
     party = module.Party
     for name in _IDENTITY_EFFECTS:
-        setattr(party, name, _unsupported(getattr(party, name), module.ConfigError))
+        setattr(party, name, _unsupported(getattr(party, name), resolve("hansa.errors:ConfigError")))
 
     abc.update_abstractmethods(party)
 

@@ -276,7 +276,7 @@ def adapt_pipeline(module: ModuleType) -> None:
     Computed(module.ClientStage, "bound", lambda stage: stage.bound_after(None), "bound_after(before)")
     _accept_former_call(module.ClientStage, "on_client", _call_abstract)
     _accept_former_call(module.ServerStage, "on_server", _call_abstract)
-    _accept_former_call(module._ClientStages, "on_client", _call_on_client)
+    _accept_former_call(resolve("hansa.core.pipeline.composition:_ClientStages"), "on_client", _call_on_client)
     on_subclass(module.ClientStage, _adapt_client_stage)
     on_subclass(module.ServerStage, lambda kind: _adapt_subclass(kind, {"on_server": _transform}))
     _allow_asynchronous_server_stages(module.Pipeline)
@@ -319,15 +319,15 @@ def _flow_of(kind: type) -> dict[str, str]:
     }
 
     try:
-        takes, gives = typing._signature(kind)
+        takes, gives = typing._get_stage_types(kind)
     except (ConfigError, ValueError):
         raise AttributeError("flow") from None
 
     flow = {}
     for value, form in forms.items():
         variables: dict[Any, Any] = {}
-        if typing._fits(takes, value, variables):
-            result = typing._filled(gives, variables)
+        if typing._unify(takes, value, variables):
+            result = typing._substitute(gives, variables)
             if result in forms:
                 flow[form] = forms[result]
 

@@ -46,7 +46,8 @@ class Flow:
     @property
     def head(self) -> frozenset[str]:
         """For the model's output: the tensors that no other weighted layer follows."""
-        return self.last - self.earlier or self.last  # an output layer with tied weights also occurs earlier
+        exclusive = self.last - self.earlier
+        return exclusive or self.last  # an output layer with tied weights also occurs earlier
 
 
 def merge_flows(operands: Iterable[Flow], starts_layer: bool) -> Flow:
@@ -61,12 +62,18 @@ def merge_flows(operands: Iterable[Flow], starts_layer: bool) -> Flow:
         operands: the flows of the operation's inputs.
         starts_layer: whether it applies weights as a matrix product, convolution or lookup does, not elementwise.
     """
-    operands = list(operands)
-    activations = [flow for flow in operands if flow.is_activation]
-    weights = frozenset[str]().union(*(flow.last for flow in operands if not flow.is_activation))
-    last = frozenset[str]().union(*(flow.last for flow in activations))
-    earlier = frozenset[str]().union(*(flow.earlier for flow in activations))
-    if starts_layer and weights:
-        return Flow(bool(activations), weights, earlier | last)
+    is_activation = False
+    weights = frozenset[str]()
+    last = frozenset[str]()
+    earlier = frozenset[str]()
+    for flow in operands:
+        if flow.is_activation:
+            is_activation = True
+            last |= flow.last
+            earlier |= flow.earlier
+        else:  # a value that was computed from the model's tensors alone
+            weights |= flow.last
 
-    return Flow(bool(activations), last | weights, earlier)
+    if starts_layer and weights:
+        return Flow(is_activation, last=weights, earlier=earlier | last)
+    return Flow(is_activation, last=last | weights, earlier=earlier)

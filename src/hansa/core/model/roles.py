@@ -87,11 +87,15 @@ def match_role(name: str, patterns: Mapping[str, TensorRole]) -> TensorRole | No
     if name in patterns:
         return patterns[name]
 
-    matches = sorted((-len(pattern.replace("*", "")), pattern) for pattern in patterns if fnmatchcase(name, pattern))
-    best = [pattern for rank, pattern in matches if rank == matches[0][0]]
+    specificity = {pattern: len(pattern.replace("*", "")) for pattern in patterns if fnmatchcase(name, pattern)}
+    if not specificity:
+        return None
+
+    highest = max(specificity.values())
+    best = sorted(pattern for pattern in specificity if specificity[pattern] == highest)
     if len({patterns[pattern] for pattern in best}) > 1:
         raise ConfigError(f"roles: the patterns {best} give {name!r} different roles; list that tensor by its name")
-    return patterns[best[0]] if best else None
+    return patterns[best[0]]
 
 
 def override_roles(specs: Iterable[TensorSpec], patterns: Mapping[str, TensorRole]) -> list[TensorSpec]:
@@ -118,16 +122,18 @@ def override_roles(specs: Iterable[TensorSpec], patterns: Mapping[str, TensorRol
 
 def _choose_role(spec: TensorSpec, patterns: Mapping[str, TensorRole]) -> TensorRole:
     role = match_role(spec.name, patterns)
-    is_explicit = spec.name in patterns
     if role is None or role == "local":
         return spec.role
 
-    if role in ("trainable", "statistic") and spec.dtype not in _FLOATS:
-        if is_explicit:
+    cannot_average = role in ("trainable", "statistic") and spec.dtype not in _FLOATS
+    if spec.name in patterns:
+        if cannot_average:
             raise ConfigError(f"roles: {spec.name!r} is {spec.dtype}, so it cannot be averaged; make it a 'counter'")
-        return spec.role
+        return role
 
-    if not is_explicit and (spec.role == "counter" or (role == "trainable" and spec.role != "frozen")):
+    # A wildcard passes over the tensors that cannot take its role.
+    cannot_train = role == "trainable" and spec.role != "frozen"
+    if cannot_average or cannot_train or spec.role == "counter":
         return spec.role
     return role
 
@@ -147,7 +153,8 @@ def make_layout(specs: Iterable[TensorSpec], frozen: bytes = b"") -> Layout:
         ConfigError: nothing is trainable, or an exchanged tensor is not floating-point.
     """
     specs = list(specs)
-    trainable, statistics = ([spec for spec in specs if spec.role == role] for role in ("trainable", "statistic"))
+    trainable = [spec for spec in specs if spec.role == "trainable"]
+    statistics = [spec for spec in specs if spec.role == "statistic"]
     if not trainable:
         raise ConfigError("the model has no parameters to train")
 
@@ -158,7 +165,7 @@ def make_layout(specs: Iterable[TensorSpec], frozen: bytes = b"") -> Layout:
 
     dtypes = {spec.dtype for spec in exchanged}
     if len(dtypes) == 1:
-        dtype = min(dtypes)
+        (dtype,) = dtypes
     elif "float64" in dtypes:
         dtype = "float64"
     else:
@@ -189,7 +196,9 @@ def list_local(learner: object, layout: Layout) -> frozenset[str]:
 def list_tensors(learner: object, params: Params) -> list[TensorSpec]:
     """Return a model's tensors with their roles; only those of the layout if the learner declares no others."""
     layout = params.layout
-    local = list_local(learner, layout) | (layout.buffers if getattr(learner, "keeps_statistics", False) else set())
+    local = list_local(learner, layout)
+    if getattr(learner, "keeps_statistics", False):
+        local |= layout.buffers
 
     if isinstance(learner, SupportsRoles):
         specs = list(learner.list_tensors(params))

@@ -16,6 +16,7 @@ P = TypeVar("P", bound=Numbered)
 
 OFFLINE: Final = "it is offline"
 """The reason in the :class:`Withdraw` that the runtime sends on behalf of a party that is offline, but may return."""
+_MAX_REASON_LENGTH: Final = 200
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,15 @@ class Arrived:
 @final
 @dataclass(frozen=True, slots=True)
 class _Replies:
-    """The :class:`~hansa.core.party.BatchReceiver` of :func:`gather`, which shares that function's local state."""
+    """The :class:`~hansa.core.party.BatchReceiver` of :func:`gather`, which shares that function's local state.
+
+    Args:
+        kind, take_all: as for :func:`gather`.
+        pending: the round of the reply that each party still owes.
+        parties: the parties with valid replies so far.
+        offline: the pending parties that are reported offline.
+        limit: the number of valid replies that ends the phase.
+    """
 
     kind: type[Numbered]
     pending: dict[str, int]
@@ -47,21 +56,29 @@ class _Replies:
 
     def awaits_all(self, senders: Sequence[str]) -> bool:
         distinct = set(senders)
-        fits = len(distinct) == len(senders) <= self.limit - len(self.parties)
-        return fits and not self.offline and self.pending.keys() >= distinct
+        has_duplicates = len(distinct) < len(senders)
+        exceeds_limit = len(self.parties) + len(senders) > self.limit
+        if has_duplicates or exceeds_limit or self.offline:
+            return False
+        return self.pending.keys() >= distinct
 
     def take_many(self, senders: Sequence[str], messages: Sequence[Message]) -> bool:
-        pending = self.pending
-        replies = cast(Sequence[Numbered], messages)
-        continues = len(senders) < min(len(pending), self.limit - len(self.parties))
-        if not continues or not self.awaits_all(senders) or set(map(type, messages)) != {self.kind}:
+        # The reply that ends the phase must reach the loop of gather itself.
+        remaining = min(len(self.pending), self.limit - len(self.parties))
+        if len(senders) >= remaining or not self.awaits_all(senders):
             return False
-        if [reply.round for reply in replies] != list(map(pending.get, senders)) or not self.take_all(senders, replies):
+        if set(map(type, messages)) != {self.kind}:
+            return False
+
+        replies = cast(Sequence[Numbered], messages)
+        expected_rounds = list(map(self.pending.get, senders))
+        if [reply.round for reply in replies] != expected_rounds:
+            return False
+        if not self.take_all(senders, replies):
             return False
 
         for sender in senders:
-            del pending[sender]
-
+            del self.pending[sender]
         self.parties.extend(senders)
         return True
 
@@ -111,12 +128,23 @@ async def gather(
     refused: dict[str, str] = {}
     offline = set[str]()
 
-    is_done, limit = (enough, math.inf) if callable(enough) else (None, math.inf if enough is None else enough)
+    is_done = None
+    limit = math.inf
+    if callable(enough):
+        is_done = enough
+    elif enough is not None:
+        limit = enough
+
+    # Replies can be taken in batches only if no callback must see each of them.
     receiver = None
     if take_all is not None and is_done is None and late is None:
         receiver = _Replies(kind, pending, parties, offline, limit, take_all)
-    while pending and len(parties) < limit and (is_done is None or not is_done()):
-        if offline and len(offline) == len(pending) and has_quorum is not None and has_quorum(parties):
+
+    while pending and len(parties) < limit:
+        if is_done is not None and is_done():
+            break
+        are_others_offline = offline and len(offline) == len(pending)
+        if are_others_offline and has_quorum is not None and has_quorum(parties):
             break
 
         try:
@@ -133,13 +161,13 @@ async def gather(
             continue
 
         if isinstance(message, Withdraw) and message.reason == OFFLINE:
-            offline.add(sender)
+            offline.add(sender)  # it stays pending, because it may return
             continue
 
         offline.discard(sender)
         del pending[sender]
 
-        error = message.reason[:200] if isinstance(message, Withdraw) else take(sender, message)
+        error = message.reason[:_MAX_REASON_LENGTH] if isinstance(message, Withdraw) else take(sender, message)
         if error:
             refused[sender] = error
         else:
@@ -148,10 +176,14 @@ async def gather(
         del message  # it may be as large as the model
         if after is not None:
             after(sender, not error)
+
+    # With a quorum, the parties that are still offline count as refused, not as silent.
     if offline and has_quorum is not None and has_quorum(parties):
-        for party in [party for party in pending if party in offline]:
+        still_offline = [party for party in pending if party in offline]
+        for party in still_offline:
             del pending[party]
             refused[party] = OFFLINE
             if after is not None:
                 after(party, False)
-    return Arrived(tuple(parties), refused, tuple(pending))
+
+    return Arrived(parties=tuple(parties), refused=refused, silent=tuple(pending))

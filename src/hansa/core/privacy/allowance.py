@@ -37,7 +37,9 @@ class Allowance:
         """
         if self.release is None:
             raise ValueError("the event depends on the party's examples")
-        return SelfComposed(self.release, rounds if isinstance(self.release, Correlated) else self.answers(rounds))
+        if isinstance(self.release, Correlated):  # its sensitivity already accounts for the separation
+            return SelfComposed(self.release, rounds)
+        return SelfComposed(self.release, self.answers(rounds))
 
     def answers(self, rounds: int) -> int:
         """Return the maximum number of participations per party in ``rounds`` rounds."""

@@ -21,7 +21,8 @@ def format_epsilon(epsilon: float | None, delta: float, unit: Unit, adjacency: A
     >>> format_epsilon(2.983, 1e-5, "client", "add/remove")
     'epsilon 2.98 at delta 1e-05, client-level, add/remove adjacency'
     """
-    return f"epsilon {'not computed' if epsilon is None else f'{epsilon:.3g}'} {format_scope(delta, unit, adjacency)}"
+    value = "not computed" if epsilon is None else f"{epsilon:.3g}"
+    return f"epsilon {value} {format_scope(delta, unit, adjacency)}"
 
 
 @final
@@ -109,26 +110,28 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def rows(self) -> list[tuple[str, str]]:
         """Return the labelled rows of the table below :attr:`headline`."""
-        mechanism = (
-            self.mechanism,
-            self.noise_multiplier is not None and f"noise multiplier {self.noise_multiplier:g}",
-            self.clip_norm is not None and f"L2 clip {self.clip_norm:g}",
-            self.rounds is not None and f"{self.rounds} round{'s' * (self.rounds != 1)}",
-        )
-        rows = {
-            "unit": f"{self.unit}, {self.adjacency} adjacency",
-            "mechanism": ", ".join(part for part in mechanism if part),
-            "sampling": self.sampling,
-            "note": self.note,
-        }
-        if self.replace_epsilon is not None:
-            rows["one record"] = (
-                f"(ε = {self.replace_epsilon:.3g}, δ = {self.delta:g}) for any record of a known member:"
-                " client, replace-one adjacency"
-            )
-
-        return [
-            *((label, text) for label, text in rows.items() if text),
-            *(("assumes", assumption) for assumption in self.assumptions),
-            *(("excludes", exclusion) for exclusion in self.exclusions),
+        rows = [
+            ("unit", f"{self.unit}, {self.adjacency} adjacency"),
+            ("mechanism", self._describe_mechanism()),
+            ("sampling", self.sampling),
+            ("note", self.note),
         ]
+        rows = [(label, text) for label, text in rows if text]
+
+        if self.replace_epsilon is not None:
+            guarantee = f"(ε = {self.replace_epsilon:.3g}, δ = {self.delta:g})"
+            rows.append(("one record", f"{guarantee} for any record of a known member: client, replace-one adjacency"))
+
+        rows += [("assumes", assumption) for assumption in self.assumptions]
+        rows += [("excludes", exclusion) for exclusion in self.exclusions]
+        return rows
+
+    def _describe_mechanism(self) -> str:
+        parts = [self.mechanism] if self.mechanism else []
+        if self.noise_multiplier is not None:
+            parts.append(f"noise multiplier {self.noise_multiplier:g}")
+        if self.clip_norm is not None:
+            parts.append(f"L2 clip {self.clip_norm:g}")
+        if self.rounds is not None:
+            parts.append("1 round" if self.rounds == 1 else f"{self.rounds} rounds")
+        return ", ".join(parts)

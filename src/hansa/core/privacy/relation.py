@@ -13,6 +13,8 @@ from typing import Final, NamedTuple
 from hansa.core.privacy.claim import Adjacency, Unit
 
 _COARSEST_FIRST: Final = ("client", "example", "label")
+_MAX_EXPONENT: Final = 700.0
+"""Slightly less than the largest argument of ``math.exp`` that does not overflow."""
 
 
 class Relation(NamedTuple):
@@ -45,4 +47,5 @@ def count_steps(source: Relation, target: Relation) -> int | None:
 
 def apply_group_privacy(epsilon: float, delta: float) -> tuple[float, float]:
     """Return the guarantee for datasets two steps apart: (2 epsilon, (1 + e^epsilon) delta)."""
-    return 2 * epsilon, min(1.0, (1 + math.exp(min(epsilon, 700.0))) * delta)
+    group_delta = (1 + math.exp(min(epsilon, _MAX_EXPONENT))) * delta
+    return 2 * epsilon, min(1.0, group_delta)

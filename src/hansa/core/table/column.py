@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias, final
+from typing import Final, Literal, TypeAlias, final
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +15,9 @@ from hansa.errors import DataError
 ColumnKind: TypeAlias = Literal["integer", "real", "string", "date"]
 """The type of a column."""
 Mask: TypeAlias = npt.NDArray[np.bool_]
+
+_MAX_EXACT_INTEGER: Final = 2**53
+"""Up to this magnitude, float64 holds every integer."""
 
 
 @final
@@ -48,7 +51,7 @@ class Column:
         valid = ~np.isnan(numbers)
         if kind is None:
             present = np.where(valid, numbers, 0.0)
-            if (np.abs(present) <= 2**53).all() and (present == np.floor(present)).all():
+            if (np.abs(present) <= _MAX_EXACT_INTEGER).all() and (present == np.floor(present)).all():
                 return Column("integer", present.astype(np.int64), valid)
 
         return Column(kind or "real", numbers.astype(np.float64, copy=False), valid)
@@ -74,13 +77,17 @@ class Column:
             raise DataError(f"a column has different types at different parties: {', '.join(sorted(kinds))}")
 
         categories = sorted({text for part in parts for text in part.categories})
-        values = [
-            np.searchsorted(np.array(categories, object), np.array(part.categories, object))[part.values]
-            if part.categories
-            else part.values
-            for part in parts
-        ]
-        return Column("real" if len(kinds) > 1 else parts[0].kind, np.concatenate(values), valid, tuple(categories))
+        values = []
+        for part in parts:
+            if part.categories:
+                # The part's codes index its own categories, and must index the merged ones.
+                merged_codes = np.searchsorted(np.array(categories, object), np.array(part.categories, object))
+                values.append(merged_codes[part.values])
+            else:
+                values.append(part.values)
+
+        kind = "real" if len(kinds) > 1 else parts[0].kind
+        return Column(kind, np.concatenate(values), valid, tuple(categories))
 
     def __len__(self) -> int:
         return len(self.values)

@@ -83,18 +83,22 @@ class Table:
         outcomes: frozenset[str] = frozenset(),
     ) -> None:
         self._columns = dict(columns)  # shared with selections of rows, so each column is converted once
-        self._size = self._source_size = size
+        self._source_size = size
+
+        # The selected rows of the source; None for all.
+        self._rows: Array | None = None
+        self._size = size
+
+        self.target = target
+        self.weight = weight
+        self.threshold = threshold
+        self.ordinal = ordinal or {}
         self.infers_ordinal = infers_ordinal
         self.auxiliary = auxiliary
         self.ids = ids
         self.outcomes = outcomes
         self.hidden: frozenset[str] = frozenset()
         self.peers: tuple[Table, ...] = ()
-        self._rows: Array | None = None
-        self.target = target
-        self.weight = weight
-        self.threshold = threshold
-        self.ordinal = ordinal or {}
 
     def __len__(self) -> int:
         return self._size
@@ -124,7 +128,8 @@ class Table:
             raise ColumnError(f"the table has no column {name!r}", nearest(name, self._columns))
 
         if not isinstance(column, Column):
-            column = self._columns[name] = column()
+            column = column()
+            self._columns[name] = column
 
         return column if self._rows is None else column.take(self._rows)
 
@@ -163,8 +168,10 @@ class Table:
         """Count a string column's categories in the whole source, and in the sources of its peers."""
         counts = Counter[str]()
         for table in self.peers or (self,):
-            if name in table and (column := table.take_all()[name]).categories:
+            if name not in table:
+                continue
+            column = table.take_all()[name]
+            if column.categories:
                 totals = np.bincount(column.values[column.valid], minlength=len(column.categories))
                 counts.update(dict(zip(column.categories, totals.tolist(), strict=True)))
-
         return counts

@@ -1,0 +1,210 @@
+"""The abstract :class:`Party`, and the filters by which a program selects the messages that it receives."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from typing import Protocol, TypeAlias, TypeVar, overload
+
+from hansa.core.examples import Shard
+from hansa.core.message import Message
+from hansa.core.rng import Key
+
+M = TypeVar("M", bound=Message)
+N = TypeVar("N", bound=Message)
+P = TypeVar("P", bound=Message)
+R = TypeVar("R")
+
+Senders: TypeAlias = str | Collection[str] | None
+"""A sender filter: one party, several, or None for any."""
+
+
+def accepts(senders: Senders, party: str) -> bool:
+    """Return whether ``party`` passes the sender filter."""
+    if senders is None:
+        return True
+    if isinstance(senders, str):
+        return senders == party
+    return party in senders
+
+
+def is_due(until: int | None, message: object) -> bool:
+    """Return whether a message's round is at most ``until``. A message without a round always passes."""
+    return until is None or getattr(message, "round", until) <= until
+
+
+def format_kinds(kind: type[Message] | tuple[type[Message], ...]) -> str:
+    """Format a message filter for an error, as in ``"Update or Withdraw"``."""
+    kinds = kind if isinstance(kind, tuple) else (kind,)
+    return " or ".join(cls.__name__ for cls in kinds)
+
+
+def format_senders(senders: Senders) -> str:
+    """Format a sender filter for a timeout error, as in ``" from bank"``; empty for any sender."""
+    if senders is None:
+        return ""
+    if isinstance(senders, str):
+        return f" from {senders}"
+    return " from " + " or ".join(sorted(senders))
+
+
+class BatchReceiver(Protocol):
+    """The body of a receive loop, in a form that can consume several messages in one call."""
+
+    def awaits_all(self, senders: Sequence[str]) -> bool:
+        """Return whether the program only consumes messages, with no other effect, until each sender has sent one."""
+        ...
+
+    def take_many(self, senders: Sequence[str], messages: Sequence[Message]) -> bool:
+        """Consume the messages as the loop would, if it would then receive again; else return False and change nothing."""
+        ...
+
+
+class Party(ABC):
+    """One member of a federation, as seen by its own program.
+
+    Attributes:
+        name: unique in the federation.
+        data: this party's local examples.
+        roster: the names of all parties by role, as lazy sequences, so that a million names cost nothing.
+        saved: the last state that this party saved, or None. If set, the program is resuming after a restart.
+        agreement: a 32-byte digest of the plan, the run and the attempt, shared only by this run's parties.
+        inputs: this party's final states from earlier runs, by their names in the plan's ``[inputs]``.
+    """
+
+    __slots__ = ()
+
+    name: str
+    data: Shard
+    roster: Mapping[str, Sequence[str]]
+    saved: Message | None
+    agreement: bytes
+    inputs: Mapping[str, Message]
+
+    @property
+    def max_message_bytes(self) -> int:
+        """The size limit of this party's messages, checkpoints and result; 0 for none."""
+        return 0
+
+    @property
+    def outdated_nodes(self) -> tuple[str, ...]:
+        """The run's nodes that are known to speak only wire protocol 1, as Hansa 0.2.0 does. Only the hub knows them."""
+        return ()
+
+    @property
+    def replays_computation(self) -> bool:
+        """Whether a deployed program is recovering, and the next result in its journal is that of :meth:`compute`.
+
+        A program that has gained a step since an earlier release can tell by this that it is replaying that release's journal.
+        """
+        return False
+
+    def has_lost_messages_since(self, agreement: bytes) -> bool:
+        """Return whether the run was stopped after a state was saved under ``agreement``, losing its messages in flight."""
+        return agreement != self.agreement
+
+    @abstractmethod
+    def send(self, to: str, message: Message) -> Awaitable[None]:
+        """Send one message to the party named ``to``."""
+
+    async def send_many(self, parties: Iterable[str], message: Message) -> None:
+        """Send the same message to each of ``parties``, in order."""
+        for party in parties:
+            await self.send(party, message)
+
+    @overload
+    def recv(
+        self, kind: type[M], *, within: float | None, sender: Senders = None, until: int | None = None
+    ) -> Awaitable[tuple[str, M]]: ...
+    @overload
+    def recv(
+        self, kind: tuple[type[M], type[N]], *, within: float | None, sender: Senders = None, until: int | None = None
+    ) -> Awaitable[tuple[str, M | N]]: ...
+    @overload
+    def recv(
+        self,
+        kind: tuple[type[M], type[N], type[P]],
+        *,
+        within: float | None,
+        sender: Senders = None,
+        until: int | None = None,
+    ) -> Awaitable[tuple[str, M | N | P]]: ...
+    @abstractmethod
+    def recv(
+        self,
+        kind: type[Message] | tuple[type[Message], ...],
+        *,
+        within: float | None,
+        sender: Senders = None,
+        until: int | None = None,
+    ) -> Awaitable[tuple[str, Message]]:
+        """Receive the oldest matching message, and return its sender and the message. Other messages stay queued.
+
+        Args:
+            kind: a message class, or a tuple of up to three.
+            within: the timeout in seconds. Use None only if the message is known to be queued already, such as the
+                invitation that started the program.
+            sender: accept only messages from this party, or from one of these.
+            until: accept only messages whose ``round`` is at most this. An early message of a later round stays queued.
+
+        Raises:
+            DeadlineExpired: no matching message arrived before the timeout.
+        """
+
+    def recv_batched(
+        self, kind: tuple[type[M], type[N]], *, within: float, receiver: BatchReceiver
+    ) -> Awaitable[tuple[str, M | N]]:
+        """Receive like :meth:`recv`. While it waits, a simulator may pass earlier messages to ``receiver`` in batches."""
+        return self.recv(kind, within=within)
+
+    @abstractmethod
+    def compute(self, function: Callable[..., R], *arguments: object) -> Awaitable[R]:
+        """Evaluate the pure ``function(*arguments)``. The runtime may offload, defer or batch the call.
+
+        A replay may skip or repeat it, so it must not change anything that is read later, and all its randomness must come
+        from its arguments. :func:`hansa.testing.laws.survives_replay` checks this.
+        """
+
+    @abstractmethod
+    def save(self, state: Message) -> Awaitable[None]:
+        """Checkpoint ``state`` durably. After a restart the program runs again with it in ``saved``."""
+
+    @abstractmethod
+    def now(self) -> float:
+        """Return the seconds on this party's clock (virtual in simulation)."""
+
+    @abstractmethod
+    def sleep(self, seconds: float) -> Awaitable[None]:
+        """Wait on this party's clock."""
+
+    @abstractmethod
+    def rng(self, label: str, *indices: int) -> Key:
+        """Return the key of this party's public randomness for ``label`` and ``indices``."""
+
+    @abstractmethod
+    def secret(self, label: str, *indices: int) -> bytes:
+        """Return 32 bytes known only to this program, deterministic in ``label`` and ``indices`` until it ends.
+
+        Secrets survive a restart. A program that starts over from its saved state gets fresh ones, so no secret is
+        used with two different inputs.
+        """
+
+    @abstractmethod
+    def sign(self, label: str, data: bytes) -> Awaitable[bytes]:
+        """Sign ``data`` with this party's enrolled identity, verifiably for every party and for third parties.
+
+        The signature covers the run, this party's name, ``label`` and ``data``.
+        """
+
+    @abstractmethod
+    def verify(self, party: str, label: str, data: bytes, signature: bytes) -> None:
+        """Verify that ``party`` signed ``data`` under ``label`` in this run.
+
+        Raises:
+            IdentityError: the signature is invalid, or the public key of ``party`` is unknown.
+        """
+
+
+async def broadcast(me: Party, parties: Iterable[str], message: Message) -> None:
+    """Send the same message to each of ``parties``."""
+    await me.send_many(parties, message)

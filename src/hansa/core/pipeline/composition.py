@@ -1,0 +1,428 @@
+"""A pipeline, which runs its stages in order and is itself an aggregation.
+
+A contributor runs the client stages, and hands the result to the aggregation. The aggregator collects the contributions through the
+aggregation, inverts the projections, runs the server stages, and finally updates the adaptive stage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, Final, final
+
+import numpy as np
+from msgspec import structs
+
+from hansa.core.message import Message
+from hansa.core.party import Party
+from hansa.core.pipeline.context import (
+    Expected,
+    StageContext,
+    get_stage_state,
+    make_stage_context,
+    prefix_stage_state,
+)
+from hansa.core.pipeline.stage import Adaptive, ClientStage, Codec, Packing, Projection, ServerStage, Stage, quote_name
+from hansa.core.privacy.events import LocalDPEvent, PoissonSampled, SampledWithoutReplacement, is_mechanism
+from hansa.core.protocol import (
+    NOTHING,
+    OWNER,
+    Aggregation,
+    Collected,
+    CollectRequest,
+    Role,
+    RoundContext,
+    StageState,
+    sent_by,
+)
+from hansa.core.tensor import Tensor
+from hansa.core.terms import Terms
+from hansa.core.update import Bounded, Noised, reclip_half, sanitize_update
+from hansa.errors import ConfigError, MessageRefused
+
+_MAX_BYTES_PER_ELEMENT: Final = 16
+"""The maximum size of an encoded update, in bytes per element."""
+_OVERHEAD_ELEMENTS: Final = 4096
+"""Extra elements allowed in that limit for an encoding's names and scales."""
+
+
+@final
+@dataclass(frozen=True)
+class _ClientStages(ClientStage[Any, Any]):
+    """The result of ``|`` on client stages alone, which becomes a pipeline once an aggregation follows."""
+
+    parts: tuple[ClientStage[Any, Any], ...]
+
+    def on_client(self, value: Any, context: StageContext, state: StageState) -> tuple[Any, StageState]:
+        raise ConfigError("stages run inside a pipeline: end with 'mean' or another aggregation")
+
+
+@final
+@dataclass(frozen=True)
+class Pipeline(Aggregation[Any, Any]):
+    """A sequence of client stages, one aggregation and server stages, built by the associative operator ``|``.
+
+    A stage's index namespaces its randomness and its state.
+
+    Args:
+        parts: the stages.
+        terms: the protocol's terms, which parties enforce on the server under secure aggregation; None outside a plan.
+    """
+
+    parts: tuple[Any, ...]
+    terms: Terms | None = field(default=None, compare=False, repr=False)
+
+    def __post_init__(self) -> None:
+        assert sum(isinstance(part, Aggregation) for part in self.parts) == 1
+
+    @cached_property
+    def place(self) -> int:
+        """The index of the aggregation."""
+        return next(index for index, part in enumerate(self.parts) if isinstance(part, Aggregation))
+
+    @cached_property
+    def core(self) -> Aggregation[Any, Any]:
+        """The aggregation itself."""
+        return self.parts[self.place]
+
+    @cached_property
+    def _client_stages(self) -> tuple[ClientStage[Any, Any], ...]:
+        return self.parts[: self.place]
+
+    @cached_property
+    def _server_stages(self) -> tuple[ServerStage[Any, Any], ...]:
+        return self.parts[self.place + 1 :]
+
+    @property
+    def bound(self) -> float | None:
+        """The L2 bound that the client stages set on every contribution in the first round."""
+        return self.bound_told(NOTHING)
+
+    def bound_told(self, told: StageState) -> float | None:
+        """Return the L2 bound on every contribution in a round with the broadcast settings ``told``."""
+        bound: float | None = None
+        for index, stage in enumerate(self._client_stages):
+            if isinstance(stage, Adaptive):
+                bound = stage.bound_told(get_stage_state(told, index))
+            else:
+                bound = stage.bound_after(bound)
+        return bound
+
+    @property
+    def adaptive(self) -> int | None:
+        """The index of the :class:`Adaptive` stage, or None."""
+        for index, stage in enumerate(self._client_stages):
+            if isinstance(stage, Adaptive):
+                return index
+        return None
+
+    @property
+    def codec(self) -> Codec[Any, Any] | None:
+        """The stage that encodes and decodes contributions, or None."""
+        for stage in self._client_stages:
+            if isinstance(stage, Codec):
+                return stage
+        return None
+
+    @property
+    def projections(self) -> tuple[Projection[Any], ...]:
+        """The projection stages, in order."""
+        return tuple(stage for stage in self._client_stages if isinstance(stage, Projection))
+
+    @property
+    def messages(self) -> tuple[type[Message], ...]:
+        return self.core.messages if self.codec is None else self.core.coded
+
+    @property
+    def answers(self) -> tuple[type[Message], ...]:
+        return self.core.answers
+
+    @property
+    def is_stateful(self) -> bool:
+        return self.core.is_stateful or any(stage.is_stateful for stage in self._client_stages)
+
+    @property
+    def is_secure(self) -> bool:
+        return self.core.is_secure
+
+    @property
+    def uniform(self) -> bool:
+        return self.core.uniform
+
+    @property
+    def needs_synchronous_rounds(self) -> bool:
+        # Server stages, projections and adaptive stages all need contributions from a single round.
+        if self._server_stages or self.projections or self.adaptive is not None:
+            return True
+        return self.core.needs_synchronous_rounds
+
+    @property
+    def signed(self) -> bool:
+        return self.core.signed
+
+    @property
+    def min_protocol(self) -> int:
+        return self.core.min_protocol
+
+    def honest(self, contributions: int) -> int:
+        return self.core.honest(contributions)
+
+    def count_honest(self, context: RoundContext) -> int:
+        return self.core.count_honest(context)
+
+    @property
+    def group_size(self) -> int | None:
+        return self.core.group_size
+
+    def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
+        self.core.check(terms, before=self._client_stages)
+        for stage in self._server_stages:
+            stage.check(terms)
+
+    def roles(self, protocol: Mapping[str, Role], contributor: str, collector: str) -> Mapping[str, Role]:
+        roles = self.core.roles(protocol, contributor, collector)
+        orders = [kind for stage in self._client_stages for kind in stage.orders]
+        if not orders:
+            return roles
+
+        # The aggregator must also accept the commands with which its owner controls a stage.
+        receives = {**roles[collector].receives, **sent_by(OWNER, kinds=orders)}
+        return {**roles, collector: replace(roles[collector], receives=receives)}
+
+    def admit(self, parties: Sequence[str]) -> None:
+        for stage in self._client_stages:
+            stage.admit(parties)
+        self.core.admit(parties)
+
+    def get_broadcast_settings(self, state: StageState) -> StageState:
+        broadcast: dict[str, Tensor] = {}
+        for index, stage in enumerate(self.parts):
+            has_aggregator_side = index >= self.place or isinstance(stage, Adaptive)
+            if has_aggregator_side:
+                settings = stage.get_broadcast_settings(get_stage_state(state, index))
+                broadcast |= prefix_stage_state(index, settings)
+        return broadcast
+
+    async def contribute(self, me: Party, to: str, context: RoundContext, value: Any, state: StageState) -> StageState:
+        self._check_quorum(me, context)
+        context = self._with_cohort(me, me.name, context)
+
+        if any(map(is_mechanism, self.parts)):
+            value = sanitize_update(value, context.scalars)
+
+        layout = context.params.layout
+        n_statistics = layout.size - layout.trained
+        new_state: dict[str, Tensor] = {}
+        for index, stage in enumerate(self._client_stages):
+            stage_context = make_stage_context(me, context, index, self.core.count_honest(context))
+            if isinstance(value, Bounded) and is_mechanism(stage):
+                value = reclip_half(value, n_statistics)
+            value, stage_state = stage.on_client(value, stage_context, get_stage_state(state, index))
+            new_state |= prefix_stage_state(index, stage_state)
+
+        if isinstance(value, Bounded) and self.is_secure:
+            value = reclip_half(value, n_statistics)
+
+        core_state = await self.core.contribute(me, to, context, value, get_stage_state(state, self.place))
+        return new_state | prefix_stage_state(self.place, core_state)
+
+    def _with_cohort(self, me: Party, contributor: str, context: RoundContext) -> RoundContext:
+        """Return ``context`` with the cohort size that the plan sets for the role of ``contributor``."""
+        if self.terms is None or not self.is_secure:
+            return context
+
+        cohort = self.terms.target_contributions(_get_parties_of_role(me, contributor))
+        return structs.replace(context, cohort=cohort)
+
+    def _check_quorum(self, me: Party, context: RoundContext) -> None:
+        """Check that the server's quorum for secure aggregation is at least the plan's.
+
+        Raises:
+            MessageRefused: it is lower, so the server could sum this update with only those of colluding parties.
+        """
+        if self.terms is None or not self.is_secure:
+            return
+
+        min_quorum = self.terms.min_contributions(_get_parties_of_role(me, me.name))
+        if context.quorum < min_quorum:
+            raise MessageRefused(
+                f"the server asks for a sum of {context.quorum} parties or more, and the plan for {min_quorum}"
+            )
+
+    async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Any]:
+        sizes = self._list_sizes(request)
+        request = self._complete_request(me, request, projected_size=sizes[-1])
+        context = request.occasion
+
+        collected = await self.core.collect(me, request, get_stage_state(state, self.place))
+        new_state = prefix_stage_state(self.place, collected.memory)
+
+        value, projection_state = self._unproject(collected.value, sizes, request, state)
+        new_state |= projection_state
+
+        for index, stage in enumerate(self._server_stages, start=self.place + 1):
+            if context is None:
+                raise ConfigError(f"{quote_name(stage)} works on rounds, and this protocol has none")
+            stage_context = make_stage_context(me, context, index)
+            value, stage_state = stage.on_server(value, stage_context, get_stage_state(state, index))
+            new_state |= prefix_stage_state(index, stage_state)
+
+        adaptive = self.adaptive
+        if adaptive is not None and context is not None:
+            value, mean_scalar = _split_scalar(value, request.statistics)
+            stage_state = self.parts[adaptive].learn(mean_scalar, get_stage_state(context.told, adaptive))
+            new_state |= prefix_stage_state(adaptive, stage_state)
+
+        # Running statistics that are constant or local must stay 0, although DP noise was added to them too.
+        if context is not None and context.still:
+            delta = _unwrap_mean(value).delta
+            delta[delta.size - request.statistics :] = 0
+
+        return replace(collected, value=value, memory=new_state)
+
+    def _complete_request(self, me: Party, request: CollectRequest, projected_size: int) -> CollectRequest:
+        """Return the protocol's request, with what the client stages imply for the contributions that will arrive."""
+        context = request.occasion
+        if context is not None and request.invited:
+            any_contributor = next(iter(request.invited))
+            context = self._with_cohort(me, any_contributor, context)
+
+        size = projected_size
+        if self.adaptive is not None:
+            size += 1  # the adaptive stage's scalar
+
+        settings = NOTHING if context is None else context.told
+        return replace(
+            request,
+            occasion=context,
+            size=size,
+            bound=self.bound_told(settings),
+            read=self._make_decoder(size, request),
+            before=self._client_stages,
+            # The noise covers one party's contribution to the sum, but not the number of contributors.
+            fixed=adds_aggregate_noise(self) and request.cohort > 0,
+        )
+
+    def _list_sizes(self, request: CollectRequest) -> list[int]:
+        """Return the length of a party's vector before any projection, and after each."""
+        sizes = [request.size]
+        for projection in self.projections:
+            n_trainable = sizes[-1] - request.statistics
+            sizes.append(projection.length(n_trainable) + request.statistics)
+        return sizes
+
+    def _make_decoder(self, size: int, request: CollectRequest) -> Callable[[Mapping[str, Tensor], int], Tensor] | None:
+        """Return a function that decodes a contribution of a given round, or None without a codec."""
+        if self.codec is None:
+            return None
+
+        dtype = request.dtype or "float32"
+        n_statistics = request.statistics
+        layout = None if request.occasion is None else request.occasion.params.layout
+
+        def decode(parts: Mapping[str, Tensor], round: int) -> Tensor:
+            return self.decoded(parts, Expected(size, dtype, n_statistics, round, layout))
+
+        return decode
+
+    def decoded(self, parts: Mapping[str, Tensor], expected: Expected) -> Tensor:
+        """Decode an encoded contribution. This needs only the plan, so any receiver can do it.
+
+        Raises:
+            ValueError: the parts are not a valid encoding of the expected vector.
+        """
+        codec = self.codec
+        assert codec is not None
+
+        max_bytes = _MAX_BYTES_PER_ELEMENT * (expected.size + _OVERHEAD_ELEMENTS)
+        for stage in reversed(self._client_stages):
+            if isinstance(stage, Packing):
+                parts = stage.unpack(parts, max_bytes)
+
+        return codec.decode(parts, expected)
+
+    def _unproject(
+        self, value: Any, sizes: Sequence[int], request: CollectRequest, state: StageState
+    ) -> tuple[Any, dict[str, Tensor]]:
+        """Invert the projections, and return the full-length aggregate with those stages' new state."""
+        new_state: dict[str, Tensor] = {}
+        if not self.projections:
+            return value, new_state
+
+        (round,) = set(request.invited.values())  # projections need synchronous rounds
+        indices = [index for index, stage in enumerate(self.parts) if isinstance(stage, Projection)]
+        sizes_before = sizes[:-1]
+
+        # The vector ends with the elements that were not projected: the adaptive stage's scalar and the running statistics.
+        n_unprojected = request.statistics
+        if self.adaptive is not None:
+            n_unprojected += 1
+
+        delta = value.delta
+        for index, size_before in zip(reversed(indices), reversed(sizes_before), strict=True):
+            n_projected = delta.size - n_unprojected
+            n_trainable = size_before - request.statistics
+            restored, stage_state = self.parts[index].restore(
+                delta[:n_projected], n_trainable, round, get_stage_state(state, index)
+            )
+            delta = np.concatenate([restored, delta[n_projected:]])
+            new_state |= prefix_stage_state(index, stage_state)
+
+        return replace(value, delta=delta), new_state
+
+
+def _get_parties_of_role(me: Party, member: str) -> Sequence[str]:
+    """Return all parties of the role that ``member`` has."""
+    return next(parties for parties in me.roster.values() if member in parties)
+
+
+def _unwrap_mean(aggregate: Any) -> Any:
+    return aggregate.mean if isinstance(aggregate, Noised) else aggregate
+
+
+def _split_scalar(aggregate: Any, n_statistics: int) -> tuple[Any, float]:
+    """Split an aggregate into the update and the scalar that an adaptive stage appended."""
+    mean = _unwrap_mean(aggregate)
+    index = mean.delta.size - n_statistics - 1
+    scalar = float(mean.delta[index])
+
+    update = replace(mean, delta=np.delete(mean.delta, index))
+    if isinstance(aggregate, Noised):
+        return Noised(update), scalar
+    return update, scalar
+
+
+def _concatenate(left: Any, right: Any) -> Any:
+    parts = (*stages(left), *stages(right))
+    if any(isinstance(part, Aggregation) for part in parts):
+        return Pipeline(parts)
+    return _ClientStages(parts)
+
+
+def stages(pipeline: Any) -> list[Any]:
+    """Return the single stages of a pipeline, in order; ``compose(stages(p)) == p``."""
+    if isinstance(pipeline, Pipeline | _ClientStages):
+        return list(pipeline.parts)
+    return [pipeline]
+
+
+def adds_aggregate_noise(aggregation: Aggregation[Any, Any]) -> bool:
+    """Return whether a stage adds central or distributed DP noise, as opposed to local noise or none."""
+    releases = [stage.guarantee() for stage in stages(aggregation) if is_mechanism(stage)]
+    return any(not isinstance(release, LocalDPEvent) for release in releases)
+
+
+def needs_secret_cohorts(terms: Terms, aggregation: Aggregation[Any, Any], population: int) -> bool:
+    """Return whether the server must keep cohorts secret, because epsilon relies on amplification by sampling."""
+    if aggregation.is_secure:  # the participants of secure aggregation know each other
+        return False
+
+    round_terms = structs.replace(terms, rounds=None)
+    mechanisms = [stage for stage in stages(aggregation) if is_mechanism(stage)]
+    events = [round_terms.event(stage.guarantee(), population) for stage in mechanisms]
+    return any(isinstance(event, PoissonSampled | SampledWithoutReplacement) for event in events)
+
+
+Stage._concatenate = _concatenate
+Stage._list_stages = stages

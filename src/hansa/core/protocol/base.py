@@ -1,0 +1,143 @@
+"""The base class of protocols.
+
+A protocol must define :meth:`Protocol.roles` and :meth:`Protocol.terms`. The other members have defaults. They describe the protocol
+to privacy statements and policies, and check a plan before it runs.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, ClassVar, Literal
+
+from hansa.core.learner import Learner
+from hansa.core.params import Layout
+from hansa.core.privacy.allowance import Allowance
+from hansa.core.privacy.claim import DPClaim
+from hansa.core.protocol.aggregation import Aggregation
+from hansa.core.protocol.role import Role
+from hansa.core.protocol.round_context import (
+    LocalStep,
+)
+from hansa.core.terms import Terms
+from hansa.errors import ConfigError
+
+
+class Protocol(ABC):
+    """A federated protocol: a frozen dataclass of settings that assigns a program to each role."""
+
+    @property
+    def allowance(self) -> Allowance | None:
+        """The privacy budget that the programs enforce, as set by :meth:`within`."""
+        return None
+
+    @property
+    def question(self) -> object | None:
+        """The analytics query that the parties answer, as a value with settings; None if they train a model."""
+        return None
+
+    @property
+    def rests_on(self) -> int | None:
+        """The minimum number of rows behind any reported value; None if there is no query, or DP protects the rows."""
+        return None
+
+    @property
+    def promise(self) -> str:
+        """The guarantee of the protocol's own noise, as a sentence without a full stop; empty if it adds none."""
+        return ""
+
+    @property
+    def dp_claims(self) -> tuple[DPClaim, ...]:
+        """The DP guarantees of the protocol's own noise."""
+        return ()
+
+    @property
+    def privacy_warnings(self) -> tuple[str, ...]:
+        """Sentences that a user must read before running or approving the plan. A stage may declare them too."""
+        return ()
+
+    @property
+    def exposes(self) -> str:
+        """What others learn about individual parties despite secure aggregation, as a sentence without a full stop.
+
+        Empty if they learn nothing.
+        """
+        return ""
+
+    @property
+    def sums(self) -> bool:
+        """Whether parties send exact sums instead of updates; see :class:`~hansa.aggregation.statistics.exact_sum.ExactSum`."""
+        return False
+
+    contributes: ClassVar[str] = "model update"
+    """A noun phrase for the vector that a party contributes to the aggregation."""
+
+    contributes_scores: ClassVar[bool] = False
+    """Whether that vector holds the outputs of a party's own model on public examples, as in federated distillation."""
+
+    @property
+    def uses(self) -> frozenset[Literal["learner", "aggregation"]]:
+        """The parts of a plan that the protocol uses. A plan that sets any other part is rejected."""
+        return frozenset(("learner", "aggregation"))
+
+    @abstractmethod
+    def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        """Return the roles by name, for a plan's learner and aggregation.
+
+        Raises:
+            PlanError: the protocol is incompatible with them.
+        """
+
+    @abstractmethod
+    def terms(self) -> Terms:
+        """Return the protocol's requirements: rounds, cohort size, quorum and sampling."""
+
+    def within(self, allowance: Allowance | None) -> Protocol:
+        """Return a copy of the protocol that enforces ``allowance``, or no budget if it is None.
+
+        Raises:
+            ConfigError: the protocol does not support a privacy budget.
+        """
+        if allowance is None:
+            return self
+        raise ConfigError(
+            f"privacy: {type(self).__name__} does not support a privacy budget; use a round-based protocol"
+        )
+
+    def list_personal_layers(self, learner: Learner, layout: Layout) -> frozenset[str]:
+        """Return the names of the tensors that never leave a party, so that the global model lacks their trained values."""
+        return frozenset()
+
+    def make_local_step(self, learner: Learner) -> LocalStep | None:
+        """Return the client's training step, or None if the protocol has no rounds of model updates.
+
+        The simulator calls it to compute the honest updates that a Byzantine party knows.
+        """
+        return None
+
+    def forecast(self, parties: int) -> str:
+        """Return a human-readable note on what to expect of a run with this many parties; empty if there is none.
+
+        Raises:
+            ConfigError: the protocol cannot run with this many parties.
+        """
+        return ""
+
+    def check_inputs(self, names: Collection[str]) -> None:  # noqa: B027 - most need none
+        """Check that a run can start from the plan's inputs, the named results of earlier runs.
+
+        Raises:
+            ConfigError: the inputs do not suit this protocol.
+        """
+
+    def check(self, learner: Learner, metrics: Collection[str], tested: Callable[[], bool]) -> None:  # noqa: B027 - most need none
+        """Check before the run that every setting refers to something that the run will measure.
+
+        Args:
+            learner: the plan's learner.
+            metrics: the names of its metrics.
+            tested: returns whether the model is evaluated on a central test set.
+
+        Raises:
+            ConfigError: a setting could never take effect.
+        """

@@ -1,0 +1,69 @@
+"""A role: one program of a protocol, with the messages that it accepts and what else a runtime must know to run it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from hansa.core.examples import Examples
+from hansa.core.message import Message
+from hansa.core.params import Params
+from hansa.core.party import Party
+from hansa.core.renames.classes import keep_former_names
+from hansa.core.renames.table import ROLE
+from hansa.core.rng import Key
+
+
+@keep_former_names(ROLE)
+@dataclass(frozen=True)
+class Role:
+    """A role's program, and what the runtime needs to know about it.
+
+    Args:
+        program: the coroutine function.
+        receives: each message class that the program accepts, with the roles allowed to send it. The runtime rejects
+            all other messages before they reach the program.
+        starts: whether the program starts with the run. Otherwise each message in ``invitations`` starts it once.
+        invitations: the message classes that start the program. Any other message that finds no running program is
+            dropped as late.
+        multi_party: whether any number of parties have this role. Otherwise exactly one does, and is named after it.
+        owns_data: whether the role's parties own data.
+        peers: whether the role's parties message each other. In a deployment they can do so only if this is set.
+        verifies_signatures_of: the roles whose signatures the program verifies, in addition to those it receives messages from.
+        separate_from: the roles that must not share a machine with this one.
+        saves: the class of the program's saved state, or None.
+        result: the class of the program's result, or None.
+        ends_run: whether the run ends once all such programs have returned; None defaults to ``starts``. The other
+            programs are then stopped, so such a program must wait for a reply to its last message.
+        continuous: whether the program may save while contributions are in flight or unread, as an asynchronous server
+            does. The simulator then stores each update separately, not as a row of its batch, so that a resumed run
+            computes identical sums.
+        best: maps the last saved state and sample examples to the best model, or to None if none was evaluated.
+        personal: maps the last saved states of the server (None without a global model) and of a party to that party's
+            personalized model, or to None.
+        tuned: maps the server's last saved state, a party's examples and its ``"tune"`` key for that round to the
+            party's fine-tuned model. None if parties do not fine-tune.
+    """
+
+    program: Callable[[Party], Coroutine[Any, Any, Any]]
+    receives: Mapping[type[Message], tuple[str, ...]]
+    starts: bool = False
+    invitations: tuple[type[Message], ...] = ()
+    multi_party: bool = False
+    owns_data: bool = False
+    peers: bool = False
+    verifies_signatures_of: tuple[str, ...] = ()
+    separate_from: tuple[str, ...] = ()
+    saves: type[Message] | None = None
+    result: type[Params] | type[Message] | None = None
+    ends_run: bool | None = None
+    continuous: bool = False
+    best: Callable[[Any, Examples], Params | None] | None = None
+    personal: Callable[[Any, Any], Params | None] | None = None
+    tuned: Callable[[Any, Examples, Key], Params] | None = None
+
+
+def sent_by(*roles: str, kinds: Iterable[type[Message]]) -> dict[type[Message], tuple[str, ...]]:
+    """Return the entries of :attr:`Role.receives` that accept ``kinds`` from parties of ``roles``."""
+    return dict.fromkeys(kinds, roles)
