@@ -16,7 +16,7 @@ from functools import cached_property
 from typing import Any, ClassVar, Final, Literal, final
 
 import numpy as np
-from msgspec.structs import replace as replaced
+from msgspec import structs
 
 from hansa.aggregation import Contribution, mean
 from hansa.aggregation.statistics.exact_sum import is_noisy
@@ -34,7 +34,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError, QuorumNotReached
-from hansa.horizontal.engine.algorithm import unwrap_mean
+from hansa.horizontal.engine.algorithm import Algorithm, unwrap_mean
 from hansa.horizontal.engine.client import TrainTask, answers_once, make_client_role, make_round_context
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, Scores, check_stop, make_best_model_getter
@@ -110,9 +110,13 @@ class Hierarchical(Protocol):
         coerce_fields(self)
         for setting in ("edges", "edge_rounds"):
             value = getattr(self, setting)
-            if not isinstance(value, Mapping):
-                for number in value if isinstance(value, tuple) and value else (value,):
-                    validation.count(f"Hierarchical.{setting}", number)
+            if isinstance(value, Mapping):
+                continue
+
+            # An empty tuple is validated as it is, so that it is rejected.
+            numbers = value if isinstance(value, tuple) and value else (value,)
+            for number in numbers:
+                validation.count(f"Hierarchical.{setting}", number)
 
         if self._fan_outs and self.cohort is None:
             raise ConfigError("Hierarchical: give a cohort, or the names of the parties of each edge")
@@ -159,8 +163,9 @@ class Hierarchical(Protocol):
     def leaf_means(self) -> tuple[int, int]:
         """The largest cohort of a leaf edge, and its most rounds per server round; they bound the rounding error."""
         regions = self.tree.regions
-        rounds = max(self.collecting(name, self._min_cohort).rounds for name in regions)
-        return self.cohort or max(map(len, regions.values())), rounds // self.rounds
+        max_cohort = self.cohort or max(map(len, regions.values()))
+        max_rounds = max(self.collecting(name, self._min_cohort).rounds for name in regions)
+        return max_cohort, max_rounds // self.rounds
 
     @property
     def _groups_by_latency(self) -> bool:
@@ -199,8 +204,7 @@ class Hierarchical(Protocol):
             if len(region) < self._min_cohort:
                 raise ConfigError(
                     f"Hierarchical: a cohort of {self._min_cohort} cannot be drawn from the {len(region)} parties of"
-                    f" {name}; lower cohort, or take"
-                    " fewer edges"
+                    f" {name}; lower cohort, or take fewer edges"
                 )
 
         return members
@@ -238,21 +242,26 @@ class Hierarchical(Protocol):
         """Return ``aggregation`` bound to one leaf edge: without ``cohort``, its cohort is the whole region."""
         if self.cohort is not None or not isinstance(aggregation, Pipeline) or aggregation.terms is None:
             return aggregation
-        return replace(aggregation, terms=replaced(aggregation.terms, cohort=len(self.tree.regions[edge])))
+
+        terms = structs.replace(aggregation.terms, cohort=len(self.tree.regions[edge]))
+        return replace(aggregation, terms=terms)
 
     def _compute_timeout(self, name: str) -> float:
         """Return the round timeout of the server or an edge, in seconds."""
-        below = self.tree.below.get(name, ())
-        return self.deadline + max((self.repeats(edge) * self._compute_timeout(edge) for edge in below), default=0.0)
+        children = self.tree.below.get(name, ())
+        child_timeouts = [self.repeats(edge) * self._compute_timeout(edge) for edge in children]
+        return self.deadline + max(child_timeouts, default=0.0)
 
     def terms(self) -> Terms:
+        leaf_terms = [self.collecting(name, self._min_cohort).terms() for name in self.tree.regions]
+        longest = max(leaf_terms, key=lambda terms: terms.rounds or 0)
+
         # The sampling rate differs between regions, so privacy accounting must not assume amplification by sampling.
-        leaves = [self.collecting(name, self._min_cohort) for name in self.tree.regions]
-        return replaced(
-            max((rounds.terms() for rounds in leaves), key=lambda terms: terms.rounds or 0),
+        return structs.replace(
+            longest,
             timeout=self._compute_timeout(SERVER),
             sampling="other",
-            min_parties=self._min_cohort * len(leaves),
+            min_parties=self._min_cohort * len(leaf_terms),
             setting="",
             reports=self.rounds,
         )
@@ -273,97 +282,41 @@ class Hierarchical(Protocol):
         algorithm = replace(central.algorithm(learner), nested=True)
 
         async def server(me: Party) -> Params:
-            clients = me.roster["client"]
-            noisy = is_noisy(aggregation)
-            notes = dict[str, str]()
-            for region in self.regions(clients).values():
-                aggregation.admit(region)
-
-            places = np.zeros(0, np.int64)
-            if self._groups_by_latency and me.saved is None:
-                links = await gather_links(me, list(tree.regions), len(clients), self.deadline)
-                places = assign_edges(links)
-                notes = describe_regions(self.regions(clients, places), links)
-
-            if self._groups_by_latency:
-                root_algorithm = replace(
-                    algorithm, init_server_state=lambda _: {_ASSIGNMENT: places}, broadcast_state=(_ASSIGNMENT,)
-                )
-            else:
-                root_algorithm = algorithm
-
-            try:
-                return await serve(
-                    protocol=central,
-                    algorithm=root_algorithm,
-                    learner=learner,
-                    aggregation=mean(),
-                    me=me,
-                    clients=tree.below[SERVER],
-                    noisy=noisy,
-                    notes=notes,
-                )
-            except QuorumNotReached as error:
-                if any(edge in tree.below for edge in tree.below[SERVER]):
-                    # An inner edge withdraws with its own error's text, so only the message names all missing edges.
-                    error.missing = None
-                raise
+            return await _run_server(self, algorithm, learner, aggregation, me)
 
         async def edge(me: Party) -> None:
             await _run_edge(self, learner, aggregation, me)
 
-        def receives(name: str) -> Mapping[type[Message], tuple[str, ...]]:
+        def from_children(name: str) -> Mapping[type[Message], tuple[str, ...]]:
+            """Return the messages that the server or an edge receives from the level below it."""
             if name in tree.regions:
                 return sent_by("client", kinds=(*aggregation.messages, Withdraw))
             return sent_by(*tree.below[name], kinds=(Contribution, Withdraw))
 
-        client = make_client_role(
-            algorithm, learner, aggregation, allowance=None, broadcast=None, comparison=self.evaluation.compare
-        )
-        if self.cohort is None and aggregation.is_secure:
-            programs = dict[str, Callable[[Party], Coroutine[Any, Any, Any]]]()
-            for edge_name, region in tree.regions.items():
-                pipeline = self.bind_region(aggregation, edge_name)
-                role = make_client_role(
-                    algorithm,
-                    learner,
-                    aggregation=pipeline,
-                    allowance=None,
-                    broadcast=None,
-                    comparison=self.evaluation.compare,
-                )
-                programs |= dict.fromkeys(region, role.program)
+        client = self._make_client_role(algorithm, learner, aggregation)
 
-            default = client.program
-            client = replace(client, program=lambda me: programs.get(me.name, default)(me))
-
+        # The runtime withdraws an absent client from the server's evaluation.
+        server_receives = {**from_children(SERVER), Scores: ("client",)}
+        server_receives[Withdraw] = (*server_receives[Withdraw], "client")
         roles = {
             SERVER: Role(
                 server,
-                # The runtime withdraws an absent client from the server's evaluation.
-                {**receives(SERVER), Scores: ("client",), Withdraw: (*receives(SERVER)[Withdraw], "client")},
+                server_receives,
                 starts=True,
                 saves=RoundState,
                 result=Params,
                 best=make_best_model_getter(central, learner),
-            ),
-            **{
-                name: Role(
-                    edge,
-                    {**receives(name), TrainTask: (tree.get_parent(name),)},
-                    invitations=(TrainTask,),
-                    saves=RoundState,
-                )
-                for name in tree.depths
-            },
-            "client": replace(
-                client,
-                receives={kind: (SERVER,) if kind is EvaluateTask else tuple(tree.regions) for kind in client.receives},
-            ),
+            )
         }
+        for name in tree.depths:
+            edge_receives = {**from_children(name), TrainTask: (tree.get_parent(name),)}
+            roles[name] = Role(edge, edge_receives, invitations=(TrainTask,), saves=RoundState)
+        roles["client"] = client
+
         if self._groups_by_latency:
             roles = add_latency_probing(roles, SERVER, tuple(tree.regions), "client")
 
+        # An aggregation that needs no further roles or messages returns the same table.
         extended = aggregation.roles(roles, "client", next(iter(tree.regions)))
         if extended.keys() != roles.keys():
             raise PlanError(
@@ -375,6 +328,70 @@ class Hierarchical(Protocol):
             )
 
         return roles
+
+    def _make_client_role(self, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any]) -> Role:
+        """Return FedAvg's client role, except that it trains for a leaf edge and is evaluated by the server."""
+
+        def make_role(pipeline: Aggregation[Any, Any]) -> Role:
+            return make_client_role(
+                algorithm, learner, pipeline, allowance=None, broadcast=None, comparison=self.evaluation.compare
+            )
+
+        role = make_role(aggregation)
+        if self.cohort is None and aggregation.is_secure:
+            # Each region is then a cohort of its own size, so its clients need a pipeline that is bound to that size.
+            programs: dict[str, Callable[[Party], Coroutine[Any, Any, Any]]] = {}
+            for edge, region in self.tree.regions.items():
+                region_role = make_role(self.bind_region(aggregation, edge))
+                programs |= dict.fromkeys(region, region_role.program)
+
+            default_program = role.program
+            role = replace(role, program=lambda me: programs.get(me.name, default_program)(me))
+
+        leaf_edges = tuple(self.tree.regions)
+        receives = {kind: (SERVER,) if kind is EvaluateTask else leaf_edges for kind in role.receives}
+        return replace(role, receives=receives)
+
+
+async def _run_server(
+    protocol: Hierarchical, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any], me: Party
+) -> Params:
+    """Assign the clients to regions, then run FedAvg with the top level of edges as the clients."""
+    tree = protocol.tree
+    clients = me.roster["client"]
+    noisy = is_noisy(aggregation)
+    for region in protocol.regions(clients).values():
+        aggregation.admit(region)
+
+    notes: dict[str, str] = {}
+    if protocol.grouping == "links":
+        # The assignment is server state, so the edges receive it with every task, and a resumed run has it already.
+        assignment = np.zeros(0, np.int64)
+        if me.saved is None:
+            links = await gather_links(me, list(tree.regions), len(clients), protocol.deadline)
+            assignment = assign_edges(links)
+            notes = describe_regions(protocol.regions(clients, assignment), links)
+
+        algorithm = replace(
+            algorithm, init_server_state=lambda _: {_ASSIGNMENT: assignment}, broadcast_state=(_ASSIGNMENT,)
+        )
+
+    try:
+        return await serve(
+            protocol=protocol.collecting(SERVER, 1),
+            algorithm=algorithm,
+            learner=learner,
+            aggregation=mean(),
+            me=me,
+            clients=tree.below[SERVER],
+            noisy=noisy,
+            notes=notes,
+        )
+    except QuorumNotReached as error:
+        if any(edge in tree.below for edge in tree.below[SERVER]):
+            # An inner edge withdraws with its own error's text, so only the message names all missing edges.
+            error.missing = None
+        raise
 
 
 def _weighs_by_cohort(aggregation: Aggregation[Any, Any]) -> bool:
@@ -392,31 +409,36 @@ async def _run_edge(protocol: Hierarchical, learner: Learner, aggregation: Aggre
     parent, task = await me.recv(TrainTask, within=None)
     tree = protocol.tree
     assignment = task.shared.get(_ASSIGNMENT)
-    once = answers_once(learner, aggregation)
+    clients_answer_once = answers_once(learner, aggregation)
 
     is_inner = me.name in tree.below
     if is_inner:
         members = tree.below[me.name]
         aggregation = mean()
     else:
-        members = protocol.regions(me.roster["client"], None if assignment is None else assignment.array)[me.name]
+        edge_indices = None if assignment is None else assignment.array
+        members = protocol.regions(me.roster["client"], edge_indices)[me.name]
         aggregation = protocol.bind_region(aggregation, me.name)
 
-    rounds = protocol.collecting(me.name, len(members))
+    fedavg = protocol.collecting(me.name, len(members))
     repeats = protocol.repeats(me.name)
-    algorithm = replace(rounds.algorithm(learner), broadcast_state=tuple(task.shared) if is_inner else ())
+    last_round = task.round * repeats
+
+    # An inner edge passes the server's state, which holds the assignment, on to the edges below it.
+    forwarded_state = tuple(task.shared) if is_inner else ()
+    algorithm = replace(fedavg.algorithm(learner), broadcast_state=forwarded_state)
+
     state = me.saved if isinstance(me.saved, RoundState) else RoundState(0, task.params, {}, Best())
-    if once and state.agreement == me.agreement and state.round >= task.round * repeats:
+    if clients_answer_once and state.agreement == me.agreement and state.round >= last_round:
         return  # a repeated invitation: the clients would not answer these rounds again
 
-    state = replaced(state, params=task.params, slots=task.shared)
-    weights = list[float]()
-    scalars = dict[str, float]()
-    first = (task.round - 1) * repeats + 1
+    state = structs.replace(state, params=task.params, slots=task.shared)
+    weights: list[float] = []
+    scalars: dict[str, float] = {}
     try:
-        for round in range(first, first + repeats):
+        for round in range(last_round - repeats + 1, last_round + 1):
             gathered = await gather(
-                protocol=rounds,
+                protocol=fedavg,
                 algorithm=algorithm,
                 learner=learner,
                 aggregation=aggregation,
@@ -426,24 +448,28 @@ async def _run_edge(protocol: Hierarchical, learner: Learner, aggregation: Aggre
                 round=round,
                 secret=False,
             )
-            if gathered is not None:
-                state = apply_step(
-                    algorithm,
-                    confirmed=aggregation.is_stateful,
-                    state=state,
-                    collected=gathered[0],
-                    round=round,
-                    population=len(members),
-                    server=me.name,
-                )
-                if "rounding" in gathered[0].notes:  # only the server writes to the run's record
-                    _log.warning("%s, round %d: %s", me.name, round, gathered[0].notes["rounding"])
+            if gathered is None:
+                continue
 
-                aggregate = unwrap_mean(gathered[0])
-                weight = (
-                    rounds.terms().target_contributions(members) if _weighs_by_cohort(aggregation) else aggregate.weight
-                )
-                weights, scalars = [*weights, weight], dict(aggregate.scalars)
+            collected = gathered[0]
+            state = apply_step(
+                algorithm,
+                confirmed=aggregation.is_stateful,
+                state=state,
+                collected=collected,
+                round=round,
+                population=len(members),
+                server=me.name,
+            )
+            if "rounding" in collected.notes:  # only the server writes to the run's record
+                _log.warning("%s, round %d: %s", me.name, round, collected.notes["rounding"])
+
+            aggregate = unwrap_mean(collected)
+            if _weighs_by_cohort(aggregation):
+                weights.append(fedavg.terms().target_contributions(members))
+            else:
+                weights.append(aggregate.weight)
+            scalars = dict(aggregate.scalars)
     except Exception as error:
         # Withdraw, so that the parent neither waits nor mistakes a missed quorum for a zero update.
         reason = type(error).__name__
@@ -454,6 +480,8 @@ async def _run_edge(protocol: Hierarchical, learner: Learner, aggregation: Aggre
             return
         raise
 
-    await me.save(replaced(state, round=task.round * repeats, agreement=me.agreement))
-    update = Update(Tensor(state.params.flat - task.params.flat), math.fsum(weights) / len(weights), scalars)
+    await me.save(structs.replace(state, round=last_round, agreement=me.agreement))
+
+    mean_weight = math.fsum(weights) / len(weights)
+    update = Update(Tensor(state.params.flat - task.params.flat), mean_weight, scalars)
     await mean().contribute(me, parent, make_round_context(me, algorithm, learner, task), update, NOTHING)

@@ -42,7 +42,7 @@ def find_adapters(layout: Layout, folds: bool = True) -> list[Adapter]:
         ConfigError: the model has no adapters, an adapter lacks its base weight, or its layer is not linear.
     """
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
-    result = []
+    adapters = []
     for name in layout.names:
         layer, adapted, rest = name.partition("lora_A")
         if not adapted:
@@ -55,16 +55,24 @@ def find_adapters(layout: Layout, folds: bool = True) -> list[Adapter]:
                 " use LoRA with exchange_base_weights=True, or make that weight trainable in your own model"
             )
 
-        b = shapes.get(adapter.b, ())
-        a = shapes[name]
-        if (len(b), len(a)) != (2, 2) or b[1] != a[0] or shapes.get(adapter.w, (b[0], a[1])) != (b[0], a[1]):
+        if not _is_linear(shapes.get(adapter.w), shapes.get(adapter.b, ()), shapes[name]):
             raise ConfigError(f"the adapter {name!r} does not belong to a linear layer; adapt only linear layers")
 
-        result.append(adapter)
+        adapters.append(adapter)
 
-    if not result:
+    if not adapters:
         raise ConfigError("the model has no adapters (no tensor name contains 'lora_A'); use LoRA, or FedAvg")
-    return result
+    return adapters
+
+
+def _is_linear(w_shape: tuple[int, ...] | None, b_shape: tuple[int, ...], a_shape: tuple[int, ...]) -> bool:
+    """Return whether B and A are matrices whose product has the shape of W; that is None if W is not exchanged."""
+    if len(b_shape) != 2 or len(a_shape) != 2:
+        return False
+
+    outputs, b_rank = b_shape
+    a_rank, inputs = a_shape
+    return b_rank == a_rank and w_shape in (None, (outputs, inputs))
 
 
 def compute_delta(params: Params, adapter: Adapter, scale: float) -> Array:
@@ -113,11 +121,11 @@ def check_ranks(protocol: str, ranks: Mapping[str, int]) -> None:
 def check_model_rank(protocol: str, ranks: Mapping[str, int], params: Params) -> None:
     """Reject a model without adapters, and client ranks above the model's rank."""
     for adapter in find_adapters(params.layout, folds=False):
+        model_rank = len(params[adapter.a])
         for name, rank in ranks.items():
-            if rank > len(params[adapter.a]):
+            if rank > model_rank:
                 raise ConfigError(
-                    f"{protocol}.ranks: the rank of {name!r} is {rank},"
-                    f" and the model's adapters have {len(params[adapter.a])}"
+                    f"{protocol}.ranks: the rank of {name!r} is {rank}, and the model's adapters have {model_rank}"
                 )
 
 

@@ -45,7 +45,7 @@ class FedExLoRA(Synchronous):
     >>> import hansa as hs
     >>> FedExLoRA(rounds=20, cohort=4).scale is None
     True
-    >>> thin = hs.powersgd(16) | hs.mean()  # for find_adapters of rank 8
+    >>> pipeline = hs.powersgd(16) | hs.mean()  # for adapters of rank 8
 
     Args:
         scale: ``alpha / rank`` for a custom model; None takes it from :class:`~hansa.learners.LoRA`, which needs
@@ -71,14 +71,15 @@ class FedExLoRA(Synchronous):
 
         def work(local: ClientRound) -> LocalWork:
             layout = local.params.layout
-            return LocalWork(
-                local.round, trainable=frozenset(layout.names) - {adapter.w for adapter in find_adapters(layout)}
-            )
+            base_weights = {adapter.w for adapter in find_adapters(layout)}
+            return LocalWork(local.round, trainable=frozenset(layout.names) - base_weights)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             before = local.params
             change = update.delta.array.copy()
             after = before + change
+
+            # W is not trained, so its part of the update carries the change in scale * B_i A_i.
             views = before.layout.views(change)
             for adapter in find_adapters(before.layout):
                 views[adapter.w][...] = compute_delta(after, adapter, scale) - compute_delta(before, adapter, scale)
@@ -89,6 +90,8 @@ class FedExLoRA(Synchronous):
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
             flat, slots = fedavg_step(params, slots, mean, round, participation_fraction)
+
+            # The step added the mean change of the clients' products to W. The new factors already hold a part of it.
             after = params.replaced(flat)
             for adapter in find_adapters(params.layout):
                 after[adapter.w][...] -= compute_delta(after, adapter, scale) - compute_delta(params, adapter, scale)

@@ -90,6 +90,7 @@ class FLoRA(Synchronous):
             generator = local.rng.child("adapters").generator()
             for adapter in find_adapters(model.layout):
                 a = model[adapter.a]
+                # Shuffling the initial values gives a new random A with the model's own initial distribution.
                 a[...] = generator.permutation(a.ravel()).reshape(a.shape)
                 truncate_rank(model, adapter, self.ranks.get(local.party))
 
@@ -97,8 +98,9 @@ class FLoRA(Synchronous):
 
         def work(local: ClientRound) -> LocalWork:
             layout = local.params.layout
-            trains = frozenset(layout.names) - {adapter.w for adapter in find_adapters(layout)}
-            return LocalWork(local.round, trainable=trains, initial_params=reinitialize(local).flat)
+            base_weights = {adapter.w for adapter in find_adapters(layout)}
+            trainable = frozenset(layout.names) - base_weights
+            return LocalWork(local.round, trainable=trainable, initial_params=reinitialize(local).flat)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             change = update.delta.array.copy()
@@ -106,7 +108,8 @@ class FLoRA(Synchronous):
             views = local.params.layout.views(change)
             for adapter in find_adapters(after.layout):
                 views[adapter.w][...] = compute_delta(after, adapter, scale)
-                views[adapter.a][...] = views[adapter.b][...] = 0
+                views[adapter.a][...] = 0
+                views[adapter.b][...] = 0
 
             return Update(Tensor(change), update.weight, update.scalars), local.client_state
 

@@ -89,15 +89,18 @@ class HetLoRA(Synchronous):
             after = truncate(local) + update.delta.array
             layout = local.params.layout
             products = [compute_delta(after, adapter, 1.0) for adapter in find_adapters(layout, folds=False)]
-            norm = float(np.sqrt(sum(float(np.square(ba, dtype=np.float64).sum()) for ba in products)))
-            change = Tensor(after.flat - local.params.flat).scaled(norm, layout.trained)
+            squared_norms = [float(np.square(product, dtype=np.float64).sum()) for product in products]
+            norm = float(np.sqrt(sum(squared_norms)))
 
+            # Each client weights its update by its norm, and the server divides by the mean norm.
+            change = Tensor(after.flat - local.params.flat).scaled(norm, layout.trained)
             return Update(change, 1.0, {**update.scalars, "norm": norm}), local.client_state
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
-            return params.flat + params.flat.dtype.type(1.0 / positive(mean, "norm", round)) * mean.delta, slots
+            factor = params.flat.dtype.type(1.0 / positive(mean, "norm", round))
+            return params.flat + factor * mean.delta, slots
 
         def validate(params: Params) -> Slots:  # runs before any client trains
             check_model_rank("HetLoRA", self.ranks, params)

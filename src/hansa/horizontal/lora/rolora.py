@@ -32,7 +32,7 @@ class RoLoRA(Synchronous):
     *Guarantees*: the aggregated ``B A`` is the mean of the clients' products, because they all share the frozen factor.
     DP noise on the aggregate does not change the frozen factor.
 
-    >>> RoLoRA(rounds=50, cohort=10).turns
+    >>> RoLoRA(rounds=50, cohort=10).alternating_tensors
     ('*lora_B*', '*lora_A*')
 
     Args:

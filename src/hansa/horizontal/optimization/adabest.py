@@ -63,23 +63,25 @@ class AdaBest(Synchronous):
             return {"average": params.flat}
 
         def work(local: ClientRound) -> LocalWork:
-            correction = local.client_state.get("h")
-            return LocalWork(local.round, gradient_correction=None if correction is None else -correction)
+            h_i = local.client_state.get("h")
+            correction = None if h_i is None else -h_i
+            return LocalWork(local.round, gradient_correction=correction)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             delta = update.delta.array
-            correction = delta * delta.dtype.type(-self.mu)
+            h_i = delta * delta.dtype.type(-self.mu)
             if "h" in local.client_state:
                 # State restored from an earlier run may carry a later round number.
                 staleness = max(1, local.round - int(local.client_state["round"][0]))
-                correction += local.client_state["h"] / delta.dtype.type(staleness)
+                h_i += local.client_state["h"] / delta.dtype.type(staleness)
 
-            return update, {"h": correction, "round": np.array([local.round])}
+            return update, {"h": h_i, "round": np.array([local.round])}
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
             average = params.flat + mean.delta
-            return average + params.flat.dtype.type(self.beta) * (average - slots["average"]), {"average": average}
+            extrapolation = params.flat.dtype.type(self.beta) * (average - slots["average"])
+            return average + extrapolation, {"average": average}
 
         return Algorithm(step, slots, work=work, report=report, commit_on_ack=True)

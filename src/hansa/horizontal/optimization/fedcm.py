@@ -65,15 +65,19 @@ class FedCM(Synchronous):
         optimizer = find_sgd(learner, "FedCM", "its client-level momentum assumes vanilla SGD steps")
         require_work(learner, "FedCM", linear=True, learning_rate=True)
         alpha = self.alpha
-        scalar = "displacement" if optimizer is None else "steps"
+
+        # Without a known optimizer, the learner traces its own SGD steps and reports their displacement.
+        traces_sgd = optimizer is None
+        scalar = "displacement" if traces_sgd else "steps"
 
         def slots(params: Params) -> Slots:
             return {"direction": np.zeros_like(params.flat)}
 
         def work(local: ClientRound) -> LocalWork:
+            # alpha * (g + (1 / alpha - 1) D) = alpha * g + (1 - alpha) D
             direction = local.server_state["direction"]
-            linear = direction * direction.dtype.type(1 / alpha - 1)
-            return LocalWork(local.round, lr_scale=alpha, gradient_correction=linear, traces_sgd=optimizer is None)
+            correction = direction * direction.dtype.type(1 / alpha - 1)
+            return LocalWork(local.round, lr_scale=alpha, gradient_correction=correction, traces_sgd=traces_sgd)
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
@@ -84,4 +88,4 @@ class FedCM(Synchronous):
             direction = mean.delta * dtype(-1.0 / (unit * positive(mean, scalar, round)))
             return params.flat + dtype(self.server_learning_rate) * mean.delta, {"direction": direction}
 
-        return Algorithm(step, slots, ("direction",), work, scalars=(scalar,))
+        return Algorithm(step, slots, broadcast_state=("direction",), work=work, scalars=(scalar,))

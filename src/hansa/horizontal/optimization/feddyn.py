@@ -69,7 +69,8 @@ class FedDyn(Synchronous):
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             delta = update.delta.array
-            return Update(update.delta, 1.0, update.scalars), {"h": _get_h_i(local) - delta.dtype.type(alpha) * delta}
+            h_i = _get_h_i(local) - delta.dtype.type(alpha) * delta
+            return Update(update.delta, 1.0, update.scalars), {"h": h_i}
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float

@@ -75,7 +75,7 @@ class FedEx(Synchronous):
     validation loss after training divided by that before. The server takes an exponentiated gradient step:
 
         g_j     = mean((r_i - 1) [c_i = j]) / theta_j
-        eta_t   = rate * sqrt(2 log k) / sqrt(sum_s max_j g_sj^2)
+        eta_t   = policy_learning_rate * sqrt(2 log k) / sqrt(sum_s max_j g_sj^2)
         theta_j <- theta_j * exp(-eta_t * g_j), then normalized
 
     The paper uses the loss minus a shared baseline. The ratio needs no baseline, is comparable across clients whose
@@ -128,8 +128,11 @@ class FedEx(Synchronous):
         validation.not_negative("FedEx.policy_learning_rate", self.policy_learning_rate)
         validation.count("FedEx.halve_every", self.halve_every, 0)
         validation.in_unit("FedEx.validation_fraction", self.validation_fraction, zero=False, one=False)
-        if not 2 <= len(set(self.settings)) == len(self.settings) <= _MAX_SETTINGS:
-            raise ConfigError(f"FedEx needs 2 to {_MAX_SETTINGS} settings without duplicates, got {len(self.settings)}")
+
+        settings = self.settings
+        has_duplicates = len(set(settings)) < len(settings)
+        if has_duplicates or not 2 <= len(settings) <= _MAX_SETTINGS:
+            raise ConfigError(f"FedEx needs 2 to {_MAX_SETTINGS} settings without duplicates, got {len(settings)}")
         if not self.policy_learning_rate and not self.halve_every:
             raise ConfigError(
                 "FedEx: policy_learning_rate and halve_every are both 0, so no setting would ever be preferred"
@@ -172,18 +175,23 @@ class FedEx(Synchronous):
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             scalars = dict(update.scalars)
-            number = sample_setting(local) + 1
+            chosen = sample_setting(local) + 1
             ratio = scalars.pop("ratio")
+
+            # The means of these one-hot scalars give the server its statistics per configuration.
             for j in numbers:
-                scalars[f"tried {j}"] = float(j == number)
-                scalars[f"ratio {j}"] = ratio * (j == number)
+                tried = float(j == chosen)
+                scalars[f"tried {j}"] = tried
+                scalars[f"ratio {j}"] = ratio * tried
 
             return Update(update.delta, update.weight, scalars), local.client_state
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
-            stats = np.array([[mean.scalars[f"{prefix} {j}"] for j in numbers] for prefix in ("tried", "ratio")])
+            tried = [mean.scalars[f"tried {j}"] for j in numbers]
+            ratios = [mean.scalars[f"ratio {j}"] for j in numbers]
+            stats = np.array([tried, ratios])
             theta, squares = update_theta(slots["chances"], slots["squares"], stats, self.policy_learning_rate)
             totals = slots["judged"] + stats
             if self.halve_every and round % self.halve_every == 0:
@@ -196,7 +204,7 @@ class FedEx(Synchronous):
         return Algorithm(
             step,
             partial(_init_slots, len(settings)),
-            ("chances",),
+            broadcast_state=("chances",),
             passes=passes,
             report=report,
             scalars=names,
@@ -207,8 +215,12 @@ class FedEx(Synchronous):
 def sample_setting(local: ClientRound) -> int:
     """Return the index of the configuration that a client samples in this round."""
     theta = local.server_state["chances"]
-    index = np.searchsorted(np.cumsum(theta), local.rng.generator().random() * theta.sum(), side="right")
-    return int(min(index, np.flatnonzero(theta)[-1]))
+    draw = local.rng.generator().random() * theta.sum()
+    index = np.searchsorted(np.cumsum(theta), draw, side="right")
+
+    # Rounding could select an index beyond the last configuration that has not been eliminated.
+    last_alive = np.flatnonzero(theta)[-1]
+    return int(min(index, last_alive))
 
 
 def update_theta(theta: Array, squares: Array, stats: Array, rate: float) -> tuple[Array, Array]:
@@ -238,8 +250,9 @@ def halve_settings(theta: Array, stats: Array) -> Array:
     """
     tried, ratio = stats
     alive = np.flatnonzero(theta)
-    mean = np.divide(ratio, tried, out=np.ones_like(tried), where=tried > 0)[alive]
-    survivors = alive[np.argsort(mean, kind="stable")[: (len(alive) + 1) // 2]]
+    mean_ratios = np.divide(ratio, tried, out=np.ones_like(tried), where=tried > 0)[alive]
+    n_survivors = (len(alive) + 1) // 2
+    survivors = alive[np.argsort(mean_ratios, kind="stable")[:n_survivors]]
     renormalized = np.zeros_like(theta)
     renormalized[survivors] = theta[survivors] / theta[survivors].sum()
 
@@ -247,6 +260,7 @@ def halve_settings(theta: Array, stats: Array) -> Array:
 
 
 def _init_slots(count: int, params: Params) -> Slots:
+    """Return the server's state: theta, the sum of squares of :func:`update_theta`, and the stats since the last halving."""
     return {"chances": np.full(count, 1 / count), "squares": np.zeros(1), "judged": np.zeros((2, count))}
 
 
@@ -255,16 +269,18 @@ def _metrics(slots: Slots) -> Metrics:
     return {"setting": float(best + 1), "setting_chance": float(slots["chances"][best])}
 
 
-def _fit(learner: Learner, held_out: float, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
+def _fit(
+    learner: Learner, validation_fraction: float, params: Params, data: Examples, work: LocalWork, rng: Key
+) -> Update:
     """Train on a client's training split; return the update with the loss ratio on its validation split."""
     data = data.drop_zero_weights()
     order = _SPLIT_KEY.permutation(len(data))  # fixed across rounds, so validation examples are never trained on
-    count = min(len(data) - 1, math.ceil(held_out * len(data)))
-    if count < 1:
+    n_validation = min(len(data) - 1, math.ceil(validation_fraction * len(data)))
+    if n_validation < 1:
         return _attach_ratio(learner.fit(params, data, work, rng), 1.0)
 
-    validation_split = data.subset(order[:count])
-    training_split = data.subset(order[count:])
+    validation_split = data.subset(order[:n_validation])
+    training_split = data.subset(order[n_validation:])
     update = learner.fit(params, training_split, work, rng)
     before = float(learner.evaluate(params, validation_split)["loss"])
     after = math.inf

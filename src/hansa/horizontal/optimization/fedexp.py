@@ -5,7 +5,6 @@ Source: Jhunjhunwala, Wang and Joshi, "FedExP: Speeding Up Federated Averaging v
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from typing import Any, Final, final
 
@@ -39,7 +38,7 @@ class FedExP(Synchronous):
 
     With the client updates ``d_i``:
 
-        eta = mean(||d_i||^2) / (2 * (||mean(d_i)||^2 + epsilon)),  clamped to [1, most]
+        eta = mean(||d_i||^2) / (2 * (||mean(d_i)||^2 + epsilon)),  clamped to [1, max_server_learning_rate]
         w <- w + eta * mean(d_i)
 
     It suits overparameterized models, which can fit all clients' data at once. Otherwise ``mean(d_i)`` vanishes near
@@ -50,7 +49,7 @@ class FedExP(Synchronous):
     and the server caps their mean at the squared clip norm. DP aggregation stages do not release the norms, so a plan
     that combines them with FedExP is rejected.
 
-    >>> FedExP(rounds=50, cohort=10).most
+    >>> FedExP(rounds=50, cohort=10).max_server_learning_rate
     10.0
 
     Args:
@@ -79,9 +78,16 @@ class FedExP(Synchronous):
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
+            mean_square = mean.scalars["square"]
+            if mean.bound is not None:
+                mean_square = min(mean_square, mean.bound**2)
+
+            rate = 1.0
             denominator = float(np.linalg.norm(mean.delta[: params.layout.trained])) ** 2 + self.epsilon
-            square = min(mean.scalars["square"], math.inf if mean.bound is None else mean.bound**2)
-            rate = min(max(1.0, square / (2 * denominator)), self.max_server_learning_rate) if denominator else 1.0
+            if denominator:
+                extrapolation = mean_square / (2 * denominator)
+                rate = min(max(1.0, extrapolation), self.max_server_learning_rate)
+
             return params.flat + params.flat.dtype.type(rate) * mean.delta, {_RATE: np.array([rate])}
 
         def metrics(slots: Slots) -> dict[str, float]:

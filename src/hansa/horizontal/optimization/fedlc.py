@@ -77,9 +77,7 @@ class FedLC(Synchronous):
             margins = np.where(counts, self.tau * np.maximum(counts, 1) ** -0.25, _MISSING_CLASS_MARGIN)
 
             # Lowering the output biases lowers the logits. The update is taken from this start.
-            return LocalWork(
-                local.round,
-                initial_params=shift_logits(local.params, to_output_offsets(-margins, classes), end=end).flat,
-            )
+            calibrated = shift_logits(local.params, to_output_offsets(-margins, classes), end=end)
+            return LocalWork(local.round, initial_params=calibrated.flat)
 
         return Algorithm(fedavg_step, work=work)

@@ -83,10 +83,10 @@ class FedNova(Synchronous):
                 base_rate = update.scalars["base_rate"]
             else:
                 rate = partial(get_learning_rate, optimizer, local.round)
-                momentum = optimizer.momentum
-                nesterov = optimizer.nesterov
                 base_rate = rate(0)
-                displacement = compute_displacement(count_steps(update), rate, momentum, nesterov, self.mu)
+                displacement = compute_displacement(
+                    count_steps(update), rate, momentum=optimizer.momentum, nesterov=optimizer.nesterov, mu=self.mu
+                )
 
             a_norm = displacement / base_rate  # one vanilla SGD step counts as 1
             delta = update.delta.scaled(1.0 / a_norm, local.params.layout.trained)
@@ -129,7 +129,8 @@ def compute_displacement(
     for step in range(steps):
         gradient = 1.0 - mu * displacement
         velocity = momentum * velocity + gradient
-        displacement += rate(step) * (gradient + momentum * velocity if nesterov else velocity)
+        direction = gradient + momentum * velocity if nesterov else velocity
+        displacement += rate(step) * direction
 
     if not (math.isfinite(displacement) and displacement > 0):
         raise RunError(

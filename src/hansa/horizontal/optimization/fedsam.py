@@ -79,9 +79,11 @@ def _fit(
         gradient = learner.gradient(model, batch)
         norm = float(np.linalg.norm(gradient))
         if norm:
-            gradient = learner.gradient(model + settings.rho / norm * gradient, batch)
+            perturbed = model + settings.rho / norm * gradient
+            gradient = learner.gradient(perturbed, batch)
+
         model = model + -lr * gradient
-        steps = steps + 1
+        steps += 1
 
     loss = float(learner.evaluate(params, data)["loss"])
     return Update(Tensor(model.flat - params.flat), data.total, {"loss": loss, "steps": float(steps)})

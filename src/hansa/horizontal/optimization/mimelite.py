@@ -71,14 +71,15 @@ class MimeLite(Synchronous):
             return {"momentum": np.zeros_like(params.flat)}
 
         def passes(local: ClientRound) -> Sequence[Pass]:
-            momentum = local.server_state["momentum"]
-            linear = momentum * momentum.dtype.type(beta / (1 - beta))
+            # The first pass only measures the full-batch gradient at the global model; `report` reads it off the step.
             gradient_step = LocalWork(local.round, steps=1, full_batch=True)
 
-            return (
-                Pass(gradient_step, sends=False, name="slope"),
-                Pass(LocalWork(local.round, lr_scale=1 - beta, gradient_correction=linear)),
-            )
+            # (1 - beta) * (g + beta / (1 - beta) * m) = (1 - beta) * g + beta * m
+            momentum = local.server_state["momentum"]
+            correction = momentum * momentum.dtype.type(beta / (1 - beta))
+            training = LocalWork(local.round, lr_scale=1 - beta, gradient_correction=correction)
+
+            return Pass(gradient_step, sends=False, name="slope"), Pass(training)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             step = local.pass_updates["slope"][: local.params.layout.trained]
@@ -94,4 +95,4 @@ class MimeLite(Synchronous):
             momentum = add_to_trainable(slots["momentum"] * dtype(beta), dtype(1 - beta) * gradient)
             return add_to_trainable(params.flat, mean.delta[:trained]), {"momentum": momentum}
 
-        return Algorithm(step, slots, ("momentum",), passes=passes, report=report, vectors_per_update=2)
+        return Algorithm(step, slots, broadcast_state=("momentum",), passes=passes, report=report, vectors_per_update=2)

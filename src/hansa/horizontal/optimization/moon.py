@@ -118,17 +118,20 @@ def _fit(
     for batch in iter_minibatches(data, settings.epochs, settings.batch_size, rng):
         gradient = learner.gradient(model, batch)
         if settings.mu:
-            z, z_glob, z_prev = (learner.represent(variant, batch.x) for variant in (model, params, previous))
+            z = learner.represent(model, batch.x)
+            z_glob = learner.represent(params, batch.x)
+            z_prev = learner.represent(previous, batch.x)
             grad_z = compute_contrastive_gradient(z, z_glob, z_prev, settings.temperature)
-            shares = batch.normalized_weights()
-            if shares is not None:
-                grad_z = grad_z * shares[:, None].astype(grad_z.dtype)
-            gradient = gradient + with_standard_names(learner).representation_vjp(
-                model, batch.x, settings.mu / len(batch) * grad_z
-            )
+
+            weights = batch.normalized_weights()
+            if weights is not None:
+                grad_z = grad_z * weights[:, None].astype(grad_z.dtype)
+
+            cotangent = settings.mu / len(batch) * grad_z
+            gradient = gradient + with_standard_names(learner).representation_vjp(model, batch.x, cotangent)
 
         model = model + -lr * gradient
-        steps = steps + 1
+        steps += 1
 
     loss = float(learner.evaluate(params, data)["loss"])
     return Update(Tensor(model.flat - params.flat), data.total, {"loss": loss, "steps": float(steps)})
@@ -144,10 +147,16 @@ def compute_contrastive_gradient(z: Array, z_glob: Array, z_prev: Array, tempera
 
 def _cosine(z: Array, other: Array) -> tuple[Array, Array]:
     """Return the cosine similarities, shape (n, 1), and their gradients with respect to ``z``; 0 for a zero vector."""
-    norms = [np.linalg.norm(vectors, axis=1, keepdims=True) for vectors in (z, other)]
-    z_norm, other_norm = (np.where(norm, norm, np.inf) for norm in norms)
+    z_norm = _compute_row_norms(z)
+    other_norm = _compute_row_norms(other)
     z_unit = z / z_norm
     other_unit = other / other_norm
     cosine = (z_unit * other_unit).sum(axis=1, keepdims=True)
 
     return cosine, (other_unit - cosine * z_unit) / z_norm
+
+
+def _compute_row_norms(vectors: Array) -> Array:
+    """Return the norms, shape (n, 1). That of a zero vector is infinite here, so that dividing by it gives 0."""
+    norms = np.linalg.norm(vectors, axis=1, keepdims=True)
+    return np.where(norms, norms, np.inf)

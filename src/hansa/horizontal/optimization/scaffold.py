@@ -80,6 +80,7 @@ class Scaffold(Synchronous):
 
     def algorithm(self, learner: Learner) -> Algorithm:
         reason = "its control variates are derived from a sum of vanilla SGD steps"
+        # A learner that reports its mean gradient needs no known optimizer.
         optimizer = None if supports_work(learner, "reports_gradient") else require_sgd(learner, "SCAFFOLD", reason)
         require_work(learner, "SCAFFOLD", linear=True)
         server_rate = self.server_learning_rate
@@ -103,9 +104,9 @@ class Scaffold(Synchronous):
                 delta_c = -local.server_state["c"][:trained] - delta[:trained] * delta.dtype.type(1.0 / k_eta)
 
             weight = update.weight if weighted else 1.0
-            return Update(pack_vectors(delta, delta_c), weight, update.scalars), {
-                "c": add_to_trainable(_get_c_i(local), delta_c)
-            }
+            contribution = Update(pack_vectors(delta, delta_c), weight, update.scalars)
+            c_i = add_to_trainable(_get_c_i(local), delta_c)
+            return contribution, {"c": c_i}
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
@@ -116,7 +117,9 @@ class Scaffold(Synchronous):
             flat = add_to_trainable(params.flat, dtype(server_rate) * mean.delta[:trained])
             return flat, {"c": add_to_trainable(slots["c"], dtype(participation_fraction) * delta_c)}
 
-        return Algorithm(step, slots, ("c",), work, report, vectors_per_update=2, commit_on_ack=True)
+        return Algorithm(
+            step, slots, broadcast_state=("c",), work=work, report=report, vectors_per_update=2, commit_on_ack=True
+        )
 
 
 def _get_c_i(local: ClientRound) -> Array:

@@ -39,18 +39,18 @@ _MIN_ALPHA: Final = 0.01
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class APFL(Synchronous):
-    """APFL: each client mixes a local model ``v`` with the global ``w``: ``u = share * v + (1 - share) * w``.
+    """APFL: each client mixes a local model ``v`` with the global ``w``: ``u = alpha * v + (1 - alpha) * w``.
 
-    The global model is bit-identical to FedAvg's. A local step is ``v <- v - lr * share * g(u)``, with ``w`` fixed at
+    The global model is bit-identical to FedAvg's. A local step is ``v <- v - lr * alpha * g(u)``, with ``w`` fixed at
     the received model. ``Run.personal`` returns a client's ``u``. Each client trains twice per round.
 
-    >>> APFL(rounds=50, cohort=10).share
+    >>> APFL(rounds=50, cohort=10).alpha
     0.5
 
     Args:
-        alpha: the mixing weight, the paper's alpha, in (0, 1]; 1 is purely local training.
+        alpha: the mixing weight, in (0, 1]; 1 is purely local training.
         adaptive: whether each client learns its mixing weight, starting from ``alpha``. It takes one gradient step per
-            round, ``share <- share - lr * <v - w, g(u)>``, at the cost of one extra training step.
+            round, ``alpha <- alpha - lr * <v - w, g(u)>``, at the cost of one extra training step.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
@@ -82,7 +82,7 @@ class APFL(Synchronous):
             return dtype(alpha) * local.client_state.get(_LOCAL_MODEL, w) + dtype(1 - alpha) * w
 
         def passes(local: ClientRound) -> Sequence[Pass]:
-            # A step of v by rate * share moves u by rate * share^2.
+            # A step of v by lr * alpha moves u by lr * alpha^2.
             mixed = LocalWork(local.round, lr_scale=get_alpha(local) ** 2, initial_params=mix(local))
             local_passes = [Pass(LocalWork(local.round)), Pass(mixed, sends=False, name=_LOCAL_MODEL)]
             if self.adaptive:
@@ -92,11 +92,12 @@ class APFL(Synchronous):
             return local_passes
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            change = local.pass_updates[_LOCAL_MODEL]
             w = local.params.flat
-
-            alpha = get_alpha(local)
             v = local.client_state.get(_LOCAL_MODEL, w)
+            alpha = get_alpha(local)
+
+            # The pass trained u, whose change is alpha times that of v.
+            change = local.pass_updates[_LOCAL_MODEL]
             state = {_LOCAL_MODEL: v + change / change.dtype.type(alpha)}
             if self.adaptive:
                 trained = local.params.layout.trained

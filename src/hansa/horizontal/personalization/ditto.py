@@ -33,12 +33,12 @@ _PERSONAL = "personal"
 @accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Ditto(Synchronous):
-    """Ditto: each client also trains a personalized model ``v`` on ``F_k(v) + pull / 2 * ||v - w||^2``.
+    """Ditto: each client also trains a personalized model ``v`` on ``F_k(v) + lam / 2 * ||v - w||^2``.
 
     The global model ``w`` is bit-identical to FedAvg's. ``v`` is initialized from the first model that the client
     receives, and ``Run.personal`` returns it. Each client trains twice per round.
 
-    >>> Ditto(rounds=50, cohort=10, lam=0.1).pull
+    >>> Ditto(rounds=50, cohort=10, lam=0.1).lam
     0.1
 
     Args:

@@ -60,6 +60,8 @@ class IFCA(Synchronous):
 
     def algorithm(self, learner: Learner) -> Algorithm:
         require_personalization(learner, "IFCA")
+
+        # Cluster 0's model is the run's global model. The other clusters' models are server state.
         others = [f"cluster_{number}" for number in range(1, self.clusters)]
         names = ["cluster_0", *others]
         refuse_statistics = forbid_running_statistics("IFCA")
@@ -80,16 +82,17 @@ class IFCA(Synchronous):
             one_hot = {name: float(number == cluster) for number, name in enumerate(names)}
             contribution = Update(Tensor(blocks.reshape(-1)), update.weight, {**update.scalars, **one_hot})
 
-            return contribution, {
-                "cluster": np.array([cluster]),
-                _LAST_TRAINED: models(local)[cluster] + update.delta.array,
-            }
+            trained_model = models(local)[cluster] + update.delta.array
+            return contribution, {"cluster": np.array([cluster]), _LAST_TRAINED: trained_model}
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
             cluster_models = [params.flat, *(slots[name] for name in others)]
-            for number, (name, change) in enumerate(zip(names, np.split(mean.delta, self.clusters), strict=True)):
+
+            # A block's mean includes the zeros of the other clusters' clients, so it is divided by the cluster's share.
+            changes = np.split(mean.delta, self.clusters)
+            for number, (name, change) in enumerate(zip(names, changes, strict=True)):
                 fraction = mean.scalars[name]
                 if fraction:
                     cluster_models[number] = cluster_models[number] + change / change.dtype.type(fraction)
@@ -105,9 +108,9 @@ class IFCA(Synchronous):
         return Algorithm(
             step,
             slots,
-            others,
-            work,
-            report,
+            broadcast_state=others,
+            work=work,
+            report=report,
             scalars=names,
             vectors_per_update=self.clusters,
             models_to_score=models,

@@ -21,7 +21,7 @@ from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
-from hansa.core.tensor import Tensor
+from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, fedavg_step
@@ -109,7 +109,8 @@ def _fit(
     lr = get_learning_rate(optimizer, work.round)
     start = params
     data = data.drop_zero_weights()
-    n_batches = 3 if settings.approximation == "hessian_free" else 2
+    is_hessian_free = settings.approximation == "hessian_free"
+    n_batches = 3 if is_hessian_free else 2
     size = min(settings.batch_size, len(data) // n_batches)
     if not size:
         raise ConfigError(f"Per-FedAvg needs {n_batches} training examples at each party, and one has {len(data)}")
@@ -117,17 +118,26 @@ def _fit(
     for step in range(settings.local_steps):
         order = rng.permutation(len(data), step)
         batches = [data.subset(order[size * i : size * (i + 1)]) for i in range(n_batches)]
-        adapted = params + -alpha * learner.gradient(params, batches[0])
 
+        adapted = params + -alpha * learner.gradient(params, batches[0])
         gradient = learner.gradient(adapted, batches[1])
-        if n_batches == 3 and (norm := float(np.linalg.norm(gradient))):
-            perturbation = _HVP_DELTA / norm * gradient
-            gradient_difference = learner.gradient(params + perturbation, batches[2]) - learner.gradient(
-                params + -perturbation, batches[2]
-            )
-            gradient = gradient - alpha * norm / (2 * _HVP_DELTA) * gradient_difference
+        if is_hessian_free:
+            gradient = _apply_hessian_term(learner, params, gradient, alpha, batches[2])
 
         params = params + -lr * gradient
 
     loss = float(learner.evaluate(start, data)["loss"])
     return Update(Tensor(params.flat - start.flat), data.total, {"loss": loss, "steps": float(settings.local_steps)})
+
+
+def _apply_hessian_term(learner: Any, params: Params, gradient: Array, alpha: float, batch: Examples) -> Array:
+    """Return ``(I - alpha H) gradient``, with the Hessian-vector product estimated by a central difference."""
+    norm = float(np.linalg.norm(gradient))
+    if not norm:
+        return gradient
+
+    perturbation = _HVP_DELTA / norm * gradient
+    ahead = learner.gradient(params + perturbation, batch)
+    behind = learner.gradient(params + -perturbation, batch)
+    corrected: Array = gradient - alpha * norm / (2 * _HVP_DELTA) * (ahead - behind)
+    return corrected

@@ -44,14 +44,14 @@ class PFedMe(Synchronous):
 
     ``inner_steps`` steps of the learner's SGD on one minibatch approximate the proximal point ``theta``:
 
-        local step   theta ~ argmin F_i(theta) + pull / 2 * ||theta - w_i||^2
-                     w_i <- w_i - rate * pull * (w_i - theta)
+        local step   theta ~ argmin F_i(theta) + lam / 2 * ||theta - w_i||^2
+                     w_i <- w_i - local_learning_rate * lam * (w_i - theta)
         server       w   <- w + server_learning_rate * mean(w_i - w)
 
     Clients are weighted uniformly, as in the paper. Before evaluating, a client takes ``local_steps * inner_steps``
     full-batch steps from the global model towards ``theta``, so its metrics describe its personalized model.
 
-    >>> PFedMe(rounds=50, cohort=10).pull
+    >>> PFedMe(rounds=50, cohort=10).lam
     15.0
 
     Args:
@@ -137,19 +137,27 @@ class _LocalTrainer:
         losses = np.zeros(len(datas))
         local_models = np.repeat(params.flat[None], len(datas), axis=0)
         fit = self._select_fit_many()
-        keys_by_size = {
-            size: [rng for data, rng in zip(datas, rngs, strict=True) if len(data) == size]
-            for size in set(map(len, datas))
-        }
+
+        # The permutations of all clients with equally many examples are drawn in one call.
+        keys_by_size: dict[int, list[Key]] = {}
+        for data, rng in zip(datas, rngs, strict=True):
+            keys_by_size.setdefault(len(data), []).append(rng)
+
+        # Clients share their LocalWork object, because learners plan identical objects only once.
         work_by_round = {
             work.round: LocalWork(work.round, proximal=settings.lam, steps=settings.inner_steps, full_batch=True)
             for work in works
         }
+        inner_works = [work_by_round[work.round] for work in works]
 
-        inner_works = [work_by_round[work.round] for work in works]  # learners plan identical LocalWork objects once
         for step in range(settings.local_steps):
             orders = {size: iter(permutations(keys, size, step)) for size, keys in keys_by_size.items()}
-            batches = [data.subset(next(orders[len(data)])[: settings.batch_size]) for data in datas]
+            batches = []
+            for data in datas:
+                order = next(orders[len(data)])
+                batches.append(data.subset(order[: settings.batch_size]))
+
+            # Each update is theta - w_i.
             models = [params.replaced(w) for w in local_models]
             to_theta = fit(models, batches, inner_works, [rng.child("inner", step) for rng in rngs])
             for w, update in zip(local_models, to_theta, strict=True):
@@ -167,9 +175,9 @@ class _LocalTrainer:
 
     def clients_per_batch(self, params: Params) -> int:
         """Return how many clients to train per call."""
-        return (
-            with_standard_names(self.learner).clients_per_batch(params) if isinstance(self.learner, BatchLearner) else 1
-        )
+        if not isinstance(self.learner, BatchLearner):
+            return 1
+        return with_standard_names(self.learner).clients_per_batch(params)
 
     def _select_fit_many(self) -> Callable[..., Sequence[Update]]:
         """Return a function that trains several models, each from its own starting point."""
