@@ -49,16 +49,22 @@ def read_arrays(model: Any) -> Arrays:
         model = importlib.import_module("flwr.common").parameters_to_ndarrays(model)
 
     items = model.items() if hasattr(model, "items") else enumerate(model)
-    detached = {str(name): value.detach().cpu() if hasattr(value, "detach") else value for name, value in items}
-    return {name: np.asarray(value.numpy() if hasattr(value, "numpy") else value) for name, value in detached.items()}
+    return {str(name): _to_numpy(value) for name, value in items}
+
+
+def _to_numpy(value: Any) -> Any:
+    if hasattr(value, "detach"):
+        value = value.detach().cpu()
+    if hasattr(value, "numpy"):
+        value = value.numpy()
+    return np.asarray(value)
 
 
 def read_roles(module: Any) -> dict[str, Any]:
     """Return the roles of a torch module's buffers and frozen parameters, by name."""
+    buffers = [name for name, _ in module.named_buffers(remove_duplicate=False)]
     frozen = [name for name, part in module.named_parameters(remove_duplicate=False) if not part.requires_grad]
-    return {name: "statistic" for name, _ in module.named_buffers(remove_duplicate=False)} | dict.fromkeys(
-        frozen, "frozen"
-    )
+    return dict.fromkeys(buffers, "statistic") | dict.fromkeys(frozen, "frozen")
 
 
 def _load(reference: str) -> Any:
@@ -74,7 +80,8 @@ def _record_modules() -> list[Any]:
         original = torch.nn.Module.state_dict
 
         def state_dict(self: Any, *args: Any, **kwargs: Any) -> Any:
-            if not kwargs.get("prefix") and not any(self is known for known in modules):
+            is_root = not kwargs.get("prefix")  # torch calls this for each submodule too, with its prefix
+            if is_root and not any(self is module for module in modules):
                 modules.append(self)
             return original(self, *args, **kwargs)
 
@@ -85,18 +92,24 @@ def _record_modules() -> list[Any]:
 
 def _declare_roles(arrays: Arrays, modules: list[Any], named: bool) -> tuple[Arrays, dict[str, str] | None]:
     """Take the roles from the module that the arrays came from, and also its names if the arrays have none."""
-    for module in modules[::-1]:
+    for module in reversed(modules):
         state = module.state_dict()
-        if len(state) != len(arrays) and not (named and set(arrays) <= set(state)):
+        has_all_names = set(arrays) <= set(state)
+        if len(state) != len(arrays) and not (named and has_all_names):
             continue
 
-        names = list(arrays) if set(arrays) <= set(state) else list(state)
-        own = read_arrays({name: state[name] for name in names})
-        if all(np.array_equal(ours, theirs) for ours, theirs in zip(own.values(), arrays.values(), strict=True)):
-            arrays = arrays if named else own
-            rename = dict(zip(names, arrays, strict=True))
-            roles = read_roles(module).items()
-            return arrays, {rename[name]: role for name, role in roles if name in rename}
+        names = list(arrays) if has_all_names else list(state)
+        module_arrays = read_arrays({name: state[name] for name in names})
+        pairs = zip(module_arrays.values(), arrays.values(), strict=True)
+        if not all(np.array_equal(from_module, from_app) for from_module, from_app in pairs):
+            continue
+
+        if not named:
+            arrays = module_arrays
+        array_names = dict(zip(names, arrays, strict=True))
+        roles = {array_names[name]: role for name, role in read_roles(module).items() if name in array_names}
+        return arrays, roles
+
     return arrays, None
 
 
@@ -132,7 +145,10 @@ def _intercept_starts() -> None:
 
         parts = [part for part in (server, client_manager) if isinstance(part, Server | ClientManager)]
         custom = [type(part).__name__ for part in parts if type(part) not in (Server, SimpleClientManager)]
-        strategy = server.strategy if server is not None else strategy or FedAvg()
+        if server is not None:
+            strategy = server.strategy
+        elif not strategy:
+            strategy = FedAvg()
         raise Started(strategy, config=config or ServerConfig(), custom=custom)
 
     def run_workflow(self: Any, grid: Any, context: Any) -> NoReturn:
@@ -161,26 +177,30 @@ class _Grid:
 
 def _describe_strategy(strategy: Any) -> dict[str, Any]:
     """Return a strategy's nearest built-in class, the methods that its subclasses override, and its attributes."""
-    kinds = type(strategy).__mro__
-    built_in = next((kind for kind in kinds if kind.__module__.startswith("flwr.")), object)
-    own = {name for kind in kinds[: kinds.index(built_in)] for name in vars(kind) if callable(getattr(kind, name))}
+    classes = type(strategy).__mro__
+    built_in = next((cls for cls in classes if cls.__module__.startswith("flwr.")), object)
+    user_classes = classes[: classes.index(built_in)]
+    user_methods = {name for cls in user_classes for name in vars(cls) if callable(getattr(cls, name))}
+
     attributes = vars(strategy)
+    settings = {}
+    callbacks = []
+    for name, value in attributes.items():
+        if isinstance(value, np.generic):
+            settings[name] = value.item()
+        elif isinstance(value, int | float | str):
+            settings[name] = value
+
+        is_user_function = callable(value) and not getattr(value, "__module__", "").startswith("flwr.")
+        if is_user_function or (name == "accountant" and value is not None):
+            callbacks.append(name)
 
     return {
         "name": type(strategy).__name__,
         "base": built_in.__name__,
-        "overrides": sorted(name for name in own - _HARMLESS if hasattr(built_in, name)),
-        "settings": {
-            name: value.item() if isinstance(value, np.generic) else value
-            for name, value in attributes.items()
-            if isinstance(value, int | float | str | np.generic)
-        },
-        "callbacks": [
-            name
-            for name, value in attributes.items()
-            if (callable(value) and not getattr(value, "__module__", "").startswith("flwr."))
-            or (name == "accountant" and value is not None)
-        ],
+        "overrides": sorted(name for name in user_methods - _HARMLESS if hasattr(built_in, name)),
+        "settings": settings,
+        "callbacks": callbacks,
         "inner": _describe_strategy(attributes["strategy"]) if "strategy" in attributes else None,
     }
 
@@ -198,6 +218,7 @@ def _ask_client_for_parameters(app: Any, request: dict[str, Any]) -> Any:
 
 
 def _read_legacy_start(started: Started, client: Any, request: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Return the initial model and the result's entries for a strategy of the older ``flwr.server`` API."""
     from flwr.common import Parameters
     from flwr.server import SimpleClientManager
 
@@ -226,6 +247,7 @@ def _read_legacy_start(started: Started, client: Any, request: dict[str, Any]) -
 
 
 def _read_start(started: Started) -> tuple[Any, dict[str, Any]]:
+    """Return the initial model and the result's entries for a strategy of the Message API."""
     arguments = started.arguments
     return arguments["initial_arrays"], {
         "rounds": arguments["num_rounds"],

@@ -58,7 +58,8 @@ class Project:
 
     def format_plan(self, model_file: Path) -> str:
         """Return the plan as TOML, with the notes as comments."""
-        comments = "".join(f"# Note: {' '.join(note.split())}\n" for note in self.notes)
+        one_line_notes = [" ".join(note.split()) for note in self.notes]
+        comments = "".join(f"# Note: {note}\n" for note in one_line_notes)
         return comments + to_toml({**self.tables, "inputs": {"model": f"file:{model_file.as_posix()}"}})
 
     def write_model(self, path: Path) -> None:
@@ -79,7 +80,9 @@ class Project:
         self.write_model(path)
         for note in self.notes:
             _log.warning("%s", note)
-        return parse(self.format_plan(path), {}, str(self.folder), self.folder)[0]
+
+        plan, _ = parse(self.format_plan(path), {}, str(self.folder), self.folder)
+        return plan
 
 
 def import_project(
@@ -100,19 +103,8 @@ def import_project(
     folder = folder.parent if folder.name == "pyproject.toml" else folder
     pyproject = _read_pyproject(folder / "pyproject.toml")
     flwr = _get_table(pyproject, "tool", "flwr")
-
-    components = {name: _get_table(flwr, "app", "components").get(name) for name in ("serverapp", "clientapp")}
-    for name, reference in components.items():
-        if not (isinstance(reference, str) and all(reference.partition(":"))):
-            raise ConfigError(
-                f'{folder / "pyproject.toml"} needs {name} = "package.module:app" in [tool.flwr.app.components]'
-            )
-
-    run_config = _flatten(_get_table(flwr, "app", "config"))
-    for key, value in _flatten(overrides).items():
-        if key not in run_config:
-            raise ConfigError(f"[tool.flwr.app.config] has no {key!r} to override; {nearest(key, run_config)}")
-        run_config[key] = value
+    components = _read_components(flwr, folder / "pyproject.toml")
+    run_config = _read_run_config(flwr, overrides)
 
     declared = _read_num_supernodes(flwr) if parties is None else parties
     if declared is not None and (type(declared) is not int or declared < 1):
@@ -138,16 +130,23 @@ def import_project(
     if any(array.dtype.kind != "f" for array in arrays.values()):
         notes.append("integer arrays, such as batch counters, stay with each party and are not averaged")
 
-    client_app = str(components["clientapp"])
-    plan: dict[str, Any] = {
+    client_app = components["clientapp"]
+    learner: dict[str, Any] = {"name": "flower"}
+    if python:
+        learner["program"] = PROGRAM
+    else:
+        learner["app"] = client_app
+    if run_config:
+        learner["run_config"] = run_config
+
+    plan = {
         "name": str(subtable(pyproject, "project").get("name") or folder.resolve().name),
         "protocol": tables.protocol,
-        "learner": {"name": "flower", **({"program": PROGRAM} if python else {"app": client_app})},
+        "learner": learner | tables.learner,
         "aggregation": tables.stages,
         "data": {"source": "site:", "parties": count},
     }
-    plan["learner"] |= ({"run_config": run_config} if run_config else {}) | tables.learner
-    params = pack_arrays(arrays, start.roles or {}, {})
+    params = pack_arrays(arrays, declared=start.roles or {}, overrides={})
 
     return Project(
         folder=folder,
@@ -169,6 +168,26 @@ def _read_pyproject(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} {error}") from None
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path} {describe_error(text, error).replace('not TOML', 'not valid TOML', 1)}") from None
+
+
+def _read_components(flwr: Mapping[str, Any], pyproject: Path) -> dict[str, str]:
+    """Return the import paths of the project's ``serverapp`` and ``clientapp``."""
+    components = {}
+    for name in ("serverapp", "clientapp"):
+        reference = _get_table(flwr, "app", "components").get(name)
+        if not (isinstance(reference, str) and all(reference.partition(":"))):
+            raise ConfigError(f'{pyproject} needs {name} = "package.module:app" in [tool.flwr.app.components]')
+        components[name] = reference
+    return components
+
+
+def _read_run_config(flwr: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    run_config = _flatten(_get_table(flwr, "app", "config"))
+    for key, value in _flatten(overrides).items():
+        if key not in run_config:
+            raise ConfigError(f"[tool.flwr.app.config] has no {key!r} to override; {nearest(key, run_config)}")
+        run_config[key] = value
+    return run_config
 
 
 def _get_table(table: Mapping[str, Any], *keys: str) -> Mapping[str, Any]:
@@ -232,7 +251,8 @@ def _run_probe(folder: Path, request: Mapping[str, Any], python: str) -> tuple[S
             raise ConfigError(f"{python} cannot be run: {error.strerror}") from None
 
         if not Path(exchange, "result.json").exists():
-            output = "\n".join(process.stderr.decode(errors="replace").strip().splitlines()[-8:])
+            error_lines = process.stderr.decode(errors="replace").strip().splitlines()
+            output = "\n".join(error_lines[-8:])
             if "ModuleNotFoundError" in output:
                 output += (
                     "\nInstall the app's dependencies and flwr 1.21 or later, or name its interpreter with --python"

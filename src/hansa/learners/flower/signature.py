@@ -72,7 +72,8 @@ def pack_arrays(
         if name not in sent
     }
     buffers = [spec.name for spec in specs if spec.name in sent and spec.role != "trainable"]
-    params = Params.of(sent, buffers, np.result_type(*{array.dtype for array in sent.values()}).name)
+    common_dtype = np.result_type(*{array.dtype for array in sent.values()})
+    params = Params.of(sent, buffers, common_dtype.name)
     signature = _MAGIC + msgspec.msgpack.encode(Signature(specs, counters))
 
     return Params(params.flat, dataclasses.replace(params.layout, frozen=signature))

@@ -108,14 +108,18 @@ def map_strategy(start: Start, parties: int, ignore_overrides: bool) -> Tables:
     """
     strategy = start.core
     wrapper = None if start.strategy is strategy else start.strategy
-    notes = [note for part in (strategy, wrapper) if part for note in _check_built_in(part, ignore_overrides)]
+    notes = _check_built_in(strategy, ignore_overrides)
+    if wrapper is not None:
+        notes += _check_built_in(wrapper, ignore_overrides)
     if start.custom:
         raise ConfigError(
             f"the ServerApp uses its own {' and '.join(start.custom)}, which Hansa cannot run; remove it and import"
             " again, then set sampling in [protocol] or write a protocol (docs/extend.md)"
         )
-    if strategy.base not in _MAPPERS or (wrapper and (wrapper.base not in _WRAPPERS or wrapper.inner is not strategy)):
-        raise _make_unsupported_error(strategy if strategy.base not in _MAPPERS else start.strategy)
+    if strategy.base not in _MAPPERS:
+        raise _make_unsupported_error(strategy)
+    if wrapper is not None and (wrapper.base not in _WRAPPERS or wrapper.inner is not strategy):
+        raise _make_unsupported_error(wrapper)
 
     tables = Tables(_map_rounds(start, parties), _map_configs(start), notes=notes)
     _MAPPERS[strategy.base](start, tables)
@@ -146,12 +150,9 @@ def _check_built_in(strategy: Strategy, ignore_overrides: bool) -> list[str]:
     if ignore_overrides and has_equivalent:
         return [*notes, f"{strategy.name} runs as {strategy.base}, without its {', '.join(strategy.overrides)}"]
 
-    lines = [
-        f"\n  {name}: {advice}"
-        for name in strategy.overrides
-        for names, advice in _REPLACEMENTS.items()
-        if name in names
-    ]
+    lines = []
+    for name in strategy.overrides:
+        lines += [f"\n  {name}: {advice}" for names, advice in _REPLACEMENTS.items() if name in names]
     if has_equivalent:
         remedy = f"Import it as {strategy.base} with --ignore-overrides"
     else:
@@ -175,27 +176,33 @@ def _make_unsupported_error(strategy: Strategy) -> ConfigError:
 
 def _map_rounds(start: Start, parties: int) -> dict[str, Any]:
     strategy = start.core
-    train = strategy.get("fraction_train", "fraction_fit")
-    evaluate = strategy.get("fraction_evaluate")
-    if not train and not start.legacy:
+    train_fraction = strategy.get("fraction_train", "fraction_fit")
+    evaluate_fraction = strategy.get("fraction_evaluate")
+    if not train_fraction and not start.legacy:
         raise ConfigError("the strategy has fraction_train = 0 and trains nothing; use the protocol cross_site")
 
-    cohort = max(int(parties * train), strategy.get("min_train_nodes", "min_fit_clients"))
-    evaluators = max(int(parties * evaluate), strategy.get("min_evaluate_nodes", "min_evaluate_clients"))
+    cohort = max(int(parties * train_fraction), strategy.get("min_train_nodes", "min_fit_clients"))
+    evaluators = max(int(parties * evaluate_fraction), strategy.get("min_evaluate_nodes", "min_evaluate_clients"))
     if cohort > parties:
         raise ConfigError(f"the strategy trains on at least {cohort} nodes, but there are {parties}; raise --parties")
 
-    quorum = strategy.settings.get("completion_rate_fit", 0 if strategy.settings.get("accept_failures", True) else 1)
-    return {
+    protocol = {
         "name": "fedavg",
         "rounds": start.rounds,
         "cohort": cohort,
         "deadline": float(start.timeout or _DEFAULT_TIMEOUT),
-        **({"quorum": float(quorum)} if quorum else {}),
-        "evaluation": {"every": 0, "parties": evaluators, "parties_every": 1}
-        if evaluate
-        else {"every": 0, "parties": 0},
     }
+
+    default_quorum = 0 if strategy.settings.get("accept_failures", True) else 1
+    quorum = strategy.settings.get("completion_rate_fit", default_quorum)
+    if quorum:
+        protocol["quorum"] = float(quorum)
+
+    if evaluate_fraction:
+        protocol["evaluation"] = {"every": 0, "parties": evaluators, "parties_every": 1}
+    else:
+        protocol["evaluation"] = {"every": 0, "parties": 0}
+    return protocol
 
 
 def _map_configs(start: Start) -> dict[str, Any]:
@@ -210,7 +217,7 @@ def _map_configs(start: Start) -> dict[str, Any]:
             values = [config[key] for config in configs]
             if all(value == values[0] for value in values):
                 learner.setdefault(f"{kind}_config", {})[key] = values[0]
-            elif list(map(repr, values)) == list(map(repr, range(1, len(values) + 1))):
+            elif _counts_rounds(values):
                 round_keys.append(key)
             else:
                 learner.setdefault(f"{kind}_schedule", {})[key] = values
@@ -218,20 +225,25 @@ def _map_configs(start: Start) -> dict[str, Any]:
     if round_keys != ["server-round"]:
         learner["round_keys"] = list(dict.fromkeys(round_keys))
 
-    for ours, theirs, default in (
+    for setting, flower_setting, default in (
         ("arrays_key", "arrayrecord_key", "arrays"),
         ("config_key", "configrecord_key", "config"),
         ("weight_key", "weighted_by_key", "num-examples"),
         ("loss_key", "train_loss_key", "train_loss"),
     ):
-        if start.core.settings.get(theirs, default) != default:
-            learner[ours] = start.core.settings[theirs]
+        if start.core.settings.get(flower_setting, default) != default:
+            learner[setting] = start.core.settings[flower_setting]
 
     return learner
 
 
+def _counts_rounds(values: list[Any]) -> bool:
+    """Return whether the values are the integers 1, 2, 3 and so on. By their repr, 1.0 and True are not."""
+    return all(repr(value) == repr(round) for round, value in enumerate(values, 1))
+
+
 def _map_fedavg(start: Start, tables: Tables) -> None:
-    pass
+    """Change nothing: the tables start as those of FedAvg."""
 
 
 def _map_fedavgm(start: Start, tables: Tables) -> None:
@@ -312,41 +324,45 @@ def _map_dp(start: Start, tables: Tables) -> None:
     clip_norm = float(wrapper.get("clipping_norm"))
     clip: dict[str, Any] = {"name": "clip", "clip_norm": clip_norm}
     if "Adaptive" in wrapper.base:
-        clip = {"name": "adaptive_clip", "initial_bound": clip_norm}
-        clip |= {"quantile": wrapper.get("target_clipped_quantile"), "learning_rate": wrapper.get("clip_norm_lr")}
+        clip = {
+            "name": "adaptive_clip",
+            "initial_bound": clip_norm,
+            "quantile": wrapper.get("target_clipped_quantile"),
+            "learning_rate": wrapper.get("clip_norm_lr"),
+        }
         if noise_multiplier:  # Flower stores z_delta; z^-2 = z_delta^-2 + (2 sigma_b)^-2 (Andrew et al., theorem 1)
-            noise_multiplier = round(
-                (noise_multiplier**-2 + (2 * wrapper.get("clipped_count_stddev")) ** -2) ** -0.5, 9
-            )
+            sigma_b = wrapper.get("clipped_count_stddev")
+            noise_multiplier = round((noise_multiplier**-2 + (2 * sigma_b) ** -2) ** -0.5, 9)
 
     if "ClientSide" in wrapper.base:  # the app's mod needs the key, but only Hansa's stage knows an adaptive norm
         tables.add_train_config("clipping_norm", _NO_CLIPPING)
 
-    noise = [{"name": "gaussian", "noise_multiplier": noise_multiplier}] if noise_multiplier else []
-    tables.stages = [clip, {"name": "mean", "weights": "uniform"}, *noise]
+    tables.stages = [clip, {"name": "mean", "weights": "uniform"}]
+    if noise_multiplier:
+        tables.stages.append({"name": "gaussian", "noise_multiplier": noise_multiplier})
     tables.notes.append(
         "under DP, parties are weighted uniformly: Flower's weights by examples break the sensitivity bound"
     )
     if wrapper.get("num_sampled_clients") != cohort:
         tables.notes.append(f"the noise is scaled to the cohort of {cohort}, not to num_sampled_clients")
 
-    if noise and "statistic" in (start.roles or {}).values():
+    if noise_multiplier and "statistic" in (start.roles or {}).values():
         tables.learner["buffers"] = "local"
         tables.notes.append("running statistics stay with each party, because noise could make a variance negative")
 
 
 def _map_secagg(max_weight: float, tables: Tables) -> None:
-    if tables.stages == [{"name": "mean"}]:
-        secure_sum = {"name": "secure_sum", "weights": "examples", "max_weight": float(max_weight)}
-        tables.stages = [{"name": "clip", "clip_norm": _SECAGG_CLIP_NORM}, secure_sum]
-        tables.notes.append(
-            f"secure_sum clips the L2 norm of updates, not each weight; check the bound {_SECAGG_CLIP_NORM}"
-        )
-    else:
+    if tables.stages != [{"name": "mean"}]:
         raise ConfigError(
             "the app combines SecAgg with a robust strategy or a DP wrapper; import it with FedAvg, then add"
             " secure_groups or a [privacy] table"
         )
+
+    secure_sum = {"name": "secure_sum", "weights": "examples", "max_weight": float(max_weight)}
+    tables.stages = [{"name": "clip", "clip_norm": _SECAGG_CLIP_NORM}, secure_sum]
+    tables.notes.append(
+        f"secure_sum clips the L2 norm of updates, not each weight; check the bound {_SECAGG_CLIP_NORM}"
+    )
 
 
 _MAPPERS: Final[Mapping[str, Callable[[Start, Tables], None]]] = {

@@ -32,9 +32,10 @@ def train(config: TrainConfig, start: Array, batch: Batch) -> tuple[Array, Array
         flat = origin
         state = (zeros, zeros)
         for index in range(batch.steps[party]):
-            rows = batch.indices[party, index][batch.indices[party, index] >= 0]
+            padded_rows = batch.indices[party, index]
+            rows = padded_rows[padded_rows >= 0]
             key = None if batch.keys is None else jax.random.fold_in(batch.keys[party], index)
-            examples = batch.x[party, rows], batch.y[party, rows], batch.weights[party, rows]
+            examples = (batch.x[party, rows], batch.y[party, rows], batch.weights[party, rows])
             flat, state, loss = _step(config, flat, state, terms, examples, key, batch.rates[party, index], index)
             losses[party] += float(loss) * len(rows)
 
@@ -48,9 +49,10 @@ def compute_loss(config: TrainConfig, flat: Traced, examples: Traced, key: Trace
     x, y, weights = examples
     structure = config.structure
     kwargs = {} if key is None else {"rngs": {"dropout": key}, **dict(config.training)}
-    output, variables, extra = config.model.call(structure.variables(flat), x, **kwargs)
-    loss = jnp.mean(jax.vmap(config.loss.per_example)(output, y) * weights) + sum(jnp.sum(term) for term in extra)
+    output, variables, auxiliary_losses = config.model.call(structure.variables(flat), x, **kwargs)
 
+    mean_loss = jnp.mean(jax.vmap(config.loss.per_example)(output, y) * weights)
+    loss = mean_loss + sum(jnp.sum(term) for term in auxiliary_losses)
     return loss, structure.flatten(variables)
 
 
@@ -65,17 +67,22 @@ def _step(
     rate: Traced,
     index: Traced,
 ) -> tuple[Traced, Traced, Traced]:
+    """Take one optimizer step; return the flat model, the optimizer's state and the batch's loss."""
     start, proximal, linear, frozen = terms
     structure = config.structure
-    (loss, updated), grad = jax.value_and_grad(partial(compute_loss, config), has_aux=True)(flat, examples, key)
-    flat, state = take_optimizer_step(
-        config.optimizer, flat, grad + proximal * (flat - start) + linear, state, rate, index
+    (loss, with_new_statistics), grad = jax.value_and_grad(partial(compute_loss, config), has_aux=True)(
+        flat, examples, key
     )
+
+    grad = grad + proximal * (flat - start) + linear
+    flat, state = take_optimizer_step(config.optimizer, flat, grad, state, rate, index)
     if config.model.keras is not None:
         flat = structure.flatten(config.model.keras.constrain(structure.variables(flat)))
 
+    # The parameters come from the optimizer, and the statistics from the forward pass.
     trained = structure.layout.trained
-    return jnp.concatenate([jnp.where(frozen, start, flat)[:trained], updated[trained:]]), state, loss
+    parameters = jnp.where(frozen, start, flat)[:trained]
+    return jnp.concatenate([parameters, with_new_statistics[trained:]]), state, loss
 
 
 @partial(jax.jit, static_argnums=0)

@@ -25,9 +25,9 @@ def choose_block_size(config: TrainConfig, batch_size: int, shape: tuple[int, ..
     flat = jax.ShapeDtypeStruct((layout.size,), layout.dtype)  # type: ignore[no-untyped-call]
     x = jax.ShapeDtypeStruct((_TRACED_ROWS, *shape), dtype)  # type: ignore[no-untyped-call]
     jaxpr = jax.make_jaxpr(lambda flat, x: jax.vmap(partial(config.output, flat))(x))(flat, x)
-    largest = max((size // _TRACED_ROWS for size in _iter_sizes(jaxpr.jaxpr) if not size % _TRACED_ROWS), default=1)
-    rows = choose_evaluation_batch_size(batch_size, math.prod(shape), largest)
 
+    activation_sizes = [size // _TRACED_ROWS for size in _iter_sizes(jaxpr.jaxpr) if size % _TRACED_ROWS == 0]
+    rows = choose_evaluation_batch_size(batch_size, math.prod(shape), max(activation_sizes, default=1))
     return 1 << (rows.bit_length() - 1)  # a power of two needs no padding
 
 
@@ -45,7 +45,9 @@ def map_blocks(function: Callable[..., Any], size: int, *arrays: Array) -> Array
     results = []
     for first in range(0, max(len(arrays[0]), 1), size):
         parts = [array[first : first + size] for array in arrays]
-        length = bucket_size(max(len(parts[0]), 1))
-        results.append(np.asarray(function(*(pad_and_stack([part], 1, length)[0] for part in parts)))[: len(parts[0])])
+        rows = len(parts[0])
+        length = bucket_size(max(rows, 1))
+        padded = [pad_and_stack([part], 1, length)[0] for part in parts]
+        results.append(np.asarray(function(*padded))[:rows])
 
     return np.concatenate(results)

@@ -25,18 +25,25 @@ def find_layers(model: Model, group: LayerGroup, x: Array) -> frozenset[str] | N
         layers = {_get_layer(name, model) for name in layout.buffers}
         return frozenset(name for name in layout.names if _get_layer(name, model) in layers)
 
+    def apply_to_leaves(leaves: list[Any], x: Any) -> Any:
+        return model.apply(jax.tree_util.tree_unflatten(structure.tree, leaves), x)
+
     tensors = layout.views(np.zeros(layout.size, layout.dtype))
-    jaxpr = jax.make_jaxpr(lambda leaves, x: model.apply(jax.tree_util.tree_unflatten(structure.tree, leaves), x))(
-        [tensors[name] for name in structure.leaves], np.zeros((1, *x.shape[1:]), x.dtype)
-    ).jaxpr
-    dense: dict[str, int] = {}
+    example = np.zeros((1, *x.shape[1:]), x.dtype)
+    jaxpr = jax.make_jaxpr(apply_to_leaves)([tensors[name] for name in structure.leaves], example).jaxpr
+
+    input_axes: dict[str, int] = {}
     inputs = [*(Flow(last=frozenset({name})) for name in structure.leaves), Flow(is_activation=True)]
-    (output,) = _propagate(jaxpr, inputs, dense)
+    (output,) = _propagate(jaxpr, inputs, input_axes)
     if group == "head":
         return output.head or None
 
-    matrices = [name for name in dense if tensors[name].ndim == 2]
-    return frozenset(matrices[:1] if group == "first_dense" else (name for name in matrices if not dense[name])) or None
+    matrices = [name for name in input_axes if tensors[name].ndim == 2]
+    if group == "first_dense":
+        return frozenset(matrices[:1]) or None
+
+    # The remaining group is that of the transposed matrices, whose shape is (inputs, outputs).
+    return frozenset(name for name in matrices if input_axes[name] == 0) or None
 
 
 def _get_layer(name: str, model: Model) -> str:
@@ -59,10 +66,11 @@ def _propagate(jaxpr: Any, inputs: Sequence[Flow], dense: dict[str, int]) -> lis
             results = [merge_flows(operands, name in _WEIGHTED)] * len(equation.outvars)
 
         if name == "dot_general":
-            axes = equation.params["dimension_numbers"][0]
-            for value, flow, axis in zip(equation.invars, operands, axes, strict=True):
-                if id(value) in sources and not flow.is_activation and len(flow.last) == len(axis) == 1:
-                    dense.setdefault(min(flow.last), axis[0])
+            contracted_axes, _ = equation.params["dimension_numbers"]
+            for value, flow, axes in zip(equation.invars, operands, contracted_axes, strict=True):
+                is_one_weight = id(value) in sources and not flow.is_activation and len(flow.last) == 1
+                if is_one_weight and len(axes) == 1:
+                    dense.setdefault(min(flow.last), axes[0])
 
         flows |= zip(map(id, equation.outvars), results, strict=True)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Protocol, final, runtime_checkable
 
@@ -66,30 +66,34 @@ class KerasAdapter:
     def call(self, variables: Any, x: Any, rngs: Any = None, training: bool = False) -> tuple[Any, Any, list[Any]]:
         """Return the outputs, the variables with updated statistics, and the losses of regularizers and ``add_loss``."""
         model = self._model
-        others = self._model.non_trainable_variables
-        values = {id(variable): variable.value for variable in others}
+        non_trainable = model.non_trainable_variables
+
+        # The values are keyed by the id of their variable. Frozen ones keep those of the built model.
+        values = {id(variable): variable.value for variable in non_trainable}
         values |= {id(entry.variable): variables[layer][name] for (layer, name), entry in self._exchanged.items()}
 
         if rngs is not None:
-            seeds = [variable for variable in others if variable.name == "seed_generator_state"]
+            seeds = [variable for variable in non_trainable if variable.name == "seed_generator_state"]
             keys = jax.random.split(rngs["dropout"], max(len(seeds), 1))
-            values |= {
-                id(seed): jax.random.key_data(key).astype(seed.dtype) for key, seed in zip(keys, seeds, strict=False)
-            }
+            for key, seed in zip(keys, seeds, strict=False):
+                values[id(seed)] = jax.random.key_data(key).astype(seed.dtype)
 
-        trainable, state = ([values[id(variable)] for variable in part] for part in (model.trainable_variables, others))
+        trainable = [values[id(variable)] for variable in model.trainable_variables]
+        state = [values[id(variable)] for variable in non_trainable]
         output, state, losses = model.stateless_call(trainable, state, x, training=training, return_losses=True)
-        values |= zip(map(id, others), state, strict=True)
-        return output, _nest({path: values[id(entry.variable)] for path, entry in self._exchanged.items()}), losses
+
+        values |= zip(map(id, non_trainable), state, strict=True)
+        updated = _nest({path: values[id(entry.variable)] for path, entry in self._exchanged.items()})
+        return output, updated, losses
 
     def constrain(self, variables: Any) -> Any:
         """Return the variables after their constraints."""
-        return _nest(
-            {
-                (layer, name): (entry.variable.constraint or (lambda value: value))(variables[layer][name])
-                for (layer, name), entry in self._exchanged.items()
-            }
-        )
+        constrained = {}
+        for (layer, name), entry in self._exchanged.items():
+            value = variables[layer][name]
+            constraint = entry.variable.constraint
+            constrained[layer, name] = constraint(value) if constraint else value
+        return _nest(constrained)
 
     def has_constraints(self) -> bool:
         """Return whether a trainable variable has a constraint."""
@@ -156,14 +160,27 @@ def _name_exchanged(model: Stateless) -> dict[tuple[str, str], Entry]:
     for entry in list_variables(model):
         if entry.spec.role not in ("trainable", "statistic"):
             continue
+
         path = entry.variable.path.rpartition("/")[0]
-        if (id(entry.layer), path) not in layer_names:
-            stem = "/".join(re.sub(r"_\d+$", "", part) for part in path.split("/")).replace(".", "_") or "model"
-            count = sum(re.sub(r"_\d+$", "", other) == stem for other in layer_names.values())
-            layer_names[id(entry.layer), path] = f"{stem}_{count}" if count else stem
-        named[layer_names[id(entry.layer), path], entry.spec.name.rpartition(".")[2]] = entry
+        layer_key = (id(entry.layer), path)
+        if layer_key not in layer_names:
+            layer_names[layer_key] = _name_layer(path, layer_names.values())
+
+        variable_name = entry.spec.name.rpartition(".")[2]
+        named[layer_names[layer_key], variable_name] = entry
 
     return named
+
+
+def _name_layer(path: str, earlier_names: Iterable[str]) -> str:
+    """Return a layer's path without Keras's numbers, numbered after the earlier layers of that name."""
+    stem = "/".join(map(_strip_number, path.split("/"))).replace(".", "_") or "model"
+    count = sum(_strip_number(name) == stem for name in earlier_names)
+    return f"{stem}_{count}" if count else stem
+
+
+def _strip_number(name: str) -> str:
+    return re.sub(r"_\d+$", "", name)
 
 
 def _nest(values: Mapping[tuple[str, str], Any]) -> dict[str, dict[str, Any]]:

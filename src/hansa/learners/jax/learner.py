@@ -174,24 +174,43 @@ class Jax:
         scalars = [{"loss": 0.0, "steps": 0.0}] * len(datas)
         nonempty = [party for party, data in enumerate(datas) if len(data)]
         if nonempty:
-            nonempty_datas = [datas[i] for i in nonempty]
-            config = self._make_config(model, nonempty_datas[0])
-            batch = self._pack_batch(config, nonempty_datas, [works[i] for i in nonempty], [rngs[i] for i in nonempty])
-            if start.ndim == 2:
-                start = pad_and_stack([start[nonempty]], 1, len(batch.x))[0]
-
-            train = batchwise.train if config.structure.is_batchwise else training.train
-            deltas, losses = (np.asarray(part)[: len(nonempty)] for part in train(config, start, batch))
-            if not (np.isfinite(deltas).all() and np.isfinite(losses).all()):
-                _check_finite(nonempty_datas)
-
+            nonempty_start = start[nonempty] if start.ndim == 2 else start
+            deltas, party_scalars = self._train(
+                model,
+                nonempty_start,
+                datas=[datas[party] for party in nonempty],
+                works=[works[party] for party in nonempty],
+                rngs=[rngs[party] for party in nonempty],
+            )
             matrix[nonempty] = deltas
-            example_counts = np.maximum((batch.indices >= 0).sum((1, 2)), 1)
-            for party, loss, count, steps in zip(nonempty, losses, example_counts, batch.steps, strict=False):
-                scalars[party] = {"loss": float(loss) / int(count), "steps": float(steps)}
+            for party, values in zip(nonempty, party_scalars, strict=True):
+                scalars[party] = values
 
         rows = Dense(matrix)
         return [Update(Tensor(None, rows, i), data.total, scalars[i]) for i, data in enumerate(datas)]
+
+    def _train(
+        self, model: Params, start: Array, datas: Sequence[Examples], works: Sequence[LocalWork], rngs: Sequence[Key]
+    ) -> tuple[Array, list[dict[str, float]]]:
+        """Train parties that have examples; return their deltas, and each one's mean loss and number of steps."""
+        config = self._make_config(model, datas[0])
+        batch = self._pack_batch(config, datas, works, rngs)
+        if start.ndim == 2:
+            start = pad_and_stack([start], 1, len(batch.x))[0]
+
+        train = batchwise.train if config.structure.is_batchwise else training.train
+        padded_deltas, padded_losses = train(config, start, batch)
+        deltas = np.asarray(padded_deltas)[: len(datas)]
+        losses = np.asarray(padded_losses)[: len(datas)]
+        if not (np.isfinite(deltas).all() and np.isfinite(losses).all()):
+            _check_finite(datas)  # raises if the data is the cause
+
+        example_counts = np.maximum((batch.indices >= 0).sum((1, 2)), 1)
+        scalars = [
+            {"loss": float(loss) / int(count), "steps": float(steps)}
+            for loss, count, steps in zip(losses, example_counts, batch.steps, strict=False)
+        ]
+        return deltas, scalars
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return ``loss``, and the metrics."""
@@ -208,23 +227,7 @@ class Jax:
         x = features(np.concatenate([data.x for data in datas]), params.layout)
         y = config.loss.targets(np.concatenate([data.y for data in datas]), config.structure.output)
 
-        size = self._choose_block_size(config, x)
-        blocks = []
-        outputs = []
-        for start in range(0, len(x), size):
-            output = map_blocks(partial(training.outputs, config, params.flat), size, x[start : start + size])
-            target = y[start : start + size]
-            blocks.append(
-                {"loss": map_blocks(partial(training.losses, config), size, output, target).astype(np.float64)}
-            )
-
-            if self.metrics is None:
-                blocks[-1] |= config.loss.compute_default_metrics(output, target)
-            else:
-                outputs.append(output)
-
-        per_example = {name: np.concatenate([block[name] for block in blocks]) for name in blocks[0]}
-        output = np.concatenate(outputs or [output])
+        per_example, output = self._score_examples(config, params, x, y)
         if not np.isfinite(per_example["loss"]).all():
             _check_finite(datas)
 
@@ -244,6 +247,29 @@ class Jax:
             first += len(data)
 
         return results
+
+    def _score_examples(
+        self, config: TrainConfig, params: Params, x: Array, y: Array
+    ) -> tuple[dict[str, Array], Array]:
+        """Return each example's loss and default metrics, and the model's outputs.
+
+        The outputs may be large, so they are kept only for configured metrics, and are otherwise empty.
+        """
+        size = self._choose_block_size(config, x)
+        blocks = []
+        outputs = []
+        for start in range(0, len(x), size):
+            output = map_blocks(partial(training.outputs, config, params.flat), size, x[start : start + size])
+            target = y[start : start + size]
+            block = {"loss": map_blocks(partial(training.losses, config), size, output, target).astype(np.float64)}
+            if self.metrics is None:
+                block |= config.loss.compute_default_metrics(output, target)
+            else:
+                outputs.append(output)
+            blocks.append(block)
+
+        per_example = {name: np.concatenate([block[name] for block in blocks]) for name in blocks[0]}
+        return per_example, np.concatenate(outputs) if outputs else np.zeros(0)
 
     def check_weights(self) -> None:
         """Reject explicit metrics, which ignore sample weights."""
@@ -288,18 +314,23 @@ class Jax:
         config = self._make_config(params, datas[0])
         x, y, weights = _pack_examples(config, datas)
         if config.structure.is_batchwise:
-            parties = [tuple(part[i, : len(data)] for part in (x, y, weights)) for i, data in enumerate(datas)]
-            return Dense(np.stack([batchwise.gradient(config, params.flat, examples) for examples in parties]))
+            rows = []
+            for party, data in enumerate(datas):
+                examples = (x[party, : len(data)], y[party, : len(data)], weights[party, : len(data)])
+                rows.append(batchwise.gradient(config, params.flat, examples))
+            return Dense(np.stack(rows))
 
+        # With the weights divided by each party's size, the blocks' gradients add up to that of its mean loss.
         sizes = np.ones((len(x), 1), weights.dtype)
         sizes[: len(datas), 0] = [max(len(data), 1) for data in datas]
         weights = weights / sizes
         width = bucket_size(max(1, self._choose_block_size(config, x[0]) // len(x)), digits=1)
-        grads = sum(
-            np.asarray(training.gradients(config, params.flat, *(a[:, first : first + width] for a in (x, y, weights))))
-            for first in range(0, x.shape[1], width)
-        )
 
+        def compute_block(first: int) -> Array:
+            block = slice(first, first + width)
+            return np.asarray(training.gradients(config, params.flat, x[:, block], y[:, block], weights[:, block]))
+
+        grads = sum(map(compute_block, range(0, x.shape[1], width)))
         return Dense(np.asarray(grads)[: len(datas)])
 
     def forward(self, params: Params, x: Array, rng: Key) -> Array:
@@ -322,17 +353,18 @@ class Jax:
 
         x = features(x, params.layout)
         grad_params, grad_input = training.backpropagate(config, params.flat, x, self._keys(rng, len(x)), slope)
-
-        return np.asarray(grad_params), np.asarray(grad_input) if x.dtype.kind == "f" else np.zeros(
-            x.shape, params.flat.dtype
-        )
+        if x.dtype.kind != "f":
+            return np.asarray(grad_params), np.zeros(x.shape, params.flat.dtype)
+        return np.asarray(grad_params), np.asarray(grad_input)
 
     def loss_and_grad(self, output: Array, y: Array) -> tuple[float, Array]:
         """Return the mean loss of ``output`` against ``y``, and its gradient with respect to ``output``."""
         target = self.resolved_loss.targets(y, output.shape[1:])
-        value, grad_output = jax.value_and_grad(
-            lambda output: jax.vmap(self.resolved_loss.per_example)(output, target).mean()
-        )(output)
+
+        def mean_loss(output: Any) -> Any:
+            return jax.vmap(self.resolved_loss.per_example)(output, target).mean()
+
+        value, grad_output = jax.value_and_grad(mean_loss)(output)
         return float(value), np.asarray(grad_output)
 
     def _metrics(self) -> dict[str, measures.Metric]:
@@ -387,33 +419,35 @@ class Jax:
         """Pack the local trainings of non-empty parties into a padded batch."""
         x, y, weights = _pack_examples(config, datas)
         layout = config.structure.layout
-        parties = len(x)
+        parties = len(x)  # including those that only pad the batch
+
         schedules = [
-            minibatches(len(d), w, batch_size=self.batch_size, epochs=self.epochs, steps=None, drop_last=False)
-            for d, w in zip(datas, works, strict=True)
+            minibatches(len(data), work, batch_size=self.batch_size, epochs=self.epochs, steps=None, drop_last=False)
+            for data, work in zip(datas, works, strict=True)
         ]
         table = padded_batches(schedules, rngs, bucket_size(max(schedule.batch for schedule in schedules)))
-        steps = bucket_size(table.shape[1], digits=1)
-        indices = np.full((parties, steps, table.shape[2]), -1, np.int32)
-        indices[: len(datas), : table.shape[1]] = table
+        _, max_steps, width = table.shape
+        padded_steps = bucket_size(max_steps, digits=1)
+        indices = np.full((parties, padded_steps, width), -1, np.int32)
+        indices[: len(datas), :max_steps] = table
+
         masks = [make_frozen_mask(layout, work.trainable) for work in works]
         frozen = [None if mask is None else np.pad(mask, (0, layout.size - mask.size)) for mask in masks]
+        rates = rate_table(self.optimizer, works, schedules, max_steps).astype(layout.dtype)
+        corrections = [work.gradient_correction for work in works]
+        padded_rngs = list(rngs) + [rngs[0]] * (parties - len(rngs))
 
         return Batch(
             x=x,
             y=y,
             weights=weights,
             indices=indices,
-            steps=pad_and_stack([np.array([schedule.steps], np.int32) for schedule in schedules], parties, 1)[:, 0],
-            rates=pad_and_stack(
-                list(rate_table(self.optimizer, works, schedules, table.shape[1]).astype(layout.dtype)), parties, steps
-            ),
-            proximal=pad_and_stack([np.array([work.proximal], layout.dtype) for work in works], parties, 1)[:, 0],
-            linear=_stack_rows(
-                [work.gradient_correction for work in works], np.zeros(layout.size, layout.dtype), parties
-            ),
+            steps=_pad_scalars([schedule.steps for schedule in schedules], np.int32, parties),
+            rates=pad_and_stack(list(rates), parties, padded_steps),
+            proximal=_pad_scalars([work.proximal for work in works], layout.dtype, parties),
+            linear=_stack_rows(corrections, np.zeros(layout.size, layout.dtype), parties),
             frozen=_stack_rows(frozen, np.zeros(layout.size, np.bool_), parties),
-            keys=to_jax_keys([*rngs, *[rngs[0]] * (parties - len(rngs))]) if self._training else None,
+            keys=to_jax_keys(padded_rngs) if self._training else None,
         )
 
 
@@ -428,16 +462,24 @@ def _require_not_forked() -> None:
 def _pack_examples(config: TrainConfig, datas: Sequence[Examples]) -> tuple[Array, Array, Array]:
     """Return the padded features, targets and sample weights, each of shape (parties, max examples, ...)."""
     layout = config.structure.layout
-    size = bucket_size(len(datas)), bucket_size(max(1, *(len(data) for data in datas)), digits=1)
-    sample_weights = [
-        np.ones(len(data)) if (party_weights := data.normalized_weights()) is None else party_weights for data in datas
-    ]
+    parties = bucket_size(len(datas))
+    length = bucket_size(max(1, *(len(data) for data in datas)), digits=1)
 
-    return (
-        pad_and_stack([features(data.x, layout) for data in datas], *size),
-        pad_and_stack([config.loss.targets(data.y, config.structure.output) for data in datas], *size),
-        pad_and_stack([weights.astype(layout.dtype) for weights in sample_weights], *size),
-    )
+    sample_weights = []
+    for data in datas:
+        weights = data.normalized_weights()
+        sample_weights.append(np.ones(len(data), layout.dtype) if weights is None else weights.astype(layout.dtype))
+
+    x = pad_and_stack([features(data.x, layout) for data in datas], parties, length)
+    y = pad_and_stack([config.loss.targets(data.y, config.structure.output) for data in datas], parties, length)
+    return x, y, pad_and_stack(sample_weights, parties, length)
+
+
+def _pad_scalars(values: Sequence[float], dtype: Any, parties: int) -> Array:
+    """Return one value per party, padded with zeros to shape (parties,)."""
+    padded = np.zeros(parties, dtype)
+    padded[: len(values)] = values
+    return padded
 
 
 def _stack_rows(rows: Sequence[Array | None], default: Array, parties: int) -> Array | None:

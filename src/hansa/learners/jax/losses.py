@@ -79,7 +79,8 @@ class Loss:
 
         shape = (len(output), -1) if output[:1].size > 1 else (len(output),)
         score = output.reshape(shape).astype(np.float64)
-        score = 1.0 / (1.0 + np.exp(-np.clip(score, -700.0, 700.0))) if self.kind == "binary" else score
+        if self.kind == "binary":
+            score = 1.0 / (1.0 + np.exp(-np.clip(score, -700.0, 700.0)))
         return target.reshape(shape), score
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Any, Final, Protocol, TypeAlias, final, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, final, runtime_checkable
 
 import jax
 import numpy as np
@@ -120,9 +120,9 @@ def resolve(spec: ModelSpec) -> Model:
     Raises:
         ConfigError: it does not specify a model.
     """
-    candidate = import_object(spec) if isinstance(spec, str) else spec
+    candidate = _import_if_named(spec)
     if isinstance(candidate, tuple | list) and len(candidate) == 2:
-        init, apply = (import_object(part) if isinstance(part, str) else part for part in candidate)
+        init, apply = map(_import_if_named, candidate)
         if callable(init) and callable(apply):
             return Model(getattr(apply, "__qualname__", "apply"), init, apply)
 
@@ -130,7 +130,8 @@ def resolve(spec: ModelSpec) -> Model:
         # A plan can store a factory's import path, but not an instance.
         raise ConfigError(f"Jax.model is an instance of {type(candidate).__name__}; pass a factory function instead")
 
-    if callable(candidate) and (isinstance(candidate, type) or not isinstance(candidate, Module)):
+    is_factory = callable(candidate) and (isinstance(candidate, type) or not isinstance(candidate, Module))
+    if is_factory:
         make = candidate
         try:
             candidate = candidate()
@@ -142,8 +143,14 @@ def resolve(spec: ModelSpec) -> Model:
 
         if isinstance(candidate, Stateless):
             adapter = KerasAdapter(make)
-            training = (("training", True),)
-            return Model(type(candidate).__name__, adapter.init, adapter.apply, adapter.restore, training, adapter)
+            return Model(
+                name=type(candidate).__name__,
+                init=adapter.init,
+                apply=adapter.apply,
+                restore=adapter.restore,
+                training=(("training", True),),
+                keras=adapter,
+            )
 
     if not isinstance(candidate, Module):
         raise ConfigError(
@@ -152,6 +159,10 @@ def resolve(spec: ModelSpec) -> Model:
         )
 
     return Model(type(candidate).__name__, candidate.init, candidate.apply)
+
+
+def _import_if_named(value: Any) -> Any:
+    return import_object(value) if isinstance(value, str) else value
 
 
 def import_object(name: str) -> Any:
@@ -178,9 +189,8 @@ def import_object(name: str) -> Any:
 def init_params(model: Model, rng: Key, x: Array) -> Params:
     """Return fresh parameters from ``rng``, for examples like those of ``x``."""
     structure = infer_structure(model, x.shape[1:], x.dtype)
-    leaves = jax.tree_util.tree_leaves(
-        jax.jit(partial(model.init, to_jax_keys([rng])[0]))(np.zeros((1, *x.shape[1:]), x.dtype))
-    )
+    init = jax.jit(partial(model.init, to_jax_keys([rng])[0]))
+    leaves = jax.tree_util.tree_leaves(init(np.zeros((1, *x.shape[1:]), x.dtype)))
     tensors = dict(zip(structure.leaves, map(np.asarray, leaves), strict=True))
     layout = structure.layout
 
@@ -222,15 +232,14 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
     shapes = {name: leaf.shape for name, (_, leaf) in zip(names, leaves, strict=True)}
     adapter = model.keras
     if adapter is None:
-        statistics = frozenset(name for name in names if name.partition(".")[0] in _list_collections(variables))
+        collections = _list_collections(variables)
+        statistics = frozenset(name for name in names if name.partition(".")[0] in collections)
         has_terms = False
     else:
         statistics = adapter.list_statistics()
-        has_terms = adapter.has_constraints() or bool(
-            jax.eval_shape(partial(adapter.call, training=True), variables, x)[2]
-        )
+        has_terms = adapter.has_constraints() or _has_auxiliary_losses(adapter, variables, x)
 
-    ordered = tuple(sorted(names, key=lambda name: name in statistics))
+    ordered = tuple(sorted(names, key=lambda name: name in statistics))  # stable, with the statistics last
     layout = Layout(
         names=ordered,
         shapes=tuple(map(shapes.__getitem__, ordered)),
@@ -242,6 +251,11 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
     return Form(
         tree=tree, layout=layout, output=output.shape[1:], leaves=names, is_batchwise=has_terms or bool(statistics)
     )
+
+
+def _has_auxiliary_losses(adapter: KerasAdapter, variables: Any, x: Any) -> bool:
+    _, _, losses = jax.eval_shape(partial(adapter.call, training=True), variables, x)
+    return bool(losses)
 
 
 def _is_immutable(model: Model, variables: Any, x: Any) -> bool:
@@ -258,33 +272,48 @@ def last_activation(model: Model, shape: tuple[int, ...], dtype: Any) -> str:
     structure = infer_structure(model, shape, dtype)
     x = jax.ShapeDtypeStruct((1, *shape), dtype)  # type: ignore[no-untyped-call]
     flat = jax.ShapeDtypeStruct((structure.layout.size,), structure.layout.dtype)  # type: ignore[no-untyped-call]
-    return _activation(jax.make_jaxpr(lambda flat, x: model.apply(structure.variables(flat), x))(flat, x).jaxpr, 0)
+    traced = jax.make_jaxpr(lambda flat, x: model.apply(structure.variables(flat), x))(flat, x)
+    return _activation(traced.jaxpr, index=0)
+
+
+class _Source(NamedTuple):
+    """A jaxpr's value before any reshapes, and what produces it. An input has no primitive and no equation."""
+
+    value: Any
+    primitive: str
+    equation: Any
 
 
 def _activation(jaxpr: Any, index: int) -> str:
     """Return the activation that produces output ``index`` of a jaxpr."""
     producers = {id(value): equation for equation in jaxpr.eqns for value in equation.outvars}
 
-    def source(value: Any) -> tuple[Any, str, Any]:
-        """Skip reshapes; return the value, and the name and equation of the primitive that produces it."""
-        while (equation := producers.get(id(value))) is not None and equation.primitive.name in _VIEW_PRIMITIVES:
+    def find_source(value: Any) -> _Source:
+        equation = producers.get(id(value))
+        while equation is not None and equation.primitive.name in _VIEW_PRIMITIVES:
             value = equation.invars[0]
-        return value, "" if equation is None else equation.primitive.name, equation
+            equation = producers.get(id(value))
+        return _Source(value, "" if equation is None else equation.primitive.name, equation)
 
-    value, name, equation = source(jaxpr.outvars[index])
-    if name == "logistic":
+    output = find_source(jaxpr.outvars[index])
+    if output.equation is None:
+        return ""
+    if output.primitive == "logistic":
         return "sigmoid"
 
-    if name == "div":
-        (numerator, exp, _), (_, total, summed) = map(source, equation.invars)
-        if (exp, total) == ("exp", "reduce_sum") and source(summed.invars[0])[0] is numerator:
-            return "softmax"
-        return ""
+    if output.primitive == "div":  # a softmax is exp(z) / sum(exp(z)), with the same exp(z)
+        numerator, denominator = map(find_source, output.equation.invars)
+        if numerator.primitive != "exp" or denominator.primitive != "reduce_sum":
+            return ""
+        summand = find_source(denominator.equation.invars[0])
+        return "softmax" if summand.value is numerator.value else ""
 
-    inner = None if equation is None else equation.params.get("jaxpr") or equation.params.get("call_jaxpr")
+    # The output may come from a nested function, such as a jitted one.
+    inner = output.equation.params.get("jaxpr") or output.equation.params.get("call_jaxpr")
     if inner is None:
         return ""
-    return _activation(getattr(inner, "jaxpr", inner), [id(variable) for variable in equation.outvars].index(id(value)))
+    inner_index = [id(variable) for variable in output.equation.outvars].index(id(output.value))
+    return _activation(getattr(inner, "jaxpr", inner), inner_index)
 
 
 def _eval_shape(model: Model, shape: tuple[int, ...], function: Function, *arguments: Any) -> Any:
@@ -326,8 +355,13 @@ def unflatten_names(tensors: Mapping[str, Array]) -> Any:
         first, rest = re.fullmatch(r"(\[\d+\]|[^.\[]*)\.?(.*)", name).groups()  # type: ignore[union-attr]
         groups.setdefault(first, {})[rest] = value
 
-    tree = {first: children[""] if "" in children else unflatten_names(children) for first, children in groups.items()}
-    return list(tree.values()) if all(first.startswith("[") for first in tree) else tree
+    tree = {}
+    for first, children in groups.items():
+        is_leaf = "" in children
+        tree[first] = children[""] if is_leaf else unflatten_names(children)
+
+    is_list = all(first.startswith("[") for first in tree)
+    return list(tree.values()) if is_list else tree
 
 
 def to_jax_keys(rngs: Sequence[Key]) -> jax.Array:

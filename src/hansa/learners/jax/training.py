@@ -107,9 +107,12 @@ def _train_party(config: TrainConfig, start: Traced, batch: Batch) -> tuple[Trac
         grad, batch_loss = jax.grad(objective, has_aux=True)(flat)
         grad += batch.proximal * (flat - start) + (0 if batch.linear is None else batch.linear)
         updated, state = take_optimizer_step(config.optimizer, flat, grad, state, batch.rates[index], index)
-        return updated if batch.frozen is None else jnp.where(batch.frozen, start, updated), state, total + batch_loss
+        if batch.frozen is not None:
+            updated = jnp.where(batch.frozen, start, updated)
+        return updated, state, total + batch_loss
 
-    moments = 0 if isinstance(config.optimizer, SGD) and not config.optimizer.momentum else jnp.zeros_like(start)
+    is_stateless = isinstance(config.optimizer, SGD) and not config.optimizer.momentum
+    moments = 0 if is_stateless else jnp.zeros_like(start)
     zero = jnp.zeros((), start.dtype)
     flat, _, total = jax.lax.fori_loop(0, batch.steps, step, (start, (moments, moments), zero))
     return flat - start, total
@@ -129,7 +132,8 @@ def take_optimizer_step(
         if not optimizer.momentum:
             return flat - rate * grad, state
         m = optimizer.momentum * m + grad
-        return flat - rate * (grad + optimizer.momentum * m if optimizer.nesterov else m), (m, v)
+        direction = grad + optimizer.momentum * m if optimizer.nesterov else m
+        return flat - rate * direction, (m, v)
 
     beta_1, beta_2 = optimizer.betas
     m = beta_1 * m + (1 - beta_1) * grad

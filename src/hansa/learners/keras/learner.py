@@ -128,9 +128,8 @@ class Keras:
             )
 
         ids = set(map(id, variables))
-        return frozenset(entry.spec.name for entry in local.entries if id(entry.variable) in ids) & set(
-            params.layout.names
-        )
+        names = frozenset(entry.spec.name for entry in local.entries if id(entry.variable) in ids)
+        return names.intersection(params.layout.names)
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party; a party without examples returns a zero update of weight 0."""
@@ -139,8 +138,12 @@ class Keras:
 
         start = params if work.initial_params is None else params.replaced(work.initial_params)
         seed = _draw_seed(rng)
+
+        # The algorithm's terms become part of the model, so they need one that is not cached.
         has_terms = bool(work.proximal) or work.gradient_correction is not None or work.trainable is not None
         local = self._load(start, fresh=has_terms)
+
+        # These import keras, which must wait until the user's factory has been imported by _load.
         from hansa.learners.keras.model import reseed_on_start, seeded
         from hansa.learners.keras.training import Feed, run_fit
 
@@ -165,7 +168,9 @@ class Keras:
             delta = trained if work.returns_model else trained - start.flat
 
         state = {name: value for name, value in local.read_state().items() if self.keep_optimizer or "counter/" in name}
-        write_state(data.site, work.round, state | {_EPOCHS: np.array(first_epoch + len(progress.losses))})
+        state[_EPOCHS] = np.array(first_epoch + len(progress.losses))
+        write_state(data.site, work.round, state)
+
         scalars = {"loss": float(np.mean(progress.losses)), "steps": float(progress.steps)}
         return Update(Tensor(delta), float(feed.examples), scalars)
 
@@ -184,7 +189,9 @@ class Keras:
             logs = run_evaluate(local.model, feed)
 
         metrics = {name: float(value) for name, value in logs.items() if np.ndim(value) == 0}
-        return metrics | ({"examples": float(feed.examples)} if isinstance(data, LocalData) else {})
+        if isinstance(data, LocalData):
+            metrics["examples"] = float(feed.examples)
+        return metrics
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the model's outputs for features ``x``: shape (n, ...)."""
@@ -194,15 +201,17 @@ class Keras:
         """Return the scale on which the compiled loss reads the outputs."""
         loss = self._load(params).get_loss()
         name = getattr(loss, "__name__", type(loss).__name__).lower()
-        if "crossentropy" not in name:
-            return "scores" if "hinge" in name else "numbers"
-        return "logits" if getattr(loss, "from_logits", False) else "probabilities"
+        if "crossentropy" in name:
+            return "logits" if getattr(loss, "from_logits", False) else "probabilities"
+        return "scores" if "hinge" in name else "numbers"
 
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:
         """Return the statistics that a call in training mode changes, from synthetic inputs; all, without a shape."""
         local = self._load(params)
-        shapes = [tensor.shape[1:] for tensor in getattr(local.model, "inputs", None) or ()]
-        shape = example.shape or (shapes[0] if len(shapes) == 1 else ())
+        inputs = getattr(local.model, "inputs", None) or ()
+        shape = example.shape
+        if not shape and len(inputs) == 1:
+            shape = inputs[0].shape[1:]
         if not shape or not all(shape):
             return params.layout.buffers
 
@@ -231,6 +240,7 @@ class Keras:
 
 @lru_cache(maxsize=2)
 def _get_cached(learner: Keras, seed: int, process: int, thread: int) -> LocalModel:
+    """Build a model. ``process`` and ``thread`` only key the cache, so that no two of them share a model."""
     return learner._build(seed)
 
 

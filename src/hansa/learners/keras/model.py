@@ -22,6 +22,7 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners.global_rng import forked
 from hansa.learners.keras.variables import (
+    Entry,
     find_variables,
     fingerprint_frozen,
     is_same_frozen,
@@ -36,7 +37,8 @@ _IMPORTING_PROCESS: Final = os.getpid()
 def seeded(seed: int) -> Iterator[None]:
     """Seed the global generators that Keras draws from, and restore them on exit."""
     with ExitStack() as stack:
-        stack.enter_context(forked())(seed)
+        seed_numpy_and_python = stack.enter_context(forked())
+        seed_numpy_and_python(seed)
         if keras.backend.backend() == "torch":
             import torch
 
@@ -52,7 +54,8 @@ def reseed_on_start(seed: int) -> Any:
         if keras.backend.backend() == "torch":
             import torch
 
-            torch.default_generator.manual_seed(int(Key.root(seed).child("epoch", epoch).generator().integers(2**32)))
+            epoch_seed = int(Key.root(seed).child("epoch", epoch).generator().integers(2**32))
+            torch.default_generator.manual_seed(epoch_seed)
 
     return keras.callbacks.LambdaCallback(on_epoch_begin=reseed)
 
@@ -80,6 +83,16 @@ def build_model(factory: Callable[[], Any], seed: int) -> Any:
     return model
 
 
+def _apply_role(entry: Entry) -> None:
+    """Make Keras treat a variable according to the role that the user gave it."""
+    entry.variable.trainable = entry.spec.role == "trainable"
+
+    is_batch_norm = isinstance(entry.layer, keras.layers.BatchNormalization)
+    if is_batch_norm and entry.variable is entry.layer.moving_mean:
+        # The layer's flag decides whether it updates its statistics. The public setter would also change gamma and beta.
+        entry.layer._trainable = entry.spec.role == "statistic"
+
+
 @final
 class LocalModel:
     """The user's model, with its variables sorted by role.
@@ -100,17 +113,13 @@ class LocalModel:
         self.entries = [replace(entry, spec=spec) for entry, spec in zip(declared, specs, strict=True)]
         for before, entry in zip(declared, self.entries, strict=True):
             if entry.spec.role != before.spec.role:
-                entry.variable.trainable = entry.spec.role == "trainable"
-                is_batch_norm = isinstance(entry.layer, keras.layers.BatchNormalization)
-                if is_batch_norm and entry.variable is entry.layer.moving_mean:
-                    entry.layer._trainable = (
-                        entry.spec.role == "statistic"
-                    )  # the setter would also change gamma and beta
+                _apply_role(entry)
 
         self._variables = {entry.spec.name: entry.variable for entry in self.entries}
         self._fixed = self._select("frozen", "constant")
         self.layout = make_layout(specs, fingerprint_frozen(seed, list(self._fixed.values())))
         self._checksums = self._checksum_fixed()
+
         self.optimizers = [value for value in vars(self.model).values() if isinstance(value, keras.Optimizer)]
         for optimizer in self.optimizers:  # now, so that a party's state can be restored before its first step
             if not optimizer.built:
@@ -195,21 +204,23 @@ class LocalModel:
     def _unseeded(self) -> list[str]:
         """The random states that the factory does not fix. Parties must not share them, or their dropout masks."""
         names = [name for name, variable in self._select("counter").items() if variable.name == "seed_generator_state"]
-        other = list_variables(build_model(self._factory, self._seed + 1)) if names else []
+        if not names:
+            return []
 
-        return [
-            f"counter/{entry.spec.name}"
-            for entry in other
-            if entry.spec.name in names
-            and not np.array_equal(read_value(entry.variable), self._initial[f"counter/{entry.spec.name}"])
-        ]
+        # A state is not fixed if it differs in a model that is built with another seed.
+        unseeded = []
+        for entry in list_variables(build_model(self._factory, self._seed + 1)):
+            key = f"counter/{entry.spec.name}"
+            if entry.spec.name in names and not np.array_equal(read_value(entry.variable), self._initial[key]):
+                unseeded.append(key)
+        return unseeded
 
     def add_terms(self, params: Params, start: Params, work: LocalWork) -> None:
         """Add an algorithm's proximal and linear terms as regularizers, and hold tensors still with constraints.
 
         The model is then specific to this training, and must not have been traced before.
         """
-        make_frozen_mask(self.layout, work.trainable)
+        make_frozen_mask(self.layout, work.trainable)  # raises for an unknown name
         linear = {} if work.gradient_correction is None else self.layout.views(work.gradient_correction)
         for name, variable in self._select("trainable").items():
             if work.trainable is not None and name not in work.trainable:
@@ -220,11 +231,14 @@ class LocalModel:
                 )
 
 
-def _make_penalty(own: Any, anchor: Array, proximal: float, linear: Array | None) -> Callable[[Any], Any]:
+def _make_penalty(regularizer: Any, anchor: Array, proximal: float, linear: Array | None) -> Callable[[Any], Any]:
+    """Return a variable's regularizer plus ``proximal / 2 * |w - anchor|^2 + <linear, w - anchor>``."""
+
     def penalize(value: Any) -> Any:
         offset = keras.ops.subtract(value, anchor.copy())
         coefficient = 0.5 * proximal * offset
-        coefficient = coefficient if linear is None else keras.ops.add(coefficient, linear.astype(anchor.dtype))
-        return keras.ops.sum(coefficient * offset) + (0.0 if own is None else own(value))
+        if linear is not None:
+            coefficient = keras.ops.add(coefficient, linear.astype(anchor.dtype))
+        return keras.ops.sum(coefficient * offset) + (0.0 if regularizer is None else regularizer(value))
 
     return penalize

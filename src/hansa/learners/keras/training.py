@@ -60,14 +60,16 @@ class Feed:
         elif not self.is_stream:
             return {"x": source, "shuffle": self._shuffle}
         else:
-            assert isinstance(data, LocalData)
-            self._source = data.open() if isinstance(source, _Exhausted) else source
-            stream = self._count(self._source)
-            if isinstance(self._source, Iterator):
-                self._source = _Exhausted()
-            return {"x": stream, "shuffle": False}
+            return {"x": self._open_stream(), "shuffle": False}
 
         return arrays | {"batch_size": self._batch_size or _count_rows(arrays["x"]), "shuffle": self._shuffle}
+
+    def _open_stream(self) -> Iterator[Any]:
+        """Return one epoch's batches. A generator can be read only once, so the next epoch opens the data again."""
+        assert isinstance(self._data, LocalData)
+        batches: Any = self._data.open() if isinstance(self._source, _Exhausted) else self._source
+        self._source = _Exhausted() if isinstance(batches, Iterator) else batches
+        return self._count(batches)
 
     def _count(self, batches: Iterable[Any]) -> Iterator[Any]:
         count = 0
@@ -124,26 +126,26 @@ class Progress(keras.callbacks.Callback):  # type: ignore[misc]
         super().__init__()
         self._max_steps = max_steps
         self._factor = factor
-        self._rate = 0.0
-        self._before = 0
+        self._unscaled_rate = 0.0
+        self._steps_before_epoch = 0
         self.steps = 0
         self.losses: list[float] = []
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
-        self._before = self.steps
+        self._steps_before_epoch = self.steps
         if self._factor != 1:
-            self._rate = float(self.model.optimizer.learning_rate)
+            self._unscaled_rate = float(self.model.optimizer.learning_rate)
             try:
-                self.model.optimizer.learning_rate = self._rate * self._factor
+                self.model.optimizer.learning_rate = self._unscaled_rate * self._factor
             except TypeError as error:
                 raise ConfigError("the algorithm scales the learning rate, so it must not be a schedule") from error
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
-        self.steps = self._before + batch + 1
+        self.steps = self._steps_before_epoch + batch + 1
         if self._max_steps is not None and self.steps >= self._max_steps:
             self.model.stop_training = True
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         self.losses.append(float(logs.get("loss", 0.0)))
         if self._factor != 1:
-            self.model.optimizer.learning_rate = self._rate
+            self.model.optimizer.learning_rate = self._unscaled_rate

@@ -40,10 +40,11 @@ def list_variables(model: Any) -> list[Entry]:
     """Return all variables of a built model, including the states of its seed generators."""
     trainable = {id(variable) for variable in model.trainable_variables}
     entries = dict[int, Entry]()
-    for prefix, layer, is_frozen in _walk(model, "", False):
-        inner = {id(variable) for child in _get_children(layer) for variable in child.variables}
-        own = [variable for variable in layer.variables if id(variable) not in inner]
-        for name, variable in zip(_renumber([(variable.name, "variable") for variable in own]), own, strict=True):
+    for prefix, layer, is_frozen in _walk(model, prefix="", is_frozen=False):
+        of_children = {id(variable) for child in _get_children(layer) for variable in child.variables}
+        variables = [variable for variable in layer.variables if id(variable) not in of_children]
+        names = _renumber([(variable.name, "variable") for variable in variables])
+        for name, variable in zip(names, variables, strict=True):
             role = "trainable" if id(variable) in trainable else _get_role(variable, layer, is_frozen)
             spec = TensorSpec(prefix + name, tuple(variable.shape), str(variable.dtype), role)
             entries.setdefault(id(variable), Entry(variable, layer, spec))
@@ -73,9 +74,8 @@ def _walk(layer: Any, prefix: str, is_frozen: bool) -> Iterator[tuple[str, Any, 
     yield prefix, layer, is_frozen
 
     children = _get_children(layer)
-    for name, child in zip(
-        _renumber([(child.name, type(child).__name__) for child in children]), children, strict=True
-    ):
+    names = _renumber([(child.name, type(child).__name__) for child in children])
+    for name, child in zip(names, children, strict=True):
         yield from _walk(child, f"{prefix}{name}.", is_frozen)
 
 
@@ -94,7 +94,10 @@ def _renumber(names: Sequence[tuple[str, str]]) -> list[str]:
     for name, kind in names:
         stem = re.sub(r"_\d+$", "", name)
         is_generated = stem.replace("_", "") == kind.lower().replace("_", "")
-        candidate = stem = stem if is_generated else name.replace(".", "_")
+        if not is_generated:
+            stem = name.replace(".", "_")
+
+        candidate = stem
         while candidate in result:
             counts[stem] += 1
             candidate = f"{stem}_{counts[stem]}"
@@ -133,33 +136,43 @@ def _find_head(model: Any) -> list[Any] | None:
     if not _has_graph(model):
         return None
 
-    seen: set[tuple[int, int, bool]] = set()
-    last = dict[int, Any]()
-    earlier = set[int]()
-    pending = [(tensor, False) for tensor in model.outputs]
-    while pending:
-        tensor, is_earlier = pending.pop()
-        operation, index, _ = tensor._keras_history
-        if (id(operation), index, is_earlier) in seen:
+    head: list[Any] = []
+    for layer in _list_last_layers(model):
+        if not layer.trainable_weights:
             continue
 
-        seen.add((id(operation), index, is_earlier))
-        if is_earlier:
-            earlier.add(id(operation))
-        elif isinstance(operation, keras.Layer):
-            last[id(operation)] = operation
-
-        has_matrix = any(len(weight.shape) > 1 for weight in getattr(operation, "trainable_weights", ()))
-        pending += [(source, is_earlier or has_matrix) for source in operation._inbound_nodes[index].input_tensors]
-
-    head: list[Any] = []
-    for layer in (layer for key, layer in last.items() if key not in earlier and layer.trainable_weights):
         inner = _find_head(layer) if isinstance(layer, keras.Model) else [layer]
         if inner is None:
             return None
         head += inner
 
     return head or None
+
+
+def _list_last_layers(model: Any) -> list[Any]:
+    """Walk the graph back from its outputs, and return the layers that no trainable matrix follows on any path."""
+    candidates: dict[int, Any] = {}
+    followed_by_matrix: set[int] = set()
+    visited: set[tuple[int, int, bool]] = set()
+
+    pending = [(tensor, False) for tensor in model.outputs]
+    while pending:
+        tensor, is_followed = pending.pop()
+        operation, node_index, _ = tensor._keras_history
+        if (id(operation), node_index, is_followed) in visited:
+            continue
+        visited.add((id(operation), node_index, is_followed))
+
+        if is_followed:
+            followed_by_matrix.add(id(operation))
+        elif isinstance(operation, keras.Layer):
+            candidates[id(operation)] = operation
+
+        has_matrix = any(len(weight.shape) > 1 for weight in getattr(operation, "trainable_weights", ()))
+        sources = operation._inbound_nodes[node_index].input_tensors
+        pending += [(source, is_followed or has_matrix) for source in sources]
+
+    return [layer for key, layer in candidates.items() if key not in followed_by_matrix]
 
 
 def read_value(variable: Any) -> Array:
@@ -177,8 +190,10 @@ def fingerprint_frozen(seed: int, variables: Sequence[Any]) -> bytes:
     sums = np.zeros(_SKETCH_BINS)
     for variable in variables:
         values = read_value(variable).ravel()
-        signed = np.where(rng.integers(0, 2, values.size, dtype=np.int8), values, -values.astype(np.float32))
-        sums += np.pad(signed, (0, -signed.size % _SKETCH_BINS)).reshape(-1, _SKETCH_BINS).sum(0, dtype=np.float64)
+        keeps_sign = rng.integers(0, 2, values.size, dtype=np.int8)
+        signed = np.where(keeps_sign, values, -values.astype(np.float32))
+        padded = np.pad(signed, (0, -signed.size % _SKETCH_BINS))
+        sums += padded.reshape(-1, _SKETCH_BINS).sum(0, dtype=np.float64)
 
     if variables:
         return seed.to_bytes(SEED_BYTES, "little") + sums.astype("<f8").tobytes()
@@ -189,5 +204,7 @@ def is_same_frozen(left: bytes, right: bytes) -> bool:
     """Return whether two fingerprints agree up to rounding."""
     if len(left) != len(right):
         return False
-    a, b = (np.frombuffer(fingerprint[SEED_BYTES:], "<f8") for fingerprint in (left, right))
-    return bool(np.linalg.norm(a - b) <= _RTOL * np.linalg.norm(a))
+
+    left_sketch = np.frombuffer(left[SEED_BYTES:], "<f8")
+    right_sketch = np.frombuffer(right[SEED_BYTES:], "<f8")
+    return bool(np.linalg.norm(left_sketch - right_sketch) <= _RTOL * np.linalg.norm(left_sketch))

@@ -8,6 +8,7 @@ Source: Goodfellow, "Efficient Per-Example Gradient Computations", 2015 (arXiv 1
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
@@ -95,8 +96,9 @@ def _pool_valid_examples(name: str, network: Network, data: Examples) -> Pool:
     else:
         valid_targets = (y >= 0) & (y < network.widths[-1]) & (y == np.floor(y))
 
-    valid = np.ones(len(x), bool)
-    valid &= np.isfinite(x).all(axis=tuple(range(1, x.ndim))) & valid_targets.all(axis=tuple(range(1, y.ndim)))
+    has_valid_features = np.isfinite(x).all(axis=tuple(range(1, x.ndim)))
+    has_valid_target = valid_targets.all(axis=tuple(range(1, y.ndim)))
+    valid = np.asarray(has_valid_features & has_valid_target)
     if valid.all():
         return inputs.pool(name, network, [data])
 
@@ -105,13 +107,14 @@ def _pool_valid_examples(name: str, network: Network, data: Examples) -> Pool:
     y = y.copy()
     x[~valid] = 0
     y[~valid] = 0
-    pool = inputs.pool(name, network, [Examples(x, y)])
 
-    return Pool(pool.x, pool.y, pool.rows, [valid * (1.0 if pool.weights is None else pool.weights[0])])
+    pool = inputs.pool(name, network, [Examples(x, y)])
+    loss_weights = valid * (1.0 if pool.weights is None else pool.weights[0])
+    return Pool(pool.x, pool.y, pool.rows, [loss_weights])
 
 
 def _plan_steps(privacy: DPSGDConfig, examples: int, batch_size: int, epochs: int) -> PrivateSteps:
-    return PrivateSteps(privacy, examples, batch_size, epochs * -(-examples // batch_size))
+    return PrivateSteps(privacy, examples, batch_size, epochs * math.ceil(examples / batch_size))
 
 
 def _train_party(
@@ -129,19 +132,15 @@ def _train_party(
     flat = start.copy()
     state = optimizer_step.start(config.optimizer, flat[None])
     layers = config.network.layers(flat[None])
-    per_epoch = -(-len(rows) // config.batch_size)
+    per_epoch = math.ceil(len(rows) / config.batch_size)
+    clip_norm = private_steps.privacy.max_grad_norm
+
     for step in range(private_steps.steps):
         batch = private_steps.batch(key, step)
         x = pool.x[rows[batch]].astype(flat.dtype, copy=False)
         y = pool.y[rows[batch]]
-        total = clip_and_sum(
-            config.network,
-            flat,
-            x,
-            y,
-            None if loss_weights is None else loss_weights[batch],
-            private_steps.privacy.max_grad_norm,
-        )
+        batch_weights = None if loss_weights is None else loss_weights[batch]
+        total = clip_and_sum(config.network, flat, x, y, batch_weights, clip_norm)
         gradient = private_steps.mean(total, key, step)
 
         # These terms do not depend on the batch, so they need no noise.
@@ -163,13 +162,16 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
 
     Examples with a non-finite gradient norm are dropped, because no scaling can bound them.
     """
+    # The network's functions work on a stack of parties, hence the leading axis of length 1.
     layers = network.layers(flat[None])
     *activations, output = (activation[0] for activation in forward(network, layers, x[None]))
     targets = y if y.dtype.kind == "i" else y.astype(flat.dtype)
-    grad = loss_and_grad(network.loss, output[None], targets[None])[1][0]
+    _, stacked_grad = loss_and_grad(network.loss, output[None], targets[None])
+    grad = stacked_grad[0]
     if factors is not None:
         grad = grad * factors.astype(flat.dtype)[:, None]
 
+    # Backpropagate each layer's output gradient, and add up the squared norms of the per-sample gradients.
     grads = [grad]
     squared_norms = np.zeros(len(x))
     for index in reversed(range(len(layers))):
@@ -177,9 +179,8 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
         grad = grads[0]
 
         # The 1 is the bias input. Use float64: a tiny gradient's square would underflow against a huge input.
-        grad_squares, input_squares = (
-            np.einsum("ni,ni->n", part, part, dtype=np.float64) for part in (grad, activation)
-        )
+        grad_squares = np.einsum("ni,ni->n", grad, grad, dtype=np.float64)
+        input_squares = np.einsum("ni,ni->n", activation, activation, dtype=np.float64)
         squared_norms += grad_squares * (1.0 + input_squares)
         if index:
             derivative = (activation > 0) if network.activation == "relu" else 1.0 - np.square(activation)
@@ -190,6 +191,7 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
         rest = None if factors is None else factors[finite]
         return clipped_sum(network, flat, x=x[finite], y=y[finite], factors=rest, bound=bound)
 
+    # Scaling an example's output gradients scales its whole gradient.
     total = np.zeros_like(flat)
     scale = (bound / np.maximum(np.sqrt(squared_norms), bound)).astype(flat.dtype)[:, None]
     for part, grad, activation in zip(network.layers(total[None]), grads, activations, strict=True):
