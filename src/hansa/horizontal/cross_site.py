@@ -107,11 +107,14 @@ class CrossSiteTable(Message, frozen=True):
 
     def means(self) -> dict[str, float]:
         """Return each metric's mean for local models at their own site, at other sites, and for the global model."""
+        # Masks over the table, whose rows are models and whose columns are parties.
         own_site = np.array(self.models)[:, None] == np.array(self.parties)
         is_global = np.broadcast_to(np.array(self.models)[:, None] == COMMON, own_site.shape)
-        result = dict[str, float]()
+        groups = {"own": own_site, "other": ~own_site & ~is_global, COMMON: is_global}
+
+        result: dict[str, float] = {}
         for name, metric in self.metrics.items():
-            for group, mask in (("own", own_site), ("other", ~own_site & ~is_global), (COMMON, is_global)):
+            for group, mask in groups.items():
                 entries = metric.array[mask & np.isfinite(metric.array)]
                 if entries.size:
                     result[f"{group}_{name}"] = float(entries.mean())
@@ -171,9 +174,31 @@ class CrossSiteEvaluation(Protocol):
 
 
 async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> CrossSiteTable:
-    clients = me.roster["client"]
-    models = dict[str, Params]()
     fresh = learner.init(me.rng("init"), me.data.test)
+    models = await _collect_local_models(protocol, me, fresh)
+    if "model" in me.inputs:
+        models[COMMON] = apply_inputs(me.name, {"model": me.inputs["model"]}, learner, fresh)
+
+    # Shuffle with a server secret, so that a model's position does not reveal its owner.
+    secret = me.secret("order")
+    shuffled_owners = sorted(models, key=lambda owner: blake2b(owner.encode(), key=secret).digest())
+
+    results: dict[tuple[str, str], dict[str, float]] = {}
+    for round, owner in enumerate(shuffled_owners, 2):  # training was round 1
+        metrics_by_site = await _evaluate_at_sites(protocol, me, models[owner], round)
+        for site, metrics in metrics_by_site.items():
+            results[owner, site] = metrics
+
+    owners = sorted(models, key=lambda owner: (owner == COMMON, owner))  # the global model comes last
+    table = _build_table(owners, me.roster["client"], results)
+    await me.send(OBSERVER, Progress(1, table.means()))
+    return table
+
+
+async def _collect_local_models(protocol: CrossSiteEvaluation, me: Party, fresh: Params) -> dict[str, Params]:
+    """Have each client train the model ``fresh`` alone, and return the results by client."""
+    clients = me.roster["client"]
+    models: dict[str, Params] = {}
 
     def accept_model(party: str, answer: TrainedAlone) -> str | None:
         if answer.params.layout != fresh.layout:
@@ -183,37 +208,30 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
 
     has_quorum = at_least(share_of(len(clients), protocol.quorum))
     await broadcast(me, clients, TrainAlone(1, fresh))
-    arrived = await gather(
-        me, TrainedAlone, clients, round=1, until=me.now() + protocol.deadline, take=accept_model, has_quorum=has_quorum
-    )
+    deadline = me.now() + protocol.deadline
+    arrived = await gather(me, TrainedAlone, clients, round=1, until=deadline, take=accept_model, has_quorum=has_quorum)
     _check_quorum(protocol, me, len(clients), arrived.parties, "trained")
-    if "model" in me.inputs:
-        models[COMMON] = apply_inputs(me.name, {"model": me.inputs["model"]}, learner, fresh)
+    return models
 
-    results = dict[tuple[str, str], dict[str, float]]()
 
-    # Shuffle with a server secret, so that a model's position does not reveal its owner.
-    secret = me.secret("order")
-    for number, name in enumerate(sorted(models, key=lambda owner: blake2b(owner.encode(), key=secret).digest()), 2):
+async def _evaluate_at_sites(
+    protocol: CrossSiteEvaluation, me: Party, model: Params, round: int
+) -> dict[str, dict[str, float]]:
+    """Have each client evaluate a model on its test set, and return the metrics by client."""
+    clients = me.roster["client"]
+    metrics: dict[str, dict[str, float]] = {}
 
-        def accept_metrics(party: str, answer: Measured, name: str = name) -> None:
-            results[name, party] = values(answer.metrics)
+    def accept_metrics(party: str, answer: Measured) -> None:
+        metrics[party] = values(answer.metrics)
 
-        await broadcast(me, clients, Measure(number, models[name]))
-        arrived = await gather(
-            me,
-            Measured,
-            clients,
-            round=number,
-            until=me.now() + protocol.deadline,
-            take=accept_metrics,
-            has_quorum=has_quorum,
-        )
-        _check_quorum(protocol, me, len(clients), arrived.parties, "evaluated a model")
-
-    table = _build_table(sorted(models, key=lambda name: (name == COMMON, name)), clients, results)
-    await me.send(OBSERVER, Progress(1, table.means()))
-    return table
+    has_quorum = at_least(share_of(len(clients), protocol.quorum))
+    await broadcast(me, clients, Measure(round, model))
+    deadline = me.now() + protocol.deadline
+    arrived = await gather(
+        me, Measured, clients, round=round, until=deadline, take=accept_metrics, has_quorum=has_quorum
+    )
+    _check_quorum(protocol, me, len(clients), arrived.parties, "evaluated a model")
+    return metrics
 
 
 def _check_quorum(protocol: CrossSiteEvaluation, me: Party, count: int, parties: Sequence[str], action: str) -> None:
@@ -228,15 +246,16 @@ def _check_quorum(protocol: CrossSiteEvaluation, me: Party, count: int, parties:
 def _build_table(
     models: Sequence[str], clients: Sequence[str], results: Mapping[tuple[str, str], Mapping[str, float]]
 ) -> CrossSiteTable:
-    parties = [party for party in clients if any(site == party for _, site in results)]
+    """Arrange the metrics of each (model, site) as one matrix per metric, without the clients that reported none."""
+    reporting = {site for _, site in results}
+    parties = [party for party in clients if party in reporting]
     names = dict.fromkeys(name for metrics in results.values() for name in metrics)
-    metrics = {
-        name: Tensor(
-            np.array([[results.get((model, party), {}).get(name, np.nan) for party in parties] for model in models])
-        )
-        for name in names
-    }
-    return CrossSiteTable(list(models), parties, metrics)
+
+    matrices = {}
+    for name in names:
+        rows = [[results.get((model, party), {}).get(name, np.nan) for party in parties] for model in models]
+        matrices[name] = Tensor(np.array(rows))
+    return CrossSiteTable(list(models), parties, matrices)
 
 
 async def _run_client(learner: Learner, me: Party) -> None:

@@ -67,10 +67,11 @@ class FedEraser(Synchronous):
             trained = local.params.layout.trained
             norms = local.client_state.get(_NORMS, np.zeros(0))
             norm = update.delta.norm(trained)
-            if local.round <= len(norms):
+            if local.round <= len(norms):  # the original run recorded this round, so this is the calibration run
                 factor = float(norms[local.round - 1]) / norm if norm else 1.0
                 return Update(update.delta.scaled(factor, trained), update.weight, update.scalars), local.client_state
 
+            # Rounds in which the client was not sampled get the norm 0.
             missed = np.zeros(local.round - 1 - len(norms))
             return update, {**local.client_state, _NORMS: np.concatenate([norms, missed, [norm]])}
 

@@ -81,8 +81,8 @@ def test_value_out_of_range_is_rejected(value, monkeypatch):
 
 
 def test_client_rejects_quorum_below_the_plan(monkeypatch):
-    fields = server._Server._make_task_fields
-    monkeypatch.setattr(server._Server, "_make_task_fields", lambda *args: (*fields(*args)[:2], 3, *fields(*args)[3:]))
+    make_header = server._Server._make_task_header
+    monkeypatch.setattr(server._Server, "_make_task_header", lambda *args: make_header(*args)._replace(quorum=3))
     run = hs.simulate(make_plan(), make_data())
     assert run.status == "failed" and "MessageRefused" in run.cause
 

@@ -60,14 +60,15 @@ class AFL(Synchronous):
 
     def algorithm(self, learner: Learner) -> Algorithm:
         tilted_average = make_tilted_average(
-            lambda local: self.lambda_learning_rate * _sum_losses(local),
-            lambda local: {_CUMULATIVE_LOSS: np.array([_sum_losses(local)])},
+            exponent=lambda local: self.lambda_learning_rate * _sum_losses(local),
+            keep=lambda local: {_CUMULATIVE_LOSS: np.array([_sum_losses(local)])},
         )
         return replace(tilted_average, commit_on_ack=True)
 
 
 def _sum_losses(local: ClientRound) -> float:
     """Return the client's cumulative loss, including this round's."""
-    return local.losses[0] + float(
-        local.client_state[_CUMULATIVE_LOSS][0] if _CUMULATIVE_LOSS in local.client_state else 0.0
-    )
+    earlier_losses = 0.0
+    if _CUMULATIVE_LOSS in local.client_state:
+        earlier_losses = float(local.client_state[_CUMULATIVE_LOSS][0])
+    return local.losses[0] + earlier_losses

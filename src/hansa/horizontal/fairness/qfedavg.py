@@ -75,44 +75,51 @@ class QFedAvg(Synchronous):
 
     def algorithm(self, learner: Learner) -> Algorithm:
         q = self.q
-        declared = self.client_learning_rate
-        if declared is not None and uses_dp_sgd(learner):
+        declared_rate = self.client_learning_rate
+        if declared_rate is None:
+            # None if the learner runs the user's own optimizer, whose learning rate each training then reports.
+            optimizer = find_sgd(learner, "q-FedAvg", "it estimates the Lipschitz constant from the SGD learning rate")
+        elif uses_dp_sgd(learner):
             raise PlanError(["q-FedAvg reveals each client's loss, which DP-SGD does not cover"])
+        else:
+            optimizer = SGD(declared_rate)
 
-        reason = "it estimates the Lipschitz constant from the SGD learning rate"
-        optimizer = find_sgd(learner, "q-FedAvg", reason) if declared is None else SGD(declared)
-
-        def slots(params: Params) -> Slots:
+        def init_server_state(params: Params) -> Slots:
             return {"scale": np.ones(1)}
 
-        def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            if declared is not None and "loss" not in update.scalars:
+        def get_loss(local: ClientRound, update: Update) -> float:
+            if declared_rate is None:
+                return local.losses[0]
+            if "loss" not in update.scalars:
                 raise ConfigError("QFedAvg.client_learning_rate needs a learner that reports its training loss")
+            return update.scalars["loss"]
 
-            loss = (local.losses[0] if declared is None else update.scalars["loss"]) + _EPS
+        def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
+            loss = get_loss(local, update) + _EPS
             trained = local.params.layout.trained
-            square = float(np.square(update.delta.array[:trained], dtype=np.float64).sum())
+            squared_norm = float(np.square(update.delta.array[:trained], dtype=np.float64).sum())
+
+            # F_i^q and h_i, both divided by the server's scale.
             factor = loss**q / float(local.server_state["scale"][0])
             rate = update.scalars["base_rate"] if optimizer is None else get_learning_rate(optimizer, local.round)
-            curvature = factor * (1 + q * square / (loss * rate))
-            delta = update.delta.scaled(factor, trained) if q else update.delta
+            curvature = factor * (1 + q * squared_norm / (loss * rate))
 
+            delta = update.delta.scaled(factor, trained) if q else update.delta
             return Update(delta, 1.0, {**update.scalars, "curvature": curvature}), local.client_state
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
             curvature = positive(mean, "curvature", round)
-            return params.flat + params.flat.dtype.type(1.0 / curvature) * mean.delta, {
-                "scale": slots["scale"] * curvature
-            }
+            flat = params.flat + params.flat.dtype.type(1.0 / curvature) * mean.delta
+            return flat, {"scale": slots["scale"] * curvature}
 
         return Algorithm(
             step,
-            slots,
-            ("scale",),
+            init_server_state,
+            broadcast_state=("scale",),
             work=lambda local: LocalWork(local.round, traces_sgd=optimizer is None),
             report=report,
             scalars=("curvature",),
-            models_to_score=(lambda local: (local.params.flat,)) if declared is None else None,
+            models_to_score=(lambda local: (local.params.flat,)) if declared_rate is None else None,
         )

@@ -32,8 +32,8 @@ def make_tilted_average(
         keep: returns the client state to store; None stores nothing.
     """
 
-    def slots(params: Params) -> Slots:
-        return {"level": np.zeros(1)}
+    def init_server_state(params: Params) -> Slots:
+        return {"level": np.zeros(1)}  # the logarithm of the previous round's mean e_i
 
     def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
         log_weight = exponent(local) - float(local.server_state["level"][0])
@@ -46,7 +46,8 @@ def make_tilted_average(
 
         factor = math.exp(log_weight)
         delta = update.delta.scaled(factor, local.params.layout.trained)
-        return Update(delta, update.weight, {**update.scalars, "tilt": factor}), keep(local) if keep else {}
+        client_state = keep(local) if keep else {}
+        return Update(delta, update.weight, {**update.scalars, "tilt": factor}), client_state
 
     def step(
         params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
@@ -56,5 +57,10 @@ def make_tilted_average(
         return params.flat + params.flat.dtype.type(1 / tilt) * mean.delta, {"level": level}
 
     return Algorithm(
-        step, slots, ("level",), report=report, scalars=("tilt",), models_to_score=lambda local: (local.params.flat,)
+        step,
+        init_server_state,
+        broadcast_state=("level",),
+        report=report,
+        scalars=("tilt",),
+        models_to_score=lambda local: (local.params.flat,),
     )

@@ -86,20 +86,20 @@ async def gather_trees(
     me: Party, learner: BoostedTrees, parties: Sequence[str], task: TreeTask, seconds: float, *, quorum: int = 1
 ) -> tuple[list[Tree], Arrived]:
     """Return the responders' trees in the order of ``parties``, averaged unless the clients have scaled them."""
-    before = learner.trees(task.grown)
-    by_party = dict[str, Trees]()
+    model = learner.trees(task.grown)
+    n_expected = len(model.start) * learner.num_parallel_tree
+    by_party: dict[str, Trees] = {}
 
     def take(party: str, answer: OwnTrees) -> str | None:
         try:
-            local_trees = learner.trees(answer.trees)
+            local_model = learner.trees(answer.trees)
         except ConfigError as error:
             return str(error)
 
-        shapes = [(len(model.start), len(model.bins.edges), model.bins.count) for model in (local_trees, before)]
-        if len(local_trees.trees) != len(before.start) * learner.num_parallel_tree or shapes[0] != shapes[1]:
+        if len(local_model.trees) != n_expected or _get_dimensions(local_model) != _get_dimensions(model):
             return "trees of another model"
 
-        by_party[party] = local_trees
+        by_party[party] = local_model
         return None
 
     await broadcast(me, parties, task)
@@ -110,3 +110,8 @@ async def gather_trees(
     divisor = len(by_party) if task.total_weight is None else 1
 
     return [replace(tree, value=tree.value / divisor) for tree in local_trees], arrived
+
+
+def _get_dimensions(model: Trees) -> tuple[int, int, int]:
+    """Return a model's numbers of outputs, features and bins."""
+    return len(model.start), len(model.bins.edges), model.bins.count

@@ -58,6 +58,7 @@ async def run_tree_client(learner: GrowsTrees, aggregation: Aggregation[Any, Any
     try:
         server, task = await me.recv(TreeTask, within=0.0)
     except DeadlineExpired:
+        # The setup and the evaluation are those of histogram-based training.
         await run_histogram_client(learner.form, aggregation, None, me)
         return
 
@@ -89,20 +90,7 @@ async def run_histogram_client(
         return
 
     try:
-        data = _select_rows(me)
-        if isinstance(task, BinTask):
-            local_sums = await me.compute(count_for_binning, learner, data, task)
-        elif isinstance(task, RiskTask):
-            local_sums = await me.compute(_sum_risks, learner, data, await _update_scores(learner, me, task), task)
-        elif isinstance(task, MedianTask):
-            state, rng = await _update_scores(learner, me, task), me.rng("rows", task.number)
-            local_sums = await me.compute(_count_residuals, learner, data, state, task, rng)
-        else:
-            state, rng = await _update_scores(learner, me, task), me.rng("rows", task.number)
-            build = build_histograms if noise is None else _build_bounded_histograms
-            local_sums = await me.compute(build, learner, data, state, task, rng)
-            local_sums = local_sums if noise is None else await _add_noise(noise, me, state, task, local_sums)
-
+        local_sums = await _compute_local_sums(learner, noise, me, task)
         await make_exact_sum(aggregation, task, local_sums.size).contribute(me, server, local_sums.ravel())
     except Exception as error:
         # Withdraw so that the server stops waiting. The runtime keeps the traceback for the client's owner.
@@ -112,6 +100,28 @@ async def run_histogram_client(
 
 _PLAIN: Final = Algorithm(lambda params, slots, *_: (params.flat, slots))
 """An algorithm without personalization, so that a client evaluates the model that it receives."""
+
+
+async def _compute_local_sums(
+    learner: BoostedTrees, noise: HistogramNoise | None, me: Party, task: BinTask | LeafTask | RiskTask | MedianTask
+) -> Array:
+    """Return the client's contribution to the sum that a task requests."""
+    data = _select_rows(me)
+    if isinstance(task, BinTask):
+        return await me.compute(count_for_binning, learner, data, task)
+
+    state = await _update_scores(learner, me, task)
+    if isinstance(task, RiskTask):
+        return await me.compute(_sum_risks, learner, data, state, task)
+
+    rng = me.rng("rows", task.number)
+    if isinstance(task, MedianTask):
+        return await me.compute(_count_residuals, learner, data, state, task, rng)
+    if noise is None:
+        return await me.compute(build_histograms, learner, data, state, task, rng)
+
+    histograms = await me.compute(_build_bounded_histograms, learner, data, state, task, rng)
+    return await _add_noise(noise, me, state, task, histograms)
 
 
 def _select_rows(me: Party) -> Examples:
@@ -127,26 +137,27 @@ async def _update_scores(
 ) -> RowScores:
     """Return the client's state advanced to the task's boosting round; it is saved once per round."""
     state = me.saved if isinstance(me.saved, RowScores) else None
-    if state is None or state.number != task.number:
-        from_scratch = isinstance(task, TreeTask) and task.whole
-        if (
-            isinstance(task, MedianTask)
-            or task.grown is None
-            or not (from_scratch or task.number == (1 if state is None else state.number + 1))
-        ):
-            raise MessageError(f"trees of round {task.number}, and this party has no scores of the round before")
+    if state is not None and state.number == task.number:
+        return state
 
-        if from_scratch and state is not None:
-            start = learner.trees(task.grown).start
-            state = replaced(state, scores=Tensor(np.tile(start, (len(state.scores.array), 1))))
+    # A task brings the previous round's trees, or in cyclic training those of all earlier rounds.
+    grown = None if isinstance(task, MedianTask) else task.grown
+    from_scratch = isinstance(task, TreeTask) and task.whole
+    next_number = 1 if state is None else state.number + 1
+    if grown is None or not (from_scratch or task.number == next_number):
+        raise MessageError(f"trees of round {task.number}, and this party has no scores of the round before")
 
-        state = await me.compute(_add_trees, learner, _select_rows(me), state, task.number, task.grown)
-        await me.save(state)
+    if from_scratch and state is not None:
+        base_score = learner.trees(grown).start
+        state = replaced(state, scores=Tensor(np.tile(base_score, (len(state.scores.array), 1))))
 
+    state = await me.compute(_add_trees, learner, _select_rows(me), state, task.number, grown)
+    await me.save(state)
     return state
 
 
 def _add_trees(learner: BoostedTrees, data: Examples, state: RowScores | None, number: int, grown: Params) -> RowScores:
+    """Return the state with the scores of the trees ``grown`` added. The first call also bins the rows."""
     trees = learner.trees(grown)
     if state is None:
         state = RowScores(0, Tensor(trees.bins.codes(data.x)), Tensor(np.tile(trees.start, (len(data), 1))))
@@ -156,17 +167,19 @@ def _add_trees(learner: BoostedTrees, data: Examples, state: RowScores | None, n
 
 async def _add_noise(noise: HistogramNoise, me: Party, state: RowScores, task: LeafTask, sums: Array) -> Array:
     """Return the client's histograms with DP noise, rounded to fixed-point units."""
-    noise.require_allowed(task.round, state.answered, task.leaves.array, task.units[:2])
-    await me.save(replaced(state, answered=task.round))
     units = task.units
-    trees = len(np.unique(task.leaves.array[:, 0]))
-    return np.rint(noise.add_noise(me, sums * units, task.round, trees) / units)
+    noise.require_allowed(task.round, state.answered, task.leaves.array, units[:2])
+    await me.save(replaced(state, answered=task.round))  # before the release, so that no request is answered twice
+
+    n_trees = len(np.unique(task.leaves.array[:, 0]))
+    return np.rint(noise.add_noise(me, sums * units, task.round, n_trees) / units)
 
 
 def build_histograms(learner: BoostedTrees, data: Examples, state: RowScores, task: LeafTask, rng: Key) -> Array:
     """Return a client's (gradient, Hessian, count) histograms in fixed point, shape (leaves, columns, bins, 3)."""
     growing = learner.trees(task.growing)
-    leaves = task.leaves.array
+    tree_indices = task.leaves.array[:, 0]
+    nodes = task.leaves.array[:, 1]
     scores = state.scores.array
     codes = state.codes.array
 
@@ -174,29 +187,34 @@ def build_histograms(learner: BoostedTrees, data: Examples, state: RowScores, ta
     weights = get_weights(data)
     with np.errstate(invalid="ignore"):
         if growing.loss == "cox" and task.hazards is not None:
-            hazards = task.hazards.array[np.searchsorted(task.hazards.array[:, 0], np.abs(y)), 1:]
+            time_bins = np.searchsorted(task.hazards.array[:, 0], np.abs(y))
+            hazards = task.hazards.array[time_bins, 1:]
             grad_hess = np.stack(compute_cox_grad_hess(scores, y, weights, hazards), axis=2) * weights[:, None, None]
         else:
             grad_hess = LOSSES[growing.loss].differentiate(scores, y, weights)
 
     # Infinite scores give NaN gradients, which no noise would mask.
     grad_hess = np.rint(np.nan_to_num(grad_hess) / task.units[:2])
-    histograms = np.empty((len(leaves), *codes.shape[:1], growing.bins.count, 3))
-    for tree in np.unique(leaves[:, 0]).tolist():
-        in_tree = np.flatnonzero(leaves[:, 0] == tree)
-        leaf = _route_sample(learner, growing, tree, codes, rng)
-        rows = [np.flatnonzero(leaf == node) for node in leaves[in_tree, 1]]
-        histograms[in_tree] = bin_sums(codes, rows, grad_hess[:, tree % len(growing.start)], growing.bins.count)
+
+    histograms = np.empty((len(nodes), len(codes), growing.bins.count, 3))
+    for tree in np.unique(tree_indices).tolist():
+        in_tree = np.flatnonzero(tree_indices == tree)
+        row_leaves = _route_sample(learner, growing, tree, codes, rng)
+        rows = [np.flatnonzero(row_leaves == node) for node in nodes[in_tree]]
+        output = tree % len(growing.start)
+        histograms[in_tree] = bin_sums(codes, rows, grad_hess[:, output], growing.bins.count)
 
     return histograms
 
 
 def _route_sample(learner: BoostedTrees, growing: Trees, tree: int, codes: Array, rng: Key) -> Array:
     """Return each row's leaf in a growing tree, or -1 if the row is not in the tree's sample."""
-    leaf = growing.trees[tree].leaves(codes)
+    row_leaves = growing.trees[tree].leaves(codes)
     if learner.subsample < 1:
-        leaf[rng.child("tree", tree).permutation(len(leaf))[round(learner.subsample * len(leaf)) :]] = -1
-    return leaf
+        shuffled = rng.child("tree", tree).permutation(len(row_leaves))
+        n_sampled = round(learner.subsample * len(row_leaves))
+        row_leaves[shuffled[n_sampled:]] = -1
+    return row_leaves
 
 
 def _build_bounded_histograms(
@@ -209,9 +227,12 @@ def _build_bounded_histograms(
     """
     require_unweighted(data)
     classes = np.arange(max(len(learner.trees(task.growing).start), 2))
-    if data.y.ndim == 1 and not (known := np.isin(data.y, classes)).all():
-        data = data.subset(np.flatnonzero(known))
-        state = replaced(state, codes=Tensor(state.codes.array[:, known]), scores=Tensor(state.scores.array[known]))
+    if data.y.ndim == 1:
+        is_known = np.isin(data.y, classes)
+        if not is_known.all():
+            data = data.subset(np.flatnonzero(is_known))
+            codes = Tensor(state.codes.array[:, is_known])
+            state = replaced(state, codes=codes, scores=Tensor(state.scores.array[is_known]))
 
     return build_histograms(learner, data, state, task, rng)
 
@@ -234,13 +255,15 @@ def _count_residuals(learner: BoostedTrees, data: Examples, state: RowScores, ta
     order = np.argsort(residuals)
 
     thresholds = QuantileSearch(task.low.array, task.high.array).thresholds[:, 0]
-    routes = [
+    sorted_row_leaves = [
         _route_sample(learner, growing, tree, state.codes.array, rng)[order] for tree in range(len(growing.trees))
     ]
-    counts = list[Array]()
+
+    counts: list[Array] = []
     for (tree, node), leaf_thresholds in zip(leaves.tolist(), thresholds, strict=True):
-        rows = order[routes[tree] == node]
+        rows = order[sorted_row_leaves[tree] == node]  # by ascending residual
         ranks = np.searchsorted(residuals[rows], np.append(leaf_thresholds, np.inf), side="right")
-        counts.append(np.append(0.0, weights[rows].cumsum())[ranks])
+        cumulative_weights = np.append(0.0, weights[rows].cumsum())
+        counts.append(cumulative_weights[ranks])
 
     return np.stack(counts)

@@ -66,23 +66,24 @@ class HistogramNoise:
             )
 
     @property
-    def sums(self) -> int:
+    def releases_per_round(self) -> int:
         """The maximum number of releases per round: one per tree level, or one per split with leaf-wise growth."""
         return self.learner.max_depth if self.learner.max_leaves is None else self.learner.max_leaves - 1
 
     @property
     def answers(self) -> int:
         """The maximum number of releases per client. It includes one spare round, for a restart after a dropout."""
-        return (self.rounds + 1) * self.sums
+        return (self.rounds + 1) * self.releases_per_round
 
     def deviation(self, columns: int, trees: int) -> float:
         """Return the standard deviation of a client's noise per entry, in a release that covers ``trees`` trees."""
-        return self.rows.deviation(math.sqrt(2 * columns * trees), self.answers)
+        sensitivity = math.sqrt(2 * columns * trees)
+        return self.rows.deviation(sensitivity, self.answers)
 
-    def add_noise(self, me: Party, sums: Array, round: int, trees: int) -> Array:
+    def add_noise(self, me: Party, histograms: Array, round: int, trees: int) -> Array:
         """Return a client's histograms with noise added, shape (leaves, columns, bins, 3)."""
-        deviation = self.deviation(sums.shape[1], trees)
-        return self.rows.hidden(me, sums.ravel(), deviation, round).reshape(sums.shape)
+        std = self.deviation(histograms.shape[1], trees)
+        return self.rows.hidden(me, histograms.ravel(), std, round).reshape(histograms.shape)
 
     def require_allowed(self, round: int, answered: int, leaves: Array, step: Array | float) -> None:
         """Check that the DP guarantee covers the answer to a request.
@@ -101,19 +102,21 @@ class HistogramNoise:
                 f"the server asks for sum {round} after {answered}, but the privacy budget covers {self.answers},"
                 " each once"
             )
+
         # Check the shape too: a third column could disguise a duplicate leaf.
-        if leaves.shape[1:] != (2,) or len(np.unique(leaves, axis=0)) < len(leaves) or np.any(step != 2.0**-PRECISION):
+        has_distinct_leaves = leaves.shape[1:] == (2,) and len(np.unique(leaves, axis=0)) == len(leaves)
+        if not has_distinct_leaves or np.any(step != 2.0**-PRECISION):
             raise MessageRefused(
                 "the server asks for a leaf twice or for another fixed-point unit, which exceeds the sensitivity bound"
             )
 
-    def require_left(self, sums: int) -> None:
+    def require_left(self, n_released: int) -> None:
         """Check that the privacy budget has enough releases left for another round.
 
         Raises:
             RunError: too many rounds were restarted.
         """
-        if sums + self.sums > self.answers:
+        if n_released + self.releases_per_round > self.answers:
             raise RunError(
                 "parties dropped out in more than one round, and the privacy budget covers no further sums",
                 remedy="run it again with a longer deadline, or without these parties",
@@ -131,20 +134,24 @@ class HistogramNoise:
                 " or one for all"
             )
 
-        ranges = self.ranges * (columns if len(self.ranges) == 1 else 1)
-        edges = [np.linspace(*bounds, self.learner.max_bins)[1:-1] for bounds in ranges]
+        ranges = self.ranges * columns if len(self.ranges) == 1 else self.ranges
+        max_bins = self.learner.max_bins
 
-        # Move each edge to a float32 rounding boundary, if there is one within a thousandth of a bin.
-        margins = [1e-3 * (high - low) / self.learner.max_bins for low, high in ranges]
-        moved = [(at, to_rounding_boundary(at), margin) for at, margin in zip(edges, margins, strict=True)]
-        return Bins(self.learner.max_bins, tuple(np.where(to - at < margin, to, at) for at, to, margin in moved))
+        column_edges = []
+        for low, high in ranges:
+            edges = np.linspace(low, high, max_bins)[1:-1]
+            # Move each edge to a float32 rounding boundary, if there is one within a thousandth of a bin.
+            boundaries = to_rounding_boundary(edges)
+            margin = 1e-3 * (high - low) / max_bins
+            column_edges.append(np.where(boundaries - edges < margin, boundaries, edges))
+        return Bins(max_bins, tuple(column_edges))
 
     def limits(self, columns: int, trees: int, parties: int) -> Limits:
         """Return the learner's growth limits, tightened so that noise does not dominate any leaf."""
         base = self.learner.limits
-        bins = self.learner.max_bins
-        noise = self.deviation(columns, trees) * math.sqrt(parties * bins)
-        return replace(base, min_samples_leaf=max(base.min_samples_leaf, math.ceil(noise)), l2=base.l2 + noise)
+        # A leaf's total adds up the noise of every party and of every bin of a column.
+        total_std = self.deviation(columns, trees) * math.sqrt(parties * self.learner.max_bins)
+        return replace(base, min_samples_leaf=max(base.min_samples_leaf, math.ceil(total_std)), l2=base.l2 + total_std)
 
 
 def require_unweighted(data: Examples) -> None:

@@ -15,9 +15,10 @@ Breiman, "Random forests", Machine Learning 45, 2001 (row subsampling per tree, 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, Final, final
+from typing import Any, ClassVar, Final, NamedTuple, final
 
 import numpy as np
 from msgspec.structs import replace as replaced
@@ -210,7 +211,7 @@ class FederatedGBDT(Protocol):
             )
 
     def terms(self) -> Terms:
-        return Terms(self.rounds, self.deadline, None, self.quorum)
+        return Terms(self.rounds, self.deadline, cohort=None, quorum=self.quorum)
 
     @property
     def apart(self) -> bool:
@@ -263,16 +264,12 @@ class FederatedGBDT(Protocol):
                 " privacy budget does not compose these releases; use record_level_dp instead of the aggregation's noise"
             )
 
-        noise = (
-            None
-            if self.record_level_dp is None
-            else HistogramNoise(self.record_level_dp, self.ranges, form, self.rounds)
-        )
-        if not (
-            aggregation.is_secure
-            or self.reveal_histograms
-            or (self.record_level_dp is not None and self.record_level_dp.suffices)
-        ):
+        noise = None
+        if self.record_level_dp is not None:
+            noise = HistogramNoise(self.record_level_dp, self.ranges, form, self.rounds)
+
+        noise_suffices = self.record_level_dp is not None and self.record_level_dp.suffices
+        if not (aggregation.is_secure or self.reveal_histograms or noise_suffices):
             raise ConfigError(
                 "FederatedGBDT: the server would see each party's histograms, which can reveal individual rows; end the"
                 " aggregation with 'secure_sum', or set reveal_histograms = true if the parties trust the server"
@@ -287,8 +284,13 @@ class FederatedGBDT(Protocol):
             else:
                 await run_histogram_client(form, aggregation, noise, me)
 
-        per_round = (TreeTask,) if self.apart else (LeafTask, *_LOSS_TASKS.get(form.loss, ()))
-        requests = (BinTask, *per_round, EvaluateTask) if noise is None else (LeafTask,)
+        requests: tuple[type[Message], ...]
+        if noise is not None:
+            requests = (LeafTask,)  # a client must answer nothing that the noise does not cover
+        elif self.apart:
+            requests = (BinTask, TreeTask, EvaluateTask)
+        else:
+            requests = (BinTask, LeafTask, *_LOSS_TASKS.get(form.loss, ()), EvaluateTask)
         answers: tuple[type[Message], ...] = (*aggregation.messages, Withdraw, Scores)
         if self.apart:
             answers += (OwnTrees,)
@@ -315,10 +317,24 @@ class FederatedGBDT(Protocol):
         return aggregation.roles(roles, "client", "server")
 
 
+class _TaskHeader(NamedTuple):
+    """The leading fields of every request: those of :class:`SumTask`, in their order."""
+
+    round: int
+    seconds: float
+    quorum: int
+    parties: int
+    told: dict[str, Tensor]
+
+
 @final
 @dataclass(frozen=True)
 class _Server:
-    """The server's program."""
+    """The server's program.
+
+    Any sum may lose a client. The step that asked for it then returns None in place of its result, with a state that
+    lacks the client, and the setup or the boosting round starts again.
+    """
 
     protocol: FederatedGBDT
     learner: BoostedTrees
@@ -356,7 +372,7 @@ class _Server:
         elif state.agreement != me.agreement:
             # The interrupted attempt may have revealed the next sum, so from now on no client may be missing. With DP,
             # skip a whole round's sequence numbers, since a client never answers the same one twice.
-            skipped = 1 if self.noise is None else self.noise.sums
+            skipped = 1 if self.noise is None else self.noise.releases_per_round
             state = replaced(state, sums=state.sums + skipped, agreement=me.agreement)
             await me.save(state)
 
@@ -371,11 +387,10 @@ class _Server:
                 grown, state = await self._grow_round(state)
 
             state = replaced(state, round=state.round + 1, params=grown)
-            notes = dict.fromkeys(
-                sorted(set(before.parties) - set(state.parties)), "sent nothing usable, and is in no later tree"
-            )
-            count = 1 if protocol.cyclic else len(state.parties)
-            metrics = {"contributors": float(count)}
+            dropped = sorted(set(before.parties) - set(state.parties))
+            notes = dict.fromkeys(dropped, "sent nothing usable, and is in no later tree")
+            n_contributors = 1 if protocol.cyclic else len(state.parties)
+            metrics = {"contributors": float(n_contributors)}
             last = state.round == protocol.rounds
             best = await report(protocol, learner, me, state.round, state.params, state.best, metrics, notes, last)
             state = replaced(state, best=best)
@@ -385,21 +400,24 @@ class _Server:
 
     def _describe_loss(self) -> dict[str, str]:
         """Return the note that says which Cox model the run fits."""
-        pooled = f"risk sets span all parties, with Breslow's ties within each of at most {TIME_BINS} time bins"
-        stratified = "stratified by party: a risk set holds one party's rows"
-        if self.learner.loss == "cox":
-            return {"Cox loss": stratified if self.protocol.apart else pooled}
-        return {}
+        if self.learner.loss != "cox":
+            return {}
+        if self.protocol.apart:
+            return {"Cox loss": "stratified by party: a risk set holds one party's rows"}
+        return {
+            "Cox loss": f"risk sets span all parties, with Breslow's ties within each of at most {TIME_BINS} time bins"
+        }
 
     async def _compute_bins(self, state: GroveState) -> GroveState:
         """Run the setup; return the state with the bin edges, the base score and the fixed-point units."""
         model = self.learner.trees(state.params)
-        if self.noise is not None:
-            return replaced(state, params=encode_trees(replace(model, bins=self.noise.bins(len(model.bins.edges)))))
+        if self.noise is not None:  # the bins come from public ranges
+            bins = self.noise.bins(len(model.bins.edges))
+            return replaced(state, params=encode_trees(replace(model, bins=bins)))
 
         search = BinSearch(self.learner, model)
         while not search.done:
-            task = BinTask(*self._make_task_fields(state), *search.make_task_fields())
+            task = BinTask(*self._make_task_header(state), *search.make_task_fields())
             total, state = await self._aggregate(state, task, search.size)
             if total is None:
                 search = BinSearch(self.learner, model)
@@ -418,20 +436,27 @@ class _Server:
             QuorumNotReached: too few parties are left.
         """
         model = self.learner.trees(state.params)
-        cyclic = self.protocol.cyclic
         active = state.parties
-        invited = [active[state.round % len(active)]] if cyclic else active
-        before = (
-            model.trees if cyclic else model.trees[-len(active) * self.learner.num_parallel_tree * len(model.start) :]
-        )
-        total_weight = None if cyclic or state.setup is None else state.setup.weight
+        if self.protocol.cyclic:
+            # The client has missed the rounds since its last turn, so it gets all trees.
+            invited = [active[state.round % len(active)]]
+            earlier_trees = model.trees
+            total_weight = None
+        else:
+            invited = active
+            trees_per_round = len(active) * self.learner.num_parallel_tree * len(model.start)
+            earlier_trees = model.trees[-trees_per_round:]
+            total_weight = None if state.setup is None else state.setup.weight
+
         task = TreeTask(
             round=state.sums + 1,
             number=state.round + 1,
-            grown=encode_without_covers(model, before),
-            whole=cyclic,
+            grown=encode_without_covers(model, earlier_trees),
+            whole=self.protocol.cyclic,
             total_weight=total_weight,
         )
+
+        # Active clients that are not invited in this round still count towards the quorum.
         quorum = share_of(len(self.me.roster["client"]), self.protocol.quorum)
         n_needed = quorum - (len(active) - len(invited))
         trees, arrived = await gather_trees(
@@ -451,7 +476,9 @@ class _Server:
             )
 
         state = replaced(state, sums=task.round, parties=parties)
-        return (append_trees(state.params, model, trees) if trees else None), state
+        if not trees:
+            return None, state
+        return append_trees(state.params, model, trees), state
 
     async def _grow_round(self, state: GroveState) -> tuple[Params | None, GroveState]:
         """Run a boosting round; return the new model and state. The model is None if a dropout forces a restart."""
@@ -459,52 +486,34 @@ class _Server:
             return await self._collect_local_trees(state)
 
         learner = self.learner
-        model = self.learner.trees(state.params)
-        count = len(model.start) * learner.num_parallel_tree
-        frontiers = list[Frontier]()
-        before = encode_without_covers(model, model.trees[-count:])
-        growing = [_ROOT] * count
-        leaves = np.array([(number, 0) for number in range(count)], np.int32)
+        model = learner.trees(state.params)
+        n_trees = len(model.start) * learner.num_parallel_tree
+        previous_trees = encode_without_covers(model, model.trees[-n_trees:])
         if self.noise is not None:
             self.noise.require_left(state.sums)
 
         hazards = None
         if model.loss == "cox":
-            hazards, state = await self._compute_hazards(state, before)
+            hazards, state = await self._compute_hazards(state, previous_trees)
             if hazards is None:
                 return None, state
 
-        hessian_step = 2.0**-PRECISION if state.setup is None else state.setup.hessian_step
+        # The round's trees grow side by side. ``leaves`` holds the (tree, node) of each leaf that needs a histogram.
+        frontiers: list[Frontier] = []
+        growing = [_ROOT] * n_trees
+        leaves = np.array([(number, 0) for number in range(n_trees)], np.int32)
         while len(leaves):
-            parts = list[Array]()
+            is_root_level = not frontiers
+            grown = previous_trees if is_root_level else None
+            histograms, state = await self._sum_histograms(state, model, growing, leaves, grown, hazards)
+            if histograms is None:
+                return None, state
 
-            # With DP a level is never split across requests: the budget covers one release per level.
-            n_batches = -(-len(leaves) * self._histogram_size(model) // _MAX_ENTRIES) if self.noise is None else 1
-            for batch in np.array_split(leaves, n_batches):
-                grown = None if frontiers or parts else before
-                task = LeafTask(
-                    *self._make_task_fields(state),
-                    state.round + 1,
-                    encode_without_covers(model, growing),
-                    grown,
-                    Tensor(batch),
-                    state.step,
-                    hessian_step,
-                    hazards,
-                )
-                total, state = await self._aggregate(state, task, len(batch) * self._histogram_size(model))
-                if total is None:
-                    return None, state
-
-                parts.append(np.rint(total).reshape(len(batch), -1, model.bins.count, 3) * task.units)
-
-            sums = np.concatenate(parts)
-            if not frontiers:
-                frontiers = [self._start_tree(state, number, count, root) for number, root in enumerate(sums)]
-
+            if is_root_level:
+                frontiers = [self._start_tree(state, number, n_trees, root) for number, root in enumerate(histograms)]
             for number, frontier in enumerate(frontiers):
                 if frontier.pending:
-                    frontier.find_splits(sums[leaves[:, 0] == number])
+                    frontier.find_splits(histograms[leaves[:, 0] == number])
 
             leaves = _split_leaves(frontiers)
             growing = [frontier.tree(learner.learning_rate / learner.num_parallel_tree) for frontier in frontiers]
@@ -513,16 +522,60 @@ class _Server:
             return await self._refit_medians(state, model, growing)
         return append_trees(state.params, model, growing), state
 
+    async def _sum_histograms(
+        self,
+        state: GroveState,
+        model: Trees,
+        growing: Sequence[Tree],
+        leaves: Array,
+        grown: Params | None,
+        hazards: Tensor | None,
+    ) -> tuple[Array | None, GroveState]:
+        """Return the pooled histograms of ``leaves`` (None after a dropout), and the new state.
+
+        ``growing``, ``leaves``, ``grown`` and ``hazards`` are as in :class:`LeafTask`.
+        """
+        entries_per_leaf = len(model.bins.edges) * model.bins.count * 3
+        hessian_step = 2.0**-PRECISION if state.setup is None else state.setup.hessian_step
+
+        # With DP a level is never split across requests: the budget covers one release per level.
+        n_batches = 1
+        if self.noise is None:
+            n_batches = math.ceil(len(leaves) * entries_per_leaf / _MAX_ENTRIES)
+
+        histograms = []
+        for batch in np.array_split(leaves, n_batches):
+            task = LeafTask(
+                *self._make_task_header(state),
+                number=state.round + 1,
+                growing=encode_without_covers(model, growing),
+                grown=grown,
+                leaves=Tensor(batch),
+                step=state.step,
+                hessian_step=hessian_step,
+                hazards=hazards,
+            )
+            total, state = await self._aggregate(state, task, len(batch) * entries_per_leaf)
+            if total is None:
+                return None, state
+
+            histograms.append(np.rint(total).reshape(len(batch), -1, model.bins.count, 3) * task.units)
+            grown = None  # the clients have now added these trees to their scores
+
+        return np.concatenate(histograms), state
+
     async def _compute_hazards(self, state: GroveState, grown: Params) -> tuple[Tensor | None, GroveState]:
         """Return the ``hazards`` of a :class:`LeafTask` (None after a dropout), and the new state."""
         assert state.setup is not None
         times = state.setup.times
-        task = RiskTask(*self._make_task_fields(state), state.round + 1, grown, times)
+        task = RiskTask(*self._make_task_header(state), number=state.round + 1, grown=grown, times=times)
         total, state = await self._aggregate(state, task, 2 * len(times.array) * LIMBS)
         if total is None:
             return None, state
 
-        return Tensor(np.column_stack([times.array, accumulate_hazards(from_limbs(total).reshape(2, -1).T)])), state
+        events_and_risks = from_limbs(total).reshape(2, -1).T
+        hazards = np.column_stack([times.array, accumulate_hazards(events_and_risks)])
+        return Tensor(hazards), state
 
     async def _refit_medians(
         self, state: GroveState, model: Trees, trees: Sequence[Tree]
@@ -538,29 +591,32 @@ class _Server:
         search = QuantileSearch.begin(len(leaves), 1)
         is_filled = np.ones((len(leaves), 1), np.bool_)
         while not search.ended(_RESOLUTION_ULPS):
-            fields = Tensor(leaves), Tensor(search.low), Tensor(search.high), setup.spread, setup.hessian_step
-            task = MedianTask(*self._make_task_fields(state), state.round + 1, growing, *fields)
+            task = MedianTask(
+                *self._make_task_header(state),
+                number=state.round + 1,
+                growing=growing,
+                leaves=Tensor(leaves),
+                low=Tensor(search.low),
+                high=Tensor(search.high),
+                scale=setup.spread,
+                weight_step=setup.hessian_step,
+            )
             total, state = await self._aggregate(state, task, len(leaves) * (search.shape[-1] + 1))
             if total is None:
                 return None, state
-            counts = np.rint(total).reshape(len(leaves), 1, -1)
-            search = search.narrowed(counts[..., :-1], np.ceil(counts[..., -1] / 2))
-            is_filled = counts[..., -1] > 0
 
-        values = (
-            (search.found * is_filled)[:, 0]
-            * setup.spread
-            * self.learner.learning_rate
-            / self.learner.num_parallel_tree
-        )
+            # A leaf's weight up to each threshold is followed by its total weight.
+            weights = np.rint(total).reshape(len(leaves), 1, -1)
+            leaf_weights = weights[..., -1]
+            search = search.narrowed(weights[..., :-1], np.ceil(leaf_weights / 2))
+            is_filled = leaf_weights > 0
+
+        medians = (search.found * is_filled)[:, 0] * setup.spread  # 0 in a leaf without rows
+        values = medians * self.learner.learning_rate / self.learner.num_parallel_tree
         for (index, node), value in zip(leaves.tolist(), values.tolist(), strict=True):
             trees[index].value[node] = value
 
         return append_trees(state.params, model, trees), state
-
-    def _histogram_size(self, model: Trees) -> int:
-        """Return the number of histogram entries per leaf."""
-        return len(model.bins.edges) * model.bins.count * 3
 
     def _start_tree(self, state: GroveState, number: int, trees: int, root: Array) -> Frontier:
         """Start growing one of the round's trees from its root histogram."""
@@ -568,7 +624,7 @@ class _Server:
             self.me.rng("columns", state.round, number), len(root), self.learner.colsample_bynode
         )
 
-        # each row is in one bin of the first column
+        # Each row is in one bin of the first column, so those bins add up to the root's totals.
         total = root[0].sum(axis=0)
         limits = self.learner.limits
         if self.noise is not None:  # each column's total has independent noise, so average them
@@ -577,13 +633,20 @@ class _Server:
 
         return Frontier(total, limits, np.zeros(len(root), np.bool_), column_sampler)
 
-    def _make_task_fields(self, state: GroveState) -> tuple[int, float, int, int, dict[str, Tensor]]:
-        """Return the values of the :class:`SumTask` fields for the next request."""
+    def _make_task_header(self, state: GroveState) -> _TaskHeader:
+        """Return the leading fields of the next request."""
         quorum = share_of(len(self.me.roster["client"]), self.protocol.quorum)
         if state.sums and self.aggregation.is_secure:
+            # A sum that lacks a client of an earlier sum would reveal that client's values by differencing.
             quorum = len(state.parties)
-        hints = dict(self.aggregation.get_broadcast_settings(state.stage_memory))
-        return state.sums + 1, self.protocol.deadline, quorum, len(state.parties), hints
+
+        return _TaskHeader(
+            round=state.sums + 1,
+            seconds=self.protocol.deadline,
+            quorum=quorum,
+            parties=len(state.parties),
+            told=dict(self.aggregation.get_broadcast_settings(state.stage_memory)),
+        )
 
     async def _aggregate(self, state: GroveState, task: SumTask, size: int) -> tuple[Array | None, GroveState]:
         """Return the sum of the answers to ``task`` (None after a dropout), and the state with the responders."""
@@ -593,7 +656,9 @@ class _Server:
         setup = {key: tensor for key, tensor in state.memory.items() if key in SETUP_KEYS}
         after = replaced(state, sums=task.round, parties=responders, memory={**memory, **setup})
 
-        return (total if len(responders) == len(state.parties) else None), after
+        if len(responders) != len(state.parties):
+            return None, after
+        return total, after
 
 
 _ROOT: Final = Tree(

@@ -90,13 +90,16 @@ def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask) -> A
     if len(columns) != len(task.ends.array):
         raise MessageError(f"a search in {len(task.ends.array)} columns, and this party has {len(columns)}")
 
-    units = np.rint(weights / task.weight_step) if task.weight_step else None
+    integer_weights = np.rint(weights / task.weight_step) if task.weight_step else None
+    column_thresholds = np.split(task.thresholds.array, task.ends.array[:-1])
     counts = [
-        count_up_to(column, thresholds, units)
-        for column, thresholds in zip(columns, np.split(task.thresholds.array, task.ends.array[:-1]), strict=True)
+        count_up_to(column, thresholds, integer_weights)
+        for column, thresholds in zip(columns, column_thresholds, strict=True)
         if len(thresholds)
     ]
-    parts = [np.array([len(y), (weights != 1).sum()]), sum_to_limbs(weights), *targets, *counts]
+
+    row_counts = np.array([len(y), (weights != 1).sum()])
+    parts = [row_counts, sum_to_limbs(weights), *targets, *counts]
     return np.concatenate([part.ravel() for part in parts]).astype(np.float64)
 
 
@@ -112,7 +115,8 @@ def count_up_to(column: Array, thresholds: Array, weights: Array | None) -> Arra
     if weights is None:
         return ranks[:, None]
 
-    return np.stack([ranks, np.append(0.0, weights[order].cumsum())[ranks]], axis=1)
+    cumulative_weights = np.append(0.0, weights[order].cumsum())
+    return np.stack([ranks, cumulative_weights[ranks]], axis=1)
 
 
 @final
@@ -123,10 +127,15 @@ class BinSearch:
         self._learner = learner
         self._model = model
         self._columns = len(model.bins.edges)
-        self._thresholds = [make_first_thresholds()] * (self._columns + (learner.loss in _SEARCHES_TARGET))
-        self._grids = list[ValueGrid]()
-        self._targets: Array = np.zeros(2 if learner.numbers else max(len(model.start), 2))
         self._rounds = 0
+
+        # The next thresholds and the grid of each feature, and then of the target if the loss needs its quantiles.
+        n_searched = self._columns + 1 if learner.loss in _SEARCHES_TARGET else self._columns
+        self._thresholds = [make_first_thresholds()] * n_searched
+        self._grids: list[ValueGrid] = []
+
+        # The latest pooled sums. ``_targets`` is the weight of each class, or (sum w y, sum w |y - centre|).
+        self._targets: Array = np.zeros(2 if learner.numbers else max(len(model.start), 2))
         self._rows = 0.0
         self._weight = 0.0
         self._centre = 0.0
@@ -135,23 +144,31 @@ class BinSearch:
     @property
     def done(self) -> bool:
         """Whether the search has ended. Numeric targets need a second round, for their deviations from the mean."""
-        is_fine = self._rounds > self._learner.numbers and not any(map(len, self._thresholds))
-        return is_fine or self._rounds >= _MAX_ROUNDS
+        min_rounds = 2 if self._learner.numbers else 1
+        is_resolved = not any(len(thresholds) for thresholds in self._thresholds)
+        return (is_resolved and self._rounds >= min_rounds) or self._rounds >= _MAX_ROUNDS
 
     @property
     def size(self) -> int:
         """The length of the next answer."""
-        return self._summary_size + sum(map(len, self._thresholds)) * (2 if self._weight_step else 1)
+        n_thresholds = sum(len(thresholds) for thresholds in self._thresholds)
+        values_per_threshold = 2 if self._weight_step else 1
+        return self._summary_size + n_thresholds * values_per_threshold
 
     @property
     def _summary_size(self) -> int:
+        """The length of the part of an answer that precedes the counts up to each threshold."""
         return 2 + LIMBS * (1 + len(self._targets))
+
+    @property
+    def _ends(self) -> Array:
+        """The end offset of each column's thresholds."""
+        return np.cumsum([len(thresholds) for thresholds in self._thresholds])
 
     def make_task_fields(self) -> tuple[Tensor, Tensor, int, float, float]:
         """Return the values of the next task's own fields."""
-        ends = np.cumsum([len(thresholds) for thresholds in self._thresholds])
         thresholds = np.concatenate(self._thresholds)
-        return Tensor(thresholds), Tensor(ends), len(self._model.start), self._centre, self._weight_step
+        return Tensor(thresholds), Tensor(self._ends), len(self._model.start), self._centre, self._weight_step
 
     def update(self, total: Array) -> None:
         """Refine the grids with the sum of the clients' answers.
@@ -159,9 +176,10 @@ class BinSearch:
         Raises:
             RunError: no client has a row.
         """
-        (self._rows, weighted_rows), limbs, counts = np.split(np.rint(total), [2, self._summary_size])
+        row_counts, limbs, counts = np.split(np.rint(total), [2, self._summary_size])
+        self._rows, weighted_rows = row_counts
         sums = from_limbs(limbs)
-        self._rounds = self._rounds + 1
+        self._rounds += 1
         self._weight = float(sums[0])
         self._targets = sums[1:]
         if not self._weight > 0:
@@ -174,16 +192,22 @@ class BinSearch:
             self._weight_step = _choose_step(self._weight)
             return
 
+        self._refine_grids(counts)
+        self._propose_thresholds()
+
+    def _refine_grids(self, counts: Array) -> None:
+        """Add the pooled row count and weight up to each threshold to the grids. Without weights the two are equal."""
         cumulative = counts.reshape(-1, 2) if self._weight_step else np.stack([counts, counts], axis=1)
-        answers = list(zip(self._thresholds, np.split(cumulative, self.make_task_fields()[1].array[:-1]), strict=True))
+        answers = list(zip(self._thresholds, np.split(cumulative, self._ends[:-1]), strict=True))
         if self._grids:
             self._grids = [grid.refine(*answer) for grid, answer in zip(self._grids, answers, strict=True)]
         else:
             self._grids = [ValueGrid.begin(*answer) for answer in answers]
 
-        self._thresholds = [
-            grid.propose_thresholds(self._model.bins.count - 1) for grid in self._grids[: self._columns]
-        ]
+    def _propose_thresholds(self) -> None:
+        """Choose the thresholds of the next round."""
+        feature_grids = self._grids[: self._columns]
+        self._thresholds = [grid.propose_thresholds(self._model.bins.count - 1) for grid in feature_grids]
         if self._learner.loss == "cox":
             self._thresholds.append(self._grids[-1].propose_thresholds(TIME_BINS))
         elif self._learner.loss == "absolute_error":
@@ -199,7 +223,9 @@ class BinSearch:
         edges = [grid.choose_edges(count - 1) for grid in grids[: self._columns]]
         bin_rows = np.zeros((self._columns, count))
         for rows, grid, column_edges in zip(bin_rows, grids, edges, strict=False):
-            padded = np.append(column_edges, [column_edges[-1] if len(column_edges) else 0.0] * count)[: count - 2]
+            # Repeating the last edge adds empty bins up to the full number. The last bin is for missing values.
+            filler = column_edges[-1] if len(column_edges) else 0.0
+            padded = np.append(column_edges, [filler] * count)[: count - 2]
             rows[:-1] = grid.count_rows(padded)
             rows[-1] = self._rows - rows.sum()
 
@@ -228,15 +254,16 @@ class BinSearch:
             step = _choose_step(self._weight * math.exp(start[0]))
             return start, step, step
 
-        if loss in _SEARCHES_TARGET:
-            return np.array([0.0 if loss == "cox" else self._grids[-1].median]), step, step
+        if loss == "cox":
+            return np.array([0.0]), step, step
+        if loss == "absolute_error":
+            return np.array([self._grids[-1].median]), step, step
 
+        # Classification. The class weights are rescaled to add up to the number of rows.
+        class_weights = self._targets * (self._rows / self._weight)
+        start = LOSSES[loss].start(np.arange(len(self._targets)), class_weights)
         step = self._weight_step or 2.0**-PRECISION
-        return (
-            LOSSES[loss].start(np.arange(len(self._targets)), self._targets * (self._rows / self._weight)),
-            step,
-            step,
-        )
+        return start, step, step
 
 
 def _choose_step(total: float) -> float:

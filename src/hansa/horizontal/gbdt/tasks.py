@@ -17,7 +17,13 @@ _MAX_SUM: Final = 2.0**52
 
 
 class SumTask(Numbered, frozen=True):
-    """The base class of the server's aggregation requests; ``round`` is the request's sequence number."""
+    """The base class of the server's aggregation requests; ``round`` is the request's sequence number.
+
+    Args:
+        seconds: the timeout of the aggregation.
+        quorum, parties: the minimum number of contributions, and the number of clients that are asked.
+        told: the public settings that the aggregator's stages broadcast to the clients' stages.
+    """
 
     seconds: float
     quorum: int
@@ -121,12 +127,16 @@ class MedianTask(SumTask, frozen=True):
 
 def make_exact_sum(aggregation: Aggregation[Any, Any], task: SumTask, size: int) -> ExactSum:
     """Return the exact sum that a task requests. Its context binds all clients to the task's public values."""
-    hints = dict(task.told)
-    for name in task.__struct_fields__[len(SumTask.__struct_fields__) :]:
+    public_values = dict(task.told)
+    own_fields = task.__struct_fields__[len(SumTask.__struct_fields__) :]
+    for name in own_fields:
         value = getattr(task, name)
-        if isinstance(value, Params | Tensor | float | int):
-            tensor = value.tensor if isinstance(value, Params) else value
-            hints[f"task/{name}"] = tensor if isinstance(tensor, Tensor) else Tensor(np.array(float(tensor)))
+        if isinstance(value, Params):
+            public_values[f"task/{name}"] = value.tensor
+        elif isinstance(value, Tensor):
+            public_values[f"task/{name}"] = value
+        elif isinstance(value, float | int):
+            public_values[f"task/{name}"] = Tensor(np.array(float(value)))
 
     return ExactSum(
         aggregation=aggregation,
@@ -136,6 +146,6 @@ def make_exact_sum(aggregation: Aggregation[Any, Any], task: SumTask, size: int)
         quorum=task.quorum,
         seconds=task.seconds,
         largest=_MAX_SUM,
-        told=hints,
+        told=public_values,
         integers=True,
     )

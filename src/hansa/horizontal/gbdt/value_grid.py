@@ -70,8 +70,11 @@ class ValueGrid:
 
     def refine(self, thresholds: Array, cumulative: Array) -> ValueGrid:
         """Return the grid with further thresholds, given as in :meth:`begin`."""
-        ends, first = np.unique(np.concatenate([self.low, self.high, thresholds]), return_index=True)
-        return ValueGrid.begin(ends, np.concatenate([self.before, self.before + self.totals, cumulative])[first])
+        # The counts up to both ends of the present cells are already known.
+        all_thresholds = np.concatenate([self.low, self.high, thresholds])
+        all_cumulative = np.concatenate([self.before, self.before + self.totals, cumulative])
+        ends, first_indices = np.unique(all_thresholds, return_index=True)
+        return ValueGrid.begin(ends, all_cumulative[first_indices])
 
     def propose_thresholds(self, bins: int) -> Array:
         """Return the next round's thresholds for this many bins; none if the grid is fine enough."""
@@ -80,8 +83,9 @@ class ValueGrid:
 
         with np.errstate(over="ignore", invalid="ignore"):
             gaps = self.low[1:] - self.high[:-1]
+            nearest_gap = np.minimum(np.append(np.inf, gaps), np.append(gaps, np.inf))
             # A light cell far from its neighbours is most likely one value, and would share a bin anyway.
-            isolated = 16 * (self.high - self.low) < np.minimum(np.append(np.inf, gaps), np.append(gaps, np.inf))
+            isolated = 16 * (self.high - self.low) < nearest_gap
 
         heavy = (masses > bin_mass) | ((masses > bin_mass / 4) & ~isolated)
         return self._subdivide(heavy & (self.totals[:, 0] > 1), _THRESHOLDS_PER_BIN * max(bins, 32))
@@ -112,7 +116,8 @@ class ValueGrid:
 
     def _subdivide(self, selected: Array, budget: int) -> Array:
         """Return about ``budget`` thresholds inside the selected cells, evenly spaced over the float64 ordinals."""
-        selected = selected & (np.nextafter(self.low, np.inf) < self.high)
+        is_divisible = np.nextafter(self.low, np.inf) < self.high
+        selected = selected & is_divisible
         if not selected.any():
             return np.zeros(0)
 
@@ -121,14 +126,16 @@ class ValueGrid:
         fanout = min(max(budget // len(low), 4), _MAX_FANOUT)
         first = _to_ordinals(low)
         last = _to_ordinals(high)
-        even = _from_ordinals(first + np.ceil((last - first) * (np.arange(1, fanout) / fanout)).astype(np.int64))
+        fractions = np.arange(1, fanout) / fanout
+        even = _from_ordinals(first + np.ceil((last - first) * fractions).astype(np.int64))
 
         # Prefer float32 rounding boundaries, so that an edge treats a value and its float32 rounding alike.
         boundaries = to_rounding_boundary(even)
-        lowest = to_rounding_boundary(np.nextafter(low, np.inf))
-        even = np.where(
-            (lowest < high) & np.isfinite(boundaries), np.where(boundaries < high, boundaries, lowest), even
-        )
+        lowest_boundary = to_rounding_boundary(np.nextafter(low, np.inf))
+        has_boundary = (lowest_boundary < high) & np.isfinite(boundaries)
+        boundaries_in_cell = np.where(boundaries < high, boundaries, lowest_boundary)
+        even = np.where(has_boundary, boundaries_in_cell, even)
+
         thresholds = np.concatenate([even, _probe_repeated_values(low, high)], axis=1)
 
         return np.unique(thresholds[(low < thresholds) & (thresholds < high)])
@@ -137,22 +144,29 @@ class ValueGrid:
 def _probe_repeated_values(low: Array, high: Array) -> Array:
     """Return thresholds that isolate each cell's shortest decimal and its float32 rounding, shape (cells, 6)."""
     with np.errstate(all="ignore"):
+        # Round the cell's middle to the decimal place of the cell's width.
         middle = low / 2 + high / 2
         digits = np.floor(-np.log10(high - low))
         power = 10.0 ** np.abs(digits)
         decimal = np.where(digits >= 0, np.rint(middle * power) / power, np.rint(middle / power) * power)
+
+        # A cell without a float32 rounding boundary inside can hold only one float32 value.
         is_narrow = to_rounding_boundary(np.nextafter(low, np.inf)) >= high
         single = to_float32(np.where(is_narrow, high, decimal))
         boundaries = [to_rounding_boundary(values) for values in (single, np.nextafter(single, np.float32(-np.inf)))]
+
+        # A value is isolated by thresholds at it and just below it.
         candidates = np.concatenate([decimal, single], axis=1)
 
         return np.concatenate([candidates, np.nextafter(candidates, -np.inf), *boundaries], axis=1)
 
 
 def _to_ordinals(values: Array) -> Array:
+    """Map neighbouring float64 values to consecutive integers, by reading the bits of their magnitude as one."""
     return np.where(values < 0, -1, 1) * np.abs(values).view(np.int64)
 
 
 def _from_ordinals(ordinals: Array) -> Array:
+    """Invert :func:`_to_ordinals`."""
     values: Array = np.where(ordinals < 0, -1, 1) * np.abs(ordinals).view(np.float64)
     return values

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import product
 from typing import Final, final
 
 from hansa.errors import ConfigError
@@ -39,16 +38,19 @@ def build_balanced_tree(counts: Sequence[int]) -> EdgeTree:
     >>> tree.below["server"], tree.below["edge-2"]
     (('edge-1', 'edge-2'), ('edge-2-1', 'edge-2-2'))
     """
-    levels = [
-        ["-".join(["edge", *map(str, path)]) for path in product(*(range(1, count + 1) for count in counts[:depth]))]
-        for depth in range(1, len(counts) + 1)
-    ]
-    below = {SERVER: tuple(levels[0])}
-    for parents, children, count in zip(levels, levels[1:], counts[1:], strict=False):
-        below |= {parent: tuple(children[i * count : (i + 1) * count]) for i, parent in enumerate(parents)}
+    below: dict[str, Sequence[str]] = {}
+    depths: dict[str, int] = {}
+    level = [SERVER]
+    for depth, count in enumerate(counts, 1):
+        next_level: list[str] = []
+        for parent in level:
+            prefix = "edge" if parent == SERVER else parent
+            below[parent] = tuple(f"{prefix}-{number}" for number in range(1, count + 1))
+            next_level += below[parent]
+        level = next_level
+        depths |= dict.fromkeys(level, depth)
 
-    depths = {edge: depth for depth, level in enumerate(levels, 1) for edge in level}
-    return EdgeTree(below, dict.fromkeys(levels[-1], ()), depths)
+    return EdgeTree(below, dict.fromkeys(level, ()), depths)
 
 
 def build_named_tree(members: Mapping[str, Sequence[str]]) -> EdgeTree:
@@ -65,7 +67,8 @@ def build_named_tree(members: Mapping[str, Sequence[str]]) -> EdgeTree:
     for edge, names in members.items():
         if not names:
             raise ConfigError(f"Hierarchical: the edge {edge!r} has no members")
-        if len({name in members for name in names}) > 1:
+        n_edges = sum(name in members for name in names)
+        if 0 < n_edges < len(names):
             raise ConfigError(
                 f"Hierarchical: {edge!r} has parties and edges; put its parties under an edge of their own"
             )
@@ -77,10 +80,14 @@ def build_named_tree(members: Mapping[str, Sequence[str]]) -> EdgeTree:
 
     below = {SERVER: tuple(edge for edge in members if edge not in parents)}
     below |= {edge: tuple(names) for edge, names in members.items() if names[0] in members}
-    depths = dict[str, int]()
+
+    # A breadth-first walk from the server, which does not reach the edges of a cycle.
+    depths: dict[str, int] = {}
+    depth = 1
     level = below[SERVER]
     while level:
-        depths |= dict.fromkeys(level, 1 + depths.get(parents.get(level[0], ""), 0))
+        depths |= dict.fromkeys(level, depth)
+        depth += 1
         level = tuple(child for edge in level for child in below.get(edge, ()))
 
     cycle = [edge for edge in members if edge not in depths]
@@ -89,4 +96,5 @@ def build_named_tree(members: Mapping[str, Sequence[str]]) -> EdgeTree:
             f"Hierarchical: the edges {', '.join(cycle)} form a cycle and are not connected to the server"
         )
 
-    return EdgeTree(below, {edge: tuple(names) for edge, names in members.items() if edge not in below}, depths)
+    regions = {edge: tuple(names) for edge, names in members.items() if edge not in below}
+    return EdgeTree(below, regions, depths)

@@ -23,7 +23,12 @@ M = TypeVar("M", bound=Message)
 
 
 class LinksTask(Message, frozen=True):
-    """The server's request that an edge measure its RTT to all clients within ``seconds``."""
+    """The server's request that an edge measure its RTT to all clients.
+
+    Args:
+        seconds: the time for all measurements.
+        place, edges: the receiver's index among the measuring edges, and their number.
+    """
 
     tag = "hansa.links-task/1"
     discloses = "the request to measure round-trip times, to each leaf edge"
@@ -60,11 +65,13 @@ def add_latency_probing(roles: Mapping[str, Role], server: str, edges: Sequence[
     async def reflect(me: Party, sender: str, probe: Probe) -> None:
         await me.send(sender, probe)
 
-    extended = {**roles, server: _add_receive(roles[server], Links, edges)}
-    extended |= {
-        edge: _add_handler(_add_receive(roles[edge], Probe, (client,)), LinksTask, (server,), measure) for edge in edges
-    }
-    return extended | {client: _add_handler(roles[client], Probe, edges, reflect)}
+    extended = dict(roles)
+    extended[server] = _add_receive(roles[server], Links, edges)
+    for edge in edges:
+        receives_echoes = _add_receive(roles[edge], Probe, (client,))
+        extended[edge] = _add_handler(receives_echoes, LinksTask, (server,), measure)
+    extended[client] = _add_handler(roles[client], Probe, edges, reflect)
+    return extended
 
 
 def _add_receive(role: Role, kind: type[Message], senders: Sequence[str]) -> Role:
@@ -95,8 +102,9 @@ async def _measure_links(me: Party, parties: Sequence[str], task: LinksTask) -> 
         await me.recv(Probe, within=task.seconds / len(parties), sender=party)
 
     # Each edge starts at a different offset, so that few clients get two probes at once.
-    for i in np.roll(np.arange(len(parties)), -(task.place * len(parties) // task.edges)).tolist():
-        rtts[i] = await measure_round_trip(me, parties[i], probe, receive_echo)
+    offset = task.place * len(parties) // task.edges
+    for index in np.roll(np.arange(len(parties)), -offset).tolist():
+        rtts[index] = await measure_round_trip(me, parties[index], probe, receive_echo)
 
     return Links(Tensor(rtts))
 
@@ -132,18 +140,24 @@ def assign_edges(links: Array) -> Array:
     Args:
         links: the RTTs in seconds, shape (edges, parties).
     """
-    edges, parties = links.shape
+    n_edges, n_parties = links.shape
     rtts = np.where(np.isfinite(links), links, 1e9)
-    ranked = np.sort(rtts, axis=0)
-    order = np.argsort(rtts, axis=0, kind="stable")
-    regret = ranked[min(1, edges - 1)] - ranked[0]
+    nearest_first = np.argsort(rtts, axis=0, kind="stable")
+    sorted_rtts = np.sort(rtts, axis=0)
+    regret = sorted_rtts[min(1, n_edges - 1)] - sorted_rtts[0]
 
-    capacity = np.full(edges, parties // edges)
-    spare = parties % edges
-    assignment = np.zeros(parties, np.int64)
+    # Every edge gets the same number of clients, and ``n_spare`` edges get one more. Their capacity ends at -1.
+    capacity = np.full(n_edges, n_parties // n_edges)
+    n_spare = n_parties % n_edges
+
+    def has_room(edge: int) -> bool:
+        return bool(capacity[edge] > 0 or (capacity[edge] == 0 and n_spare > 0))
+
+    assignment = np.zeros(n_parties, np.int64)
     for party in np.argsort(-regret, kind="stable").tolist():
-        edge = next(edge for edge in order[:, party].tolist() if capacity[edge] > 0 or (capacity[edge] == 0 and spare))
-        spare -= capacity[edge] == 0
+        edge = next(edge for edge in nearest_first[:, party].tolist() if has_room(edge))
+        if capacity[edge] == 0:
+            n_spare -= 1
         capacity[edge] -= 1
         assignment[party] = edge
 
