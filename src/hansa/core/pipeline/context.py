@@ -86,15 +86,15 @@ def make_stage_context(me: Party, context: RoundContext, index: int, honest: int
     return StageContext(context, draws, settings, honest)
 
 
-def get_stage_state(state: StageState, number: int) -> StageState:
+def get_stage_state(memory: StageState, number: int) -> StageState:
     """Extract one stage's entries from a pipeline's state; the inverse of :func:`prefix_stage_state`."""
-    if not state:
+    if not memory:
         return NOTHING
 
     prefix = f"{number}/"
-    return {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
+    return {name.removeprefix(prefix): value for name, value in memory.items() if name.startswith(prefix)}
 
 
-def prefix_stage_state(number: int, state: StageState) -> dict[str, Tensor]:
+def prefix_stage_state(number: int, memory: StageState) -> dict[str, Tensor]:
     """Prefix the names in a stage's state with the stage's index."""
-    return {f"{number}/{name}": value for name, value in state.items()}
+    return {f"{number}/{name}": value for name, value in memory.items()}
