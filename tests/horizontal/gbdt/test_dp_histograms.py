@@ -149,7 +149,7 @@ def test_settings_without_dp_guarantee_are_rejected() -> None:
         ({"ranges": ()}, {}, "needs ranges"),
         ({"ranges": ((1.0, 0.0),)}, {}, "needs ranges"),
         ({"ranges": RANGE, "bagging": True}, {}, "remove bagging"),
-        ({"ranges": RANGE, "evaluation": hs.Evaluation(unseen=1)}, {}, "evaluation.unseen"),
+        ({"ranges": RANGE, "evaluation": hs.Evaluation(unseen=1)}, {}, "evaluation.held_out_clients"),
         ({"ranges": RANGE, "row_noise": None}, {}, "remove ranges"),
         ({"ranges": RANGE, "row_noise": RecordLevelDP(100.0)}, {}, "the server would see each party's histograms"),
     ):

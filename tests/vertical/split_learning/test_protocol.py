@@ -324,13 +324,13 @@ def test_secure_sum_with_one_host_is_rejected() -> None:
 
 def test_invalid_settings_are_rejected() -> None:
     rejected: list[tuple[dict[str, Any], str]] = [
-        ({"noise_multiplier": 1.0}, "needs a bound"),
+        ({"noise_multiplier": 1.0}, "needs embedding_clip_norm"),
         ({"align": hs.vertical.PSI(output="guest")}, "align.output"),
         ({"label_epsilon": 0.0}, "above 0"),
         ({"hide_labels": "marvell"}, "set both or neither"),
         ({"label_auc": 0.7}, "set both or neither"),
         ({"hide_labels": "marvell", "label_auc": 0.5}, "above 0.5"),
-        ({"label_penalty": 1.0}, "also set hide_labels"),
+        ({"label_penalty": 1.0}, "also set label_defense"),
         ({"label_penalty": 1.0, "hide_labels": "max_norm", "secure_sum": True}, "which secure_sum hides"),
         ({"pipeline_depth": -1}, "SplitLearning.pipeline_depth"),
     ]

@@ -175,5 +175,5 @@ def require_histograms_only(bagging: bool, evaluation: Evaluation) -> None:
     if bagging or evaluation.parties_every or evaluation.held_out_clients:
         raise ConfigError(
             "FederatedGBDT: record_level_dp does not protect locally grown trees or client metrics;"
-            " remove bagging, cyclic, evaluation.parties_every and evaluation.unseen"
+            " remove bagging, cyclic, evaluation.parties_every and evaluation.held_out_clients"
         )

@@ -251,7 +251,7 @@ class SplitLearning(Protocol):
                 f"{name}.label_dcor_weight needs each host's embeddings, which secure_sum hides; remove one of them"
             )
         if self.noise_multiplier and self.embedding_clip_norm is None:
-            raise ConfigError(f"{name}.noise_multiplier needs a bound, the clip norm that scales the noise")
+            raise ConfigError(f"{name}.noise_multiplier needs embedding_clip_norm, which scales the noise")
 
         validation.in_unit(f"{name}.test", self.test, one=False)
         validation.positive(f"{name}.deadline", self.deadline)
@@ -513,7 +513,7 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
     shape = _as_split_model(protocol.bottom).forward(bottom_params, np.zeros_like(sample), bottom).shape
     if shape != (1, width):
         raise ConfigError(
-            f"SplitLearning.bottom returns shape (n, {', '.join(map(str, shape[1:]))}) and width is {width}; make them equal"
+            f"SplitLearning.bottom returns shape (n, {', '.join(map(str, shape[1:]))}) and embedding_dim is {width}; make them equal"
         )
 
     models = [bottom_params]
