@@ -39,7 +39,9 @@ def time_run(aggregation: Aggregation[Any, Any], size: Size, parties: int = PART
     x = rng.normal(size=(size.of(ROWS, 300), size.of(COLUMNS, 4))).astype(np.float32)
     y = (x[:, ::2].sum(axis=1) + rng.logistic(size=len(x)) > 0).astype(np.int64)
     data = hs.data.arrays(x, y).partition(hs.data.IID(), parties=parties, test=0.0)
-    protocol = hs.Boosting(rounds=size.of(6, 2), reveal_histograms=True, evaluation=hs.Evaluation(every=0, parties=0))
+    protocol = hs.FederatedGBDT(
+        rounds=size.of(6, 2), reveal_histograms=True, evaluation=hs.Evaluation(every=0, parties=0)
+    )
     plan = hs.Plan(protocol, hs.learners.BoostedTrees(max_depth=size.of(DEPTH, 2), max_bins=BINS), aggregation)
     timer = BlockTimer(rounds=1, warm=1)
     run = hs.simulate(plan, data, trackers=[timer], progress=False).raise_if_failed()

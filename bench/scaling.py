@@ -69,11 +69,11 @@ def _central_dp(shape: Shape) -> Job:
 
 
 def _decentralized(shape: Shape) -> Job:
-    return _train(hs.DPSGD(rounds=shape.rounds), shape)
+    return _train(hs.decentralized.DecentralizedSGD(rounds=shape.rounds), shape)
 
 
 def _boosting(shape: Shape) -> Job:
-    protocol = hs.Boosting(rounds=shape.rounds, reveal_histograms=True)
+    protocol = hs.FederatedGBDT(rounds=shape.rounds, reveal_histograms=True)
     return hs.Plan(protocol, hs.learners.BoostedTrees(max_depth=4)), _partition(shape), {}
 
 

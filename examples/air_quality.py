@@ -21,7 +21,7 @@ import numpy.typing as npt
 from torch import nn
 
 import hansa as hs
-from hansa.horizontal import Comparison
+from hansa.horizontal import PersonalizationBaselines
 
 Array = npt.NDArray[np.float64]
 CONTEXT, HORIZON, YEAR = 24, 6, 365 * 24
@@ -72,7 +72,7 @@ def main(folder: str | None = None, seed: str = "1") -> None:
     stations: Mapping[str, Array] = read_stations(Path(folder)) if folder else generate_stations()
     parts = {name: (*make_windows(hours[:-YEAR]), *make_windows(hours[-YEAR:])) for name, hours in stations.items()}
     data = hs.data.from_parties(parts, standardize="party")
-    compare = Comparison(("finetuned", "local"), finetune_epochs=3, local_epochs=20)
+    compare = PersonalizationBaselines(("finetuned", "local"), finetune_epochs=3, local_epochs=20)
     plan = hs.Plan(
         protocol=hs.FedAvg(rounds=20, cohort=len(stations), evaluation=hs.Evaluation(every=0, compare=compare)),
         learner=hs.learners.Torch(model=net, loss="mse", metrics=("rmse",), optimizer=hs.SGD(0.02), batch_size=32),

@@ -22,7 +22,7 @@ import torch
 from torch import nn
 
 import hansa as hs
-from hansa.horizontal import Comparison
+from hansa.horizontal import PersonalizationBaselines
 
 CONTEXT, LETTERS = 8, "\n !$&',-.3:;?ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 Windows = npt.NDArray[np.int64]
@@ -69,7 +69,9 @@ def main(file: str | None = None, seed: str = "1") -> None:
     roles = read_roles(Path(file)) if file else generate_roles()
     parties = {role: make_windows(lines) for role, lines in roles.items()}
     data = hs.data.from_parties(parties, test=0.2, split_by="time", classes=tuple(LETTERS))
-    evaluation = hs.Evaluation(every=0, parties=20, compare=Comparison(("finetuned", "local"), local_epochs=3))
+    evaluation = hs.Evaluation(
+        every=0, parties=20, compare=PersonalizationBaselines(("finetuned", "local"), local_epochs=3)
+    )
     plan = hs.Plan(
         protocol=hs.FedAvg(rounds=60 if file else 15, cohort=min(10, len(roles)), evaluation=evaluation),
         learner=hs.learners.Torch(model=Net, optimizer=hs.SGD(0.5), batch_size=32, steps=50),

@@ -29,8 +29,8 @@ import torch
 from torch import nn
 
 import hansa as hs
-from hansa.analytics import Analysis, FrequentValues
-from hansa.horizontal import Comparison
+from hansa.analytics import Analysis, HeavyHitters
+from hansa.horizontal import PersonalizationBaselines
 
 CONTEXT, VOCAB_SIZE = 4, 1000
 IntArray = npt.NDArray[np.int64]
@@ -70,7 +70,7 @@ def build_vocabulary(roles: Mapping[str, IntArray], min_count: int) -> IntArray:
     data = hs.data.from_parties(
         {role: (hashes[:, None], hashes * 0) for role, hashes in roles.items()}, features=("word",)
     )
-    plan = hs.Plan(Analysis(query=FrequentValues("word", min_count, VOCAB_SIZE)), aggregation=SECURE_AGGREGATION)
+    plan = hs.Plan(Analysis(query=HeavyHitters("word", min_count, VOCAB_SIZE)), aggregation=SECURE_AGGREGATION)
     answer = hs.simulate(plan, data, seed=1).raise_if_failed().results["server"]
     return np.array(sorted(int(float(code)) for code in answer["count"]))
 
@@ -102,7 +102,9 @@ def main(file: str | None = None, seed: str = "1") -> None:
     data = hs.data.from_parties(
         {role: make_windows(hashes, vocabulary) for role, hashes in roles.items()}, test=0.2, split_by="time"
     )
-    evaluation = hs.Evaluation(every=0, parties=20, compare=Comparison(("finetuned", "local"), local_epochs=3))
+    evaluation = hs.Evaluation(
+        every=0, parties=20, compare=PersonalizationBaselines(("finetuned", "local"), local_epochs=3)
+    )
     plan = hs.Plan(
         protocol=hs.FedAvg(rounds=60, cohort=min(10, len(roles)), evaluation=evaluation),
         learner=hs.learners.Torch(model=Net, optimizer=hs.SGD(0.5), batch_size=16, epochs=1),

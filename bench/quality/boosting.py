@@ -62,7 +62,7 @@ def train_and_predict(banks: FederatedData, rounds: int, trees: Any, test: Array
 
     # Secure aggregation gives the same trees, bit for bit, and takes longer.
     run = hs.simulate(
-        hs.Plan(hs.Boosting(rounds=rounds, reveal_histograms=True, evaluation=no_evaluation, **how), trees), banks
+        hs.Plan(hs.FederatedGBDT(rounds=rounds, reveal_histograms=True, evaluation=no_evaluation, **how), trees), banks
     )
     params = run.raise_if_failed().params
     assert params is not None

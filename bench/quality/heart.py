@@ -36,7 +36,7 @@ import hansa as hs
 from bench.figure import Figure, Figures, Size, Unavailable
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import LocalWork
-from hansa.core.privacy.events import NoisySteps
+from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.protocol import Protocol
 from hansa.core.rng import Key
 from hansa.core.threads import limit_threads
@@ -294,7 +294,7 @@ def train_with_dp(data: Hospitals, epsilon: float, seeds: Sequence[int] = SEEDS)
     steps = 4
     protocol = hs.FedAvg(rounds=ROUNDS, cohort=len(HOSPITALS), evaluation=hs.Evaluation(every=ROUNDS))
     noise = noise_multiplier(
-        epsilon, lambda multiplier: NoisySteps(multiplier, 1.0, steps), protocol.terms(), len(HOSPITALS), delta=1e-3
+        epsilon, lambda multiplier: DPSGDEvent(multiplier, 1.0, steps), protocol.terms(), len(HOSPITALS), delta=1e-3
     )
     accuracies = []
     for seed in seeds:

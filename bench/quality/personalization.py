@@ -27,7 +27,7 @@ import hansa as hs
 from bench.figure import Figure, Figures, Size, Unavailable
 from hansa.core.party import public_rng
 from hansa.data.federated import FederatedData
-from hansa.horizontal import Comparison
+from hansa.horizontal import PersonalizationBaselines
 from hansa.horizontal.engine.local_baselines import Baseline
 from hansa.horizontal.engine.sampling import Uniform
 
@@ -140,7 +140,7 @@ def accuracies(
     """
     trial = TRIALS[name]
     data = load_clients(name, seed)
-    compare = Comparison(tuple(models), local_epochs=trial.local_epochs) if protocol == "fedavg" else None
+    compare = PersonalizationBaselines(tuple(models), local_epochs=trial.local_epochs) if protocol == "fedavg" else None
     evaluation = hs.Evaluation(every=0, parties=len(data), held_out_clients=trial.unseen, compare=compare)
     method = PROTOCOLS[protocol](rounds=rounds or trial.rounds, cohort=trial.cohort, evaluation=evaluation)
     run = hs.simulate(hs.Plan(method, trial.learner()), data, seed=seed, workers=1).raise_if_failed()

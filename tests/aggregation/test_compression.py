@@ -416,7 +416,7 @@ def test_runs_over_network(name: str) -> None:
         (lambda: compose([hs.quantize(8), Clip(1.0), WeightedMean()]), "'clip' cannot follow 'quantize'"),
         (lambda: compose([hs.quantize(8), hs.top_k(0.1), WeightedMean()]), "it takes one party's update or"),
         (lambda: compose([hs.quantize(8), hs.random_k(0.1), WeightedMean()]), "'randomk' cannot follow 'quantize'"),
-        (lambda: reduce(or_, [WeightedMean(), hs.quantize(8)]), "cannot follow 'Averaging'"),
+        (lambda: reduce(or_, [WeightedMean(), hs.quantize(8)]), "cannot follow 'WeightedMean'"),
         (
             lambda: compose([hs.zstd(), WeightedMean()]),
             "'zstd' cannot follow the learner.*'quantize'",

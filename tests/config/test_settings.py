@@ -21,7 +21,7 @@ WRONG_TYPES: dict[str, tuple[Any, str]] = {
     "bool as integer": (lambda: hs.Evaluation(every=True), "Evaluation.every must be an integer, not True"),
     "string as number": (lambda: hs.FedAvg(rounds=1, cohort=1, deadline="10"), "FedAvg.deadline must be a number"),  # type: ignore[arg-type]
     "a metric for a rule": (lambda: hs.FedAvg(rounds=1, cohort=1, stop="loss"), "FedAvg.stop must be a Stop"),  # type: ignore[arg-type]
-    "a class for a value": (lambda: hs.FedAvg(rounds=1, cohort=1, stop=hs.EarlyStopping), "write Stop"),  # type: ignore[arg-type]
+    "a class for a value": (lambda: hs.FedAvg(rounds=1, cohort=1, stop=hs.EarlyStopping), "write EarlyStopping"),  # type: ignore[arg-type]
     "a seed with a fraction": (lambda: plan(seed=1.5), "Plan.seed must be an integer, not 1.5"),
     "a learner's class": (lambda: plan(learner=Softmax), r"the class Softmax; write Softmax\(...\)"),
     "a model of another library": (

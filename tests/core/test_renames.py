@@ -7,6 +7,7 @@ import pydoc
 import re
 import typing
 from importlib import import_module
+from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,6 +18,7 @@ import pytest
 import hansa as hs
 from hansa.aggregation.robust import Combined, Rule
 from hansa.analytics import Answer
+from hansa.config.spellings import get_former_class_name
 from hansa.core import learner as learner_module
 from hansa.core.pipeline import ClientStage
 from hansa.core.renames import table
@@ -425,3 +427,39 @@ def test_an_answer_stores_former_columns_and_prints_standard_ones(stored, printe
     assert str(answer).splitlines()[0].split() == printed.split()
     assert answer.names == list(answer.columns) == list(answer.table())[1:] == stored.split()
     assert [answer[name] for name in printed.split()] == [answer[name] for name in stored.split()]
+
+
+# Names of classes
+
+
+@pytest.mark.parametrize(
+    ("place", "former"),
+    [
+        ("hansa.analytics:DataQuality", "Quality"),
+        ("hansa.analytics:GroupComparison", "Comparison"),
+        ("hansa.analytics:HeavyHitters", "FrequentValues"),
+        ("hansa.decentralized:DecentralizedSGD", "DPSGD"),
+        ("hansa.horizontal:FederatedGBDT", "Boosting"),
+    ],
+)
+def test_a_class_keeps_its_former_name_where_programs_read_it(place, former):
+    """The name of a query's class enters the plan of `Federation.ask`, and that of a protocol's `hansa explain --json`."""
+    assert get_former_class_name(load(place)) == former
+    assert get_former_class_name(subclass((load(place),))) == "Own"
+
+
+def test_the_manual_lists_every_rename_and_each_renamed_class_keeps_its_former_name():
+    manual = (SOURCE.parents[1] / "docs" / "compatibility.md").read_text(encoding="utf-8")
+
+    for names in vars(table).values():
+        if isinstance(names, table.FormerNames):
+            for renamed in (names.members, names.fields, *names.parameters.values()):
+                for standard, former in renamed.items():
+                    assert f"`{former}` → `{standard}`" in manual
+
+    rows = re.findall(r"^\| `(hansa[\w.]*)` \| (.*→.*) \|$", manual.partition("## Former commands")[0], re.MULTILINE)
+    assert rows
+    for package, cell in rows:
+        for former, standard in re.findall(r"`([\w.]+)` → `([\w.]+)`", cell):
+            if former != "FALSE_CLAIM":  # each kind of watermark has its own, in its module
+                assert attrgetter(former)(import_module(package)) is attrgetter(standard)(import_module(package))

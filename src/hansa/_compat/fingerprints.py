@@ -16,6 +16,7 @@ from typing import Any
 
 from hansa import plan as plans
 from hansa.config import schema
+from hansa.config.spellings import get_former_class_name
 from hansa.config.toml import tables_of
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
@@ -114,7 +115,7 @@ def _describes(node: ast.expr, value: Any) -> bool:
             given = {str(keyword.arg): keyword.value for keyword in keywords}
             shown = {field.name for field in dataclasses.fields(value) if field.repr}
             return (
-                name == type(value).__name__
+                name == get_former_class_name(type(value))
                 and shown & schema.write(value).keys() <= given.keys() <= shown
                 and all(_describes(item, getattr(value, key)) for key, item in given.items())
             )

@@ -142,6 +142,7 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
     "Plan": Renames(["plan"], {"published_constructions_only": "published_only"}),
     "CodebookEntry": Renames(["codebook entry"], {"std": "deviation"}),
     "Deployment": Renames(["deployment"], {"min_parties": "least", "join_timeout": "within"}),
+    "NetworkPartition": Renames(class_name="Partition"),
     "Simulation": Renames(["simulation"], {"backend": "on"}),
     # Horizontal protocols
     "AFL": Renames(["protocols.afl"], {"lambda_learning_rate": "weight_rate"}),

@@ -270,7 +270,7 @@ def test_bagging_and_cyclic_pass_protocol_conformance(how: str) -> None:
     ("protocol", "learner", "aggregation", "pattern"),
     [
         (FederatedGBDT(rounds=1), BoostedTrees(), hs.mean(), "each party's histograms.*'secure_sum'"),
-        (FederatedGBDT(rounds=1), hs.learners.Softmax(), SECURE, "Boosting grows trees, and Softmax has none"),
+        (FederatedGBDT(rounds=1), hs.learners.Softmax(), SECURE, "FederatedGBDT grows trees, and Softmax has none"),
         (
             FederatedGBDT(rounds=1),
             BoostedTrees(),

@@ -246,14 +246,14 @@ class EncryptedSum(SecureSumBase[S]):
             await self._serve_as_key_holder(me, answers, occasion, holders, secrets)
 
     async def _serve_as_key_holder(
-        self, me: Party, answers: ClientInbox, occasion: RoundContext, holders: KeyHolders, secrets: Secrets
+        self, me: Party, answers: ClientInbox, context: RoundContext, holders: KeyHolders, secrets: Secrets
     ) -> None:
         """Run steps 3 and 4: sign the survivor list, and release the sum of the key shares once enough holders agree."""
-        round = occasion.round
+        round = context.round
         to = answers.aggregator
 
         key_shares: dict[str, bytes] = (await answers.next(KeyShares)).shares
-        min_size = max(self.fewest(holders), occasion.quorum)
+        min_size = max(self.fewest(holders), context.quorum)
         check_group(me.name, list(key_shares), holders.parties, min_size, "survivors")
         try:
             total = await me.compute(holders.add, me.name, secrets.sealing, key_shares, self.dimension)

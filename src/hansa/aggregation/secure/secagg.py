@@ -262,19 +262,19 @@ class SecureSum(SecureSumBase[S]):
     async def _make_masked(
         self,
         me: Party,
-        occasion: RoundContext,
+        context: RoundContext,
         graph: MaskingGroup,
         secrets: Secrets,
         dealers: Sequence[str],
         value: Bounded | Discretized | Integers,
     ) -> Masked:
         """Return a client's message of the third phase."""
-        rounding = me.secret("rounding", occasion.round)
-        layout = get_summed_layout(occasion)
+        rounding = me.secret("rounding", context.round)
+        layout = get_summed_layout(context)
         vector, words = await me.compute(
-            self._mask_input, graph, me.name, secrets, dealers, value, occasion.scalars, rounding, layout
+            self._mask_input, graph, me.name, secrets, dealers, value, context.scalars, rounding, layout
         )
-        return Masked(occasion.round, vector, words)
+        return Masked(context.round, vector, words)
 
     async def sum_up(self, steps: ServerRound) -> Collected[Mean[S]]:
         """Run the server's side of one round."""
@@ -340,20 +340,20 @@ class SecureSum(SecureSumBase[S]):
         return Tensor(pack_in_place(codes, bits)), words.tobytes()
 
 
-def _check_survivor_count(me: Party, occasion: RoundContext, count: int, min_size: int, *, has_noise: bool) -> None:
+def _check_survivor_count(me: Party, context: RoundContext, count: int, min_size: int, *, has_noise: bool) -> None:
     """Check that enough clients are in the sum, for its distributed DP noise if it has any, and for the plan's minimum.
 
     Raises:
         RunError: they are too few.
     """
-    if has_noise and count < occasion.quorum:
-        reason = f"the DP noise is split among {occasion.quorum} clients, but only {count} are in the sum"
+    if has_noise and count < context.quorum:
+        reason = f"the DP noise is split among {context.quorum} clients, but only {count} are in the sum"
     elif count < min_size:
         reason = f"a sum of {count} clients is below the plan's minimum of {min_size}"
     else:
         return
 
-    raise RunError(f"survivor list rejected: {reason}", party=me.name, round=occasion.round)
+    raise RunError(f"survivor list rejected: {reason}", party=me.name, round=context.round)
 
 
 def _count_groups(cohort: int) -> int:

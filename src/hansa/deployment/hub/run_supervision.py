@@ -289,7 +289,7 @@ class Running:
             return
 
         # Wait at least as long as the plan's own timeouts.
-        seconds = max(LOST_AFTER, self._run_events.get(run).described.summary.terms.wait or 0.0)
+        seconds = max(LOST_AFTER, self._run_events.get(run).described.summary.terms.timeout or 0.0)
         timer = asyncio.get_running_loop().call_later(seconds, self._on_all_offline, run, seconds)
         self._reconnect_timers[run, ANY_MACHINE] = timer
 
@@ -308,7 +308,7 @@ class Running:
         # Parties that wait for this one have the plan's timeout, which may be longer.
         seconds = LOST_AFTER
         if causes.needs_everyone(plan) or not is_self_starting:
-            seconds = max(LOST_AFTER, plan.summary.terms.wait or 0.0)
+            seconds = max(LOST_AFTER, plan.summary.terms.timeout or 0.0)
 
         previous_timer = self._reconnect_timers.pop((run, node), None)
         if previous_timer is not None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.artifacts.round_timing import RoundClock
+from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
@@ -128,6 +129,7 @@ class Crash:
             )
 
 
+@accepts_former_spellings
 @dataclass(frozen=True)
 class NetworkPartition:
     """A network partition that isolates the named parties from all others between ``start`` and ``end``.
