@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache, partial, reduce
+from functools import cache, partial
 from hashlib import sha256
-from operator import or_
 from typing import Any, cast, final
 
 import numpy as np
@@ -57,16 +56,24 @@ def apply_attacks(
             )
         attack.admit(adversary.cohort, estimate_corrupt_per_round(adversary.cohort, len(names), len(data)))
 
-    poison = partial(
-        _poison_examples, list(zip(attacks, parties, strict=True)), data, Key.root(plan.seed).child("poison")
-    )
+    parties_by_attack = list(zip(attacks, parties, strict=True))
+    poison = partial(_poison_examples, parties_by_attack, data, Key.root(plan.seed).child("poison"))
+
     first, *rest = stages(plan.aggregation)
     if isinstance(first, SupportsMomentum):
         # The aggregator cannot verify client momentum, so the attack replaces that stage's output, not its input.
-        poisoned_stages = cast(Any, first) | Corruption(tuple(attacks), parties, adversary, first)
-        return TransformedData(data, poison), reduce(or_, rest, poisoned_stages)
+        pipeline = cast(Any, first) | Corruption(tuple(attacks), parties, adversary, momentum=first)
+        for stage in rest:
+            pipeline = pipeline | stage
+    else:
+        pipeline = Corruption(tuple(attacks), parties, adversary) | plan.aggregation
 
-    return TransformedData(data, poison), Corruption(tuple(attacks), parties, adversary) | plan.aggregation
+    return TransformedData(data, poison), pipeline
+
+
+def _poisons_data(attack: Attack) -> bool:
+    """Return whether an attack's class overrides the hook that alters training examples."""
+    return type(attack).poisoned is not Attack.poisoned
 
 
 def _require_own_scores(attack: Attack, plan: Plan) -> None:
@@ -84,7 +91,8 @@ def _require_own_scores(attack: Attack, plan: Plan) -> None:
             " 'random_update' or 'label_flip'"
         )
 
-    if type(attack).poisoned is not Attack.poisoned and (attack.start_round > 1 or attack.end_round is not None):
+    skips_rounds = attack.start_round > 1 or attack.end_round is not None
+    if _poisons_data(attack) and skips_rounds:
         raise ConfigError(
             f"{name}: with {protocol} each party keeps its model, so data poisoning applies to all rounds or none; remove first and last"
         )
@@ -139,7 +147,9 @@ def _poison_examples(
 def count_classes(data: FederatedData) -> int:
     """Return the number of classes in the data, or 0 if the targets are not class labels."""
     targets = data.example.base[1]
-    return max(int(targets.max()) + 1 if targets.dtype.kind in "iu" else 0, len(data.classes))
+    are_labels = targets.dtype.kind in "iu"
+    n_labels = int(targets.max()) + 1 if are_labels else 0
+    return max(n_labels, len(data.classes))
 
 
 @final
@@ -159,7 +169,8 @@ class Adversary:
         self.data = data
         self.cohort = min(plan.protocol.terms().cohort or len(data), len(data))
         self._local_step = plan.protocol.make_local_step(plan.learner)
-        self._cached_updates: tuple[object, Array] = (None, np.zeros(0))
+        self._cache_key: object = None
+        self._cached_updates: Array = np.zeros(0)
         self._trials = dict[object, Array]()
 
     def examples(self, name: str) -> Examples:
@@ -176,15 +187,13 @@ class Adversary:
     def updates(self, parties: frozenset[str], turn: StageContext) -> Array:
         """Return this round's honest updates of ``parties``, shape (parties, sent)."""
         cache_key = (parties, turn.occasion.binding())
-        if self._cached_updates[0] != cache_key:
+        if self._cache_key != cache_key:
             names = [name for name in self.data.names if name in parties]
-            self._cached_updates = (
-                cache_key,
-                np.array([self.update(name, turn.occasion, self.examples(name)) for name in names]),
-            )
+            self._cached_updates = np.array([self.update(name, turn.occasion, self.examples(name)) for name in names])
+            self._cache_key = cache_key
             self._trials.clear()
 
-        return self._cached_updates[1]
+        return self._cached_updates
 
     def aggregate(self, honest_updates: Callable[[], Array], corrupt: int, key: Key, crafted: Array) -> Array:
         """Run the plan's aggregation on a trial cohort in which every corrupt party sends ``crafted``.
@@ -196,7 +205,8 @@ class Adversary:
         if trial in self._trials:
             return self._trials[trial]
 
-        rows = [honest[index % len(honest)] for index in range(self.cohort - corrupt)] + [crafted] * corrupt
+        rows = [honest[index % len(honest)] for index in range(self.cohort - corrupt)]
+        rows += [crafted] * corrupt
         updates = {f"party-{index}": row[None] for index, row in enumerate(rows)}
         self._trials[trial] = run_pipeline(self.plan.aggregation, updates, self.cohort, key)[0]
         return self._trials[trial]
@@ -237,10 +247,14 @@ class Corruption(ClientStage[Update, Update]):
         size = count_attacked_coordinates(value, params)
 
         active = [attack.start_round <= round <= (attack.end_round or round) for attack in self.attacks]
-        if any(
-            name in parties and not is_active and type(attack).poisoned is not Attack.poisoned
+
+        # The party's data is poisoned for the whole run. In a round outside an attack's range it must train again
+        # without that attack's poison.
+        has_inactive_poison = any(
+            name in parties and not is_active and _poisons_data(attack)
             for attack, parties, is_active in zip(self.attacks, self.parties, active, strict=True)
-        ):
+        )
+        if has_inactive_poison:
             value = self._retrain(value, context, active, state, new_state)
 
         for index, (attack, parties) in enumerate(zip(self.attacks, self.parties, strict=True)):
@@ -293,14 +307,13 @@ class Corruption(ClientStage[Update, Update]):
         examples = _poison_examples(active_attacks, data, poison, data.names.index(name), self.adversary.examples(name))
         delta = self.adversary.update(name, context.occasion, examples)
         if self.momentum is not None:
-            delta = self.momentum.apply_momentum(state["own"].array if "own" in state else None, delta)
+            previous = state["own"].array if "own" in state else None
+            delta = self.momentum.apply_momentum(previous, delta)
             new_state["own"] = Tensor(delta)
 
-        return Update(
-            Tensor(np.concatenate([delta, local_delta[delta.size :]]).astype(local_delta.dtype)),
-            value.weight,
-            value.scalars,
-        )
+        statistics = local_delta[delta.size :]
+        full_delta = np.concatenate([delta, statistics]).astype(local_delta.dtype)
+        return Update(Tensor(full_delta), value.weight, value.scalars)
 
     def _compute_honest_updates(
         self, parties: frozenset[str], context: StageContext, slot: str, state: StageState, new_state: dict[str, Tensor]
@@ -308,7 +321,8 @@ class Corruption(ClientStage[Update, Update]):
         """Return this round's honest updates, shape (parties, sent), and store their momentum in ``new_state``."""
         updates = self.adversary.updates(parties, context)
         if self.momentum is not None:
-            updates = self.momentum.apply_momentum(state[slot].array if slot in state else None, updates)
+            previous = state[slot].array if slot in state else None
+            updates = self.momentum.apply_momentum(previous, updates)
             new_state[slot] = Tensor(updates)
         return updates
 

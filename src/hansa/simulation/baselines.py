@@ -62,11 +62,13 @@ def baselines(
     """
     rounds = plan.protocol.terms().rounds or 1
     key = Key.root(plan.seed).child("baselines")
-    indices = np.unique(np.linspace(0, len(data) - 1, min(MAX_LOCAL_BASELINES, len(data)), dtype=np.int64))
+    settings = settings or Simulation()
+    n_local = min(MAX_LOCAL_BASELINES, len(data))
+    indices = np.unique(np.linspace(0, len(data) - 1, n_local, dtype=np.int64)).tolist()
+
     if _is_read_by_programs(data):
         local_metrics = [
-            _train_program_alone(plan, data, initial, index=int(index), key=key, settings=settings or Simulation())
-            for index in indices
+            _train_program_alone(plan, data, initial, index=index, key=key, settings=settings) for index in indices
         ]
         if not any(local_metrics):
             warnings.warn("the run has no baselines, because the parties' programs do not evaluate", stacklevel=2)
@@ -80,9 +82,7 @@ def baselines(
             return train(examples)
 
         params = initial
-        with open_sites(
-            plan, settings or Simulation(), None, resume=False
-        ) as sites:  # each baseline keeps its own state
+        with open_sites(plan, settings, None, resume=False) as sites:  # each baseline keeps its own state
             site = None if sites is None else sites.make_site("baseline")
             if site is not None:
                 examples = attach_site(Shard(examples, test), site).train
@@ -90,13 +90,13 @@ def baselines(
                 params = _train_round(plan, params, examples, round, key)
             metrics = plan.learner.evaluate(params, test if site is None else test.at(site))
 
-        return values(split_count(metrics, test)[0])
+        scores, _ = split_count(metrics, test)
+        return values(scores)
 
-    alone = [train_and_evaluate(data.shard(int(index)).train, key.child("alone", int(index))) for index in indices]
-    return {
-        "central": train_and_evaluate(pool_examples(data), key.child("central")),
-        "local only": {name: float(np.mean([metrics[name] for metrics in alone])) for name in alone[0]},
-    }
+    alone = [train_and_evaluate(data.shard(index).train, key.child("alone", index)) for index in indices]
+    central = train_and_evaluate(pool_examples(data), key.child("central"))
+    local_only = {name: float(np.mean([metrics[name] for metrics in alone])) for name in alone[0]}
+    return {"central": central, "local only": local_only}
 
 
 def _is_read_by_programs(data: FederatedData) -> bool:
@@ -116,9 +116,13 @@ def _train_program_alone(
             params = _train_round(plan, params, train, round, key.child("alone", index))
 
         evaluations = []
-        for test in (parties.shard(other).test for other in range(len(data))):
-            if train.site and test.site and test.site.folder != train.site.folder and train.site.folder.exists():
-                shutil.copytree(train.site.folder, test.site.folder)  # the model includes its local tensors
+        for evaluator in range(len(data)):
+            test = parties.shard(evaluator).test
+            if train.site and test.site:
+                # The model includes its local tensors, which are in the trainer's site folder.
+                trainer_folder = train.site.folder
+                if test.site.folder != trainer_folder and trainer_folder.exists():
+                    shutil.copytree(trainer_folder, test.site.folder)
             if len(test):
                 evaluations.append(split_count(plan.learner.evaluate(params, test.after_round(rounds)), test))
 
@@ -133,7 +137,11 @@ def _average(evaluations: Sequence[tuple[Mapping[str, float], int]]) -> dict[str
             for name in metrics:
                 reports.setdefault(name, []).append((metrics[name], weight))
 
-    return {name: sum(v * w for v, w in pairs) / sum(w for _, w in pairs) for name, pairs in reports.items()}
+    means = {}
+    for name, pairs in reports.items():
+        weighted_sum = sum(value * weight for value, weight in pairs)
+        means[name] = weighted_sum / sum(weight for _, weight in pairs)
+    return means
 
 
 def check_baselines(data: FederatedData) -> None:
@@ -157,12 +165,12 @@ def zero_host_features(role_data: Mapping[str, FederatedData]) -> dict[str, Fede
 
     A run on the result finds the same intersection, but its model can use only the guest's features.
     """
-    return {
-        role: Columns({name: _zero_if_unlabelled(data.table(index)) for index, name in enumerate(data.names)})
-        if isinstance(data, Columns)
-        else data
-        for role, data in role_data.items()
-    }
+    zeroed = dict(role_data)
+    for role, data in role_data.items():
+        if isinstance(data, Columns):
+            tables = {name: _zero_if_unlabelled(data.table(index)) for index, name in enumerate(data.names)}
+            zeroed[role] = Columns(tables)
+    return zeroed
 
 
 def _zero_if_unlabelled(table: Dataset) -> Dataset:
@@ -187,9 +195,11 @@ def pool_examples(data: FederatedData) -> Examples:
     if isinstance(shards[0], LocalData):
         return pool_local(shards, train=True)
 
+    # If all shards are row selections of the same two arrays, the pool is one too, and nothing is copied.
     bases = {(id(shard.base[0]), id(shard.base[1])) for shard in shards}
+    are_selections = len(bases) == 1 and all(shard.rows is not None for shard in shards)
     weights = weights_of(shards)
-    if weights is None and len(bases) == 1 and all(shard.rows is not None for shard in shards):
+    if weights is None and are_selections:
         x, y = shards[0].base
         return Examples(x, y, np.concatenate([shard.rows for shard in shards if shard.rows is not None]))
 

@@ -35,12 +35,15 @@ def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
     """
     learner = plan.learner
     data = None if plan.data is None else load_data(plan)
-    params = learner.init(Key.root(plan.seed).child("server/init"), LocalData.empty() if data is None else data.example)
+    example = LocalData.empty() if data is None else data.example
+    params = learner.init(Key.root(plan.seed).child("server/init"), example)
+
     lineage = ""
     if "model" in plan.files:
-        params = apply_inputs("server", {"model": model_file.load_initial_model(plan.files["model"])}, learner, params)
-        with plan.files["model"].open("rb") as given:
-            lineage = model_file.read_lineage(given)
+        path = plan.files["model"]
+        params = apply_inputs("server", {"model": model_file.load_initial_model(path)}, learner, params)
+        with path.open("rb") as model:
+            lineage = model_file.read_lineage(model)
     elif not params.size:
         params = request_initial_model(plan, settings, data)
 
@@ -66,9 +69,14 @@ def _build_initial_model(plan: Plan, plan_file: Path | str) -> Params:
     if not (isinstance(learner, SupportsAddedLayers) and isinstance(learner, SupportsGivenLayout)):
         return learner.init(rng, example)
 
-    party = example if data is None else data.shard(0).train
-    if data is not None and (adapted := learner.init_at_party(rng, party)) is not None:
-        return adapted
+    party_examples = example
+    if data is not None:
+        party_examples = data.shard(0).train
+        adapted = learner.init_at_party(rng, party_examples)
+        if adapted is not None:
+            return adapted
 
     params = learner.init(rng, example)
-    return params if params.size else learner.request_initial_model(party)
+    if params.size:
+        return params
+    return learner.request_initial_model(party_examples)

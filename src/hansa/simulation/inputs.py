@@ -66,24 +66,29 @@ def resolve_inputs(
         inputs[name] = distribute_model(plan, model_file.load_initial_model(path), role_data)
 
     for name, reference in plan.inputs.items():
-        if name not in inputs and reference.startswith(SCHEME):
+        if name in inputs:
+            continue
+        if reference.startswith(SCHEME):
             raise ConfigError(
                 f"[inputs] {name}: no path is known for the file {reference}; pass it, as in inputs={{{name!r}: FILE}}"
             )
-        if name not in inputs:
-            folder = party_states.find_run_folder(runs, reference.removeprefix("run:"))
-            model = folder / model_file.FILE
 
-            # Fetched runs and those of 0.1.0 have a model, but no states.
-            if name in ("model", "layers") and model.is_file() and not (folder / party_states.FILE).exists():
-                inputs[name] = replace(
-                    distribute_model(plan, model_file.load_initial_model(model), role_data), folder=folder
-                )
-            else:
-                inputs[name] = _read_saved_states(folder)
+        folder = party_states.find_run_folder(runs, reference.removeprefix("run:"))
+        inputs[name] = _read_earlier_run(plan, name, folder, role_data)
 
     plan.protocol.check_inputs([name for name, source in inputs.items() if not isinstance(source, ForgedRun)])
     return plan, inputs
+
+
+def _read_earlier_run(plan: Plan, name: str, folder: Path, role_data: Mapping[str, FederatedData]) -> SavedStates:
+    """Return the states that the run in ``folder`` provides for the input ``name``."""
+    model_path = folder / model_file.FILE
+
+    # Fetched runs and those of 0.1.0 have a model, but no states.
+    if name in ("model", "layers") and model_path.is_file() and not (folder / party_states.FILE).exists():
+        states = distribute_model(plan, model_file.load_initial_model(model_path), role_data)
+        return replace(states, folder=folder)
+    return _read_saved_states(folder)
 
 
 def align_to_earlier(
@@ -102,8 +107,11 @@ def align_to_earlier(
     Raises:
         ConfigError: the data has other columns or classes than that model. Only the input ``layers`` tolerates this.
     """
-    name = next((name for name in ("model", "history", "layers") if name in overrides or name in plan.inputs), "")
-    if len(role_data) != 1 or "learner" not in plan.protocol.uses or not (name or resumed):
+    model_inputs = [name for name in ("model", "history", "layers") if name in overrides or name in plan.inputs]
+    name = model_inputs[0] if model_inputs else ""
+
+    trains_on_one_role = len(role_data) == 1 and "learner" in plan.protocol.uses
+    if not trains_on_one_role or not (name or resumed):
         return role_data
 
     ((role, data),) = role_data.items()
@@ -159,7 +167,10 @@ def _read_signature(path: Path) -> Signature:
             is_in_run_folder = (
                 path.name in (model_file.FILE, model_file.BEST) and (path.parent / "status.json").is_file()
             )
-            if not is_in_run_folder or (signature is not None and not signature.withheld):
+            is_complete = signature is not None and not signature.withheld
+
+            # A model file may withhold statistics that its run folder still has.
+            if is_complete or not is_in_run_folder:
                 return signature or UNKNOWN
 
         folder = path if path.is_dir() else path.parent
@@ -174,24 +185,25 @@ def resolve_initial_params(plan: Plan, inputs: Mapping[str, Earlier], fresh: Par
     Raises:
         ConfigError: an input holds no model that matches this plan.
     """
-    roles = plan.protocol.roles(plan.learner, plan.aggregation).items()
-    server = next((name for name, role in roles if role.starts and not role.multi_party and role.result is Params), "")
-    states = {
-        name: state
-        for name, earlier in inputs.items()
-        for party, state in earlier.states.items()
-        if party == server or isinstance(state, InitialModel)
-    }
+    roles = plan.protocol.roles(plan.learner, plan.aggregation)
+    servers = [name for name, role in roles.items() if role.starts and not role.multi_party and role.result is Params]
+    server = servers[0] if servers else ""
+
+    states = {}
+    for name, earlier in inputs.items():
+        for party, state in earlier.states.items():
+            if party == server or isinstance(state, InitialModel):
+                states[name] = state
     return apply_inputs(server, states, plan.learner, fresh)
 
 
 def distribute_model(plan: Plan, model: InitialModel, role_data: Mapping[str, FederatedData]) -> SavedStates:
     """Assign a model loaded from a file to every self-starting party (servers and peers)."""
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
-    starting_roles = [name for name, role in roles.items() if role.starts]
-    parties = [
-        party for name in starting_roles for party in (role_data[name].names if roles[name].multi_party else (name,))
-    ]
+    parties: list[str] = []
+    for name, role in roles.items():
+        if role.starts:
+            parties += role_data[name].names if role.multi_party else [name]
     return SavedStates(dict.fromkeys(parties, model))
 
 

@@ -46,27 +46,39 @@ def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
     for params, is_best in ((final, False), (run.best, True)):
         if params is None or (is_best and params.equals(final)):
             continue
-        is_whole = is_self_contained(plan, params)
-        folder.write_model(params, plan.learner, best=is_best, metadata=with_learner if is_whole else metadata)
+        file_metadata = with_learner if is_self_contained(plan, params) else metadata
+        folder.write_model(params, plan.learner, best=is_best, metadata=file_metadata)
 
+    if run.status == "completed":
+        _write_party_models(folder, run, data, with_learner)
+
+
+def _write_party_models(folder: RunFolder, run: Run, data: FederatedData, metadata: dict[str, str]) -> None:
+    """Write the models that no saved state determines: those of peers, and those that a party gets by fine-tuning."""
+    plan = run.plan
     roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
     has_peers = any(role.peers and role.result is Params for role in roles)
     fine_tunes = any(role.tuned for role in roles) and not uses_site(plan.learner)
-    if run.status != "completed" or not (has_peers or fine_tunes):
+    if not (has_peers or fine_tunes):
         return
 
     for index, party in enumerate(islice(data.names, MAX_MEMBERS)):
-        if has_peers and isinstance(own := run.results.get(party), Params):
-            folder.write_model(own, plan.learner, party=party, metadata=with_learner)
-        elif fine_tunes and personal_models.find_server_state(run.states) and len(train := data.shard(index).train):
-            tuned = get_full_model(plan.learner, run.personal(party, train), data.example)
-            folder.write_model(tuned, plan.learner, party=party, metadata=with_learner)
+        result = run.results.get(party)
+        if has_peers and isinstance(result, Params):
+            folder.write_model(result, plan.learner, party=party, metadata=metadata)
+        elif fine_tunes and personal_models.find_server_state(run.states):
+            train = data.shard(index).train
+            if len(train):
+                tuned = get_full_model(plan.learner, run.personal(party, train), data.example)
+                folder.write_model(tuned, plan.learner, party=party, metadata=metadata)
 
 
 def write_classification(folder: RunFolder, run: Run, data: FederatedData, counted: PooledProgress) -> None:
     """Record a classifier's ROC curves and confusion matrix; ``counted`` is the last report with the parties' counts."""
     metrics = run.history[-1].metrics if run.history else {}
+    was_tested_centrally = any(name.startswith("test_") for name in metrics)
+
     central = None
-    if run.params is not None and "learner" in run.plan.protocol.uses and any(m.startswith("test_") for m in metrics):
+    if run.params is not None and "learner" in run.plan.protocol.uses and was_tested_centrally:
         central = measure_central(run.plan.learner, run.params, data.central_test)
     folder.annotate(select_results(metrics, central, read_pooled(counted)))

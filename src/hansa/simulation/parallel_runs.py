@@ -41,12 +41,18 @@ def process_pool_map(count: int) -> Iterator[Callable[[Callable[[T], R], Iterabl
 
     context = get_context("spawn")
 
+    if WINDOWS:
+        count = min(count, _MAX_ON_WINDOWS)
+
     # Closing this pipe interrupts the children. os.kill(pid, SIGINT) would terminate them on Windows.
-    interrupted, interrupt = context.Pipe(duplex=False)
-    count = min(count, _MAX_ON_WINDOWS) if WINDOWS else count
+    reader, writer = context.Pipe(duplex=False)
     try:
         # Spawn rather than fork: JAX cannot run in a forked process, and torch may hang in one.
-        with interrupted, interrupt, ProcessPoolExecutor(count, context, _follow_parent, (interrupted,)) as pool:
+        with (
+            reader,
+            writer,
+            ProcessPoolExecutor(count, context, initializer=_follow_parent, initargs=(reader,)) as pool,
+        ):
 
             def parallel_map(function: Callable[[T], R], items: Iterable[T]) -> Iterable[R]:
                 with _ignore_sigint():  # children inherit SIG_IGN, so Ctrl-C cannot kill one that is importing or idle
@@ -55,7 +61,7 @@ def process_pool_map(count: int) -> Iterator[Callable[[Callable[[T], R], Iterabl
             try:
                 yield parallel_map
             except KeyboardInterrupt:
-                interrupt.close()  # notebooks, for example, signal only the parent process
+                writer.close()  # notebooks, for example, signal only the parent process
                 raise
     except BrokenProcessPool:
         raise WorkerLost(
@@ -98,6 +104,7 @@ def _follow_parent(interrupted: Connection) -> None:
 
 
 def _call(function: Callable[[T], R], item: T) -> R:
+    """Run one call in a child, which reacts to SIGINT only during the call."""
     signal.signal(signal.SIGINT, _interrupt)
     try:
         return function(item)
@@ -106,7 +113,6 @@ def _call(function: Callable[[T], R], item: T) -> R:
 
 
 def _interrupt(signum: int, frame: Any) -> None:
-    signal.signal(
-        signal.SIGINT, signal.SIG_IGN
-    )  # the same Ctrl-C may come twice: from the terminal and from the parent
+    # The same Ctrl-C may come twice: from the terminal and from the parent.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     raise KeyboardInterrupt

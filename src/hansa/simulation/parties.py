@@ -98,10 +98,9 @@ def build_federation(
     rosters: dict[str, Sequence[str]] = {
         name: _names(data[name]) if role.multi_party else [name] for name, role in roles.items()
     }
-    single_roles = [name for name, role in roles.items() if not role.multi_party]
-    collisions = [name for name in single_roles for role, names in rosters.items() if role != name and name in names]
-    if collisions:
-        raise PlanError([f"party name {collisions[0]!r} is reserved for one of the protocol's roles; rename the party"])
+    for name, role in roles.items():
+        if not role.multi_party and any(name in roster for other, roster in rosters.items() if other != name):
+            raise PlanError([f"party name {name!r} is reserved for one of the protocol's roles; rename the party"])
 
     by_party: dict[str, dict[str, Message]] = {}
     for input_name, earlier in inputs.items():
@@ -112,11 +111,8 @@ def build_federation(
     if len(data) == 1:  # with several data-owning roles, the other roles get no data, as in a deployment
         (population,) = data.values()
         test = population.central_test
-        central = Shard(
-            make_empty_like(test) if server_examples is None else server_examples,
-            test,
-            population.features,
-        )
+        train = make_empty_like(test) if server_examples is None else server_examples
+        central = Shard(train, test, population.features)
 
     agreement = sha256(f"{plan.digest}/simulation".encode()).digest()
     return Federation(roles, rosters, data, central, by_party, agreement, public)
@@ -197,4 +193,6 @@ def _to_federated(data: object, role: str) -> FederatedData:
 
 
 def _names(data: FederatedData) -> Sequence[str]:
-    return data.names if not isinstance(data.names, list | tuple) else Named(data.names)
+    if isinstance(data.names, list | tuple):
+        return Named(data.names)
+    return data.names

@@ -44,15 +44,16 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
     if plan.data is None or not plan.data.roles:
         return load_data(plan)
 
-    loaded = {
-        role: Columns(
-            {party: read_source(plan, source, plan.data.options, read=load_one) for party, source in sources.items()}
-        )
-        for role, named in plan.data.roles.items()
-        for sources in [{role: named} if isinstance(named, str) else named]
-    }
-    for data in loaded.values():
-        data.spec = plan.data
+    loaded = {}
+    for role, sources in plan.data.roles.items():
+        # A role with a single source has one party, which bears the role's name.
+        sources_by_party = {role: sources} if isinstance(sources, str) else sources
+        tables = {
+            party: read_source(plan, source, plan.data.options, read=load_one)
+            for party, source in sources_by_party.items()
+        }
+        loaded[role] = Columns(tables)
+        loaded[role].spec = plan.data
 
     return loaded
 
@@ -88,45 +89,52 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
         return _load_sites(plan, spec)
 
     read = partial(read_source, plan, spec.source, spec.options)
-    source: Dataset | LocalDataset | FederatedData = (
-        read_for_query(spec.source, spec.partition, read, prefers_features=scratch is not None)
-        if choose_form(plan) == "table"
-        else read(scratch)
-    )
+    source: Dataset | LocalDataset | FederatedData
+    if choose_form(plan) == "table":
+        source = read_for_query(spec.source, spec.partition, read, prefers_features=scratch is not None)
+    else:
+        source = read(scratch)
     if isinstance(source, FederatedData):
         if spec.partition is not None or spec.parties is not None:
             raise ConfigError(f"[data] {spec.source} is already partitioned; remove partition and parties")
         return source
 
-    partitioner = spec.partition or (ByColumn(source.party) if isinstance(source, Dataset) and source.party else None)
-    if partitioner is None:
-        if isinstance(source, LocalDataset) and not source.train.has_loader and spec.parties:
+    partitioner = spec.partition
+    if not partitioner and isinstance(source, Dataset) and source.party:
+        partitioner = ByColumn(source.party)
+    if partitioner:
+        return source.partition(partitioner, parties=spec.parties, seed=spec.seed, test=spec.test)
+
+    if isinstance(source, LocalDataset):
+        if not source.train.has_loader and spec.parties:
             # The parties' own code partitions the data, as a Flower app does by its partition-id.
             return LocalParties({f"client-{index}": source for index in range(spec.parties)})
-        if isinstance(source, LocalDataset):
-            raise ConfigError(
-                '[data] names no parties; give each its own options, as in sites.north = { path = "north" }, or add for'
-                ' example partition = "iid" and parties = 4'
-            )
-
         raise ConfigError(
-            '[data] has no partition; add for example partition = "iid"'
-            + (", parties = 4" if spec.parties is None else "")
+            '[data] names no parties; give each its own options, as in sites.north = { path = "north" }, or add for'
+            ' example partition = "iid" and parties = 4'
         )
 
-    return source.partition(partitioner, parties=spec.parties, seed=spec.seed, test=spec.test)
+    message = '[data] has no partition; add for example partition = "iid"'
+    if spec.parties is None:
+        message += ", parties = 4"
+    raise ConfigError(message)
 
 
 def _load_sites(plan: Plan, spec: DataSpec) -> FederatedData:
     """Read the source once for each party, with that party's options."""
     scheme, location, query = split_source(spec.source)
-    mark = "?" if query else ""
+    query_suffix = f"?{query}" if query else ""
     parties = {}
-    for name, own in spec.sites.items():
-        options = {**spec.options, **own}
+    for name, party_options in spec.sites.items():
+        options = {**spec.options, **party_options}
+
+        # For these two schemes the location names code, which receives `path` as an ordinary option.
         path = location if scheme in ("loader", "python") else options.pop("path", location)
-        read = partial(read_source, plan, f"{scheme}:{path}{mark}{query}", options, read=load_party)
-        parties[name] = read_for_query(spec.source, None, read) if choose_form(plan) == "table" else read()
+        read = partial(read_source, plan, f"{scheme}:{path}{query_suffix}", options, read=load_party)
+        if choose_form(plan) == "table":
+            parties[name] = read_for_query(spec.source, None, read)
+        else:
+            parties[name] = read()
 
     if scheme in ("loader", "site"):  # as hs.data.local: the parties' code runs only at the parties
         return LocalParties(parties)
@@ -148,9 +156,9 @@ def check_query_data(plan: Plan, data: FederatedData) -> None:
     Raises:
         HansaError: one cannot.
     """
-    readings = list(_list_readings(plan, data))
-    for party, (_, reading) in enumerate(readings):
-        first = readings[0][1]
+    readings = [reading for _, reading in _list_readings(plan, data)]
+    for party, reading in enumerate(readings):
+        first = readings[0]
         where = f"parties '{data.names[0]}' and '{data.names[party]}'"
         if reading.weighted != first.weighted:
             raise DataError(f"only one of the {where} has weights; set weight= for all parties or for none")
@@ -169,7 +177,9 @@ def _list_readings(plan: Plan, data: FederatedData) -> Iterator[tuple[Shard, Rea
         try:
             yield shard, check_shard(plan, shard)
         except DataError as error:
-            raise DataError(f"party '{data.names[party]}': {error}") if party else error from None
+            if party == 0:
+                raise error from None
+            raise DataError(f"party '{data.names[party]}': {error}") from None
 
 
 def digest_tables(plan: Plan, data: FederatedData) -> str:
@@ -177,7 +187,11 @@ def digest_tables(plan: Plan, data: FederatedData) -> str:
     digest = sha256()
     for shard, reading in _list_readings(plan, data):
         digest.update(repr(reading.orders).encode())
-        for column in () if shard.table is None else map(shard.table.__getitem__, sorted(reading.columns)):
+        if shard.table is None:
+            continue
+
+        for name in sorted(reading.columns):
+            column = shard.table[name]
             digest.update(repr((column.kind, column.categories)).encode())
             digest.update(column.valid.tobytes() + column.values[column.valid].tobytes())
 
@@ -216,7 +230,10 @@ def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
 
     step = find_dependence(data, plan.dp_unit, trains=trains, counts_classes=counts_classes)
     try:
-        (require_independent_rows if plan.hides_rows else require_independent_clients)(step)
+        if plan.hides_rows:
+            require_independent_rows(step)
+        else:
+            require_independent_clients(step)
     except ConfigError as error:
         if " inferred from " not in step:
             raise
@@ -229,7 +246,10 @@ def _find_target_column(plan: Plan) -> str:
     """Return the target column of the plan's table, or an empty string if its data are no table."""
     if plan.data is None or split_source(plan.data.source)[0] not in TABLE_SCHEMES:
         return ""
-    return str({**dict(parse_qsl(plan.data.source.partition("?")[2])), **plan.data.options}.get("target", ""))
+
+    query = plan.data.source.partition("?")[2]
+    options = {**dict(parse_qsl(query)), **plan.data.options}
+    return str(options.get("target", ""))
 
 
 def read_source(
@@ -243,10 +263,12 @@ def read_source(
     resolved_options = add_plan_codebook(source, options, plan.codebook)
     folder = None if plan.data is None else plan.data.folder
     if folder is not None:
-        source, resolved_options = (
-            resolve_source_paths(source, folder),
-            resolve_option_paths(source, resolved_options, folder),
-        )
+        resolved_source = resolve_source_paths(source, folder)
+        resolved_options = resolve_option_paths(source, resolved_options, folder)
+        source = resolved_source
 
-    streamed = None if scratch is None else parquet_streaming.load(source, resolved_options, scratch)
-    return read(source, **resolved_options) if streamed is None else streamed
+    if scratch is not None:
+        streamed = parquet_streaming.load(source, resolved_options, scratch)
+        if streamed is not None:
+            return streamed
+    return read(source, **resolved_options)

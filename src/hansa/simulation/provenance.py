@@ -46,8 +46,10 @@ class Provenance:
 
 def fingerprint_data(plan: Plan, role_data: Iterable[FederatedData]) -> tuple[str, ...]:
     """Return fingerprints that two runs share if they read the same table, however it is partitioned and split."""
-    sources = () if plan.data is None else fingerprint_source(plain(plan))
-    return (*sources, *(f"rows:{digest}" for data in role_data for digest in _hash_data(data)))
+    fingerprints = [] if plan.data is None else list(fingerprint_source(plain(plan)))
+    for data in role_data:
+        fingerprints += [f"rows:{digest}" for digest in _hash_data(data)]
+    return tuple(fingerprints)
 
 
 def _hash_data(data: FederatedData) -> Iterator[str]:
@@ -56,14 +58,16 @@ def _hash_data(data: FederatedData) -> Iterator[str]:
     if not is_lazy:
         yield _hash_rows(data)
     if is_lazy or data.origin.identities:  # lazy rows are not read, so the descriptions of the sources identify them
-        yield sha256(json.dumps(list(data.origin.identities or data.names)).encode()).hexdigest()[:16]
+        identities = list(data.origin.identities or data.names)
+        yield sha256(json.dumps(identities).encode()).hexdigest()[:16]
 
 
 def _hash_rows(data: FederatedData) -> str:
     """Hash evenly spaced rows of the underlying arrays, so that the cost does not grow with the data."""
     example = data.example
     x, y = example.base if example.labelled else (example.x, None)
-    rows = Examples(x, y, np.linspace(0, len(x) - 1, min(len(x), _SAMPLED_ROWS), dtype=np.int64))
+    indices = np.linspace(0, len(x) - 1, min(len(x), _SAMPLED_ROWS), dtype=np.int64)
+    rows = Examples(x, y, indices)
 
     # Standardized features change with the split, but the targets do not.
     values = rows.y if data.standardize != "none" and rows.labelled else rows.x
@@ -93,5 +97,10 @@ def _trace_override(source: Any, reference: str, runs: Path) -> tuple[Ancestor, 
         return trace_run(source.folder)
 
     # A run in memory is not read from its folder, which another run may have replaced since.
-    name = source.folder.resolve().name if source.folder else source.plan.name or reference.removeprefix("run:")
-    return provenance.build_statement(source.plan).pass_on(name, make_key(source.plan.digest, provenance.began))
+    if source.folder:
+        name = source.folder.resolve().name
+    else:
+        name = source.plan.name or reference.removeprefix("run:")
+
+    key = make_key(source.plan.digest, provenance.began)
+    return provenance.build_statement(source.plan).pass_on(name, key)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from dataclasses import replace as replaced
 from itertools import chain, islice
@@ -25,7 +25,7 @@ from hansa.artifacts.round_timing import RoundClock, RoundTiming
 from hansa.config.schema import write
 from hansa.core.examples import Examples
 from hansa.core.initial_model import files_of
-from hansa.core.learner import BatchLearner, check_device
+from hansa.core.learner import BatchLearner, Learner, check_device
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.patterns.progress import PooledProgress
@@ -118,7 +118,8 @@ class Session:
     def __post_init__(self) -> None:
         self.history: list[RoundRecord] = []
         self.failures: list[Failure] = []
-        self.started = self.last = perf_counter()
+        self.started = perf_counter()
+        self.last = self.started  # when the previous round ended
         self.phases: dict[str, float] = {}
         self.log = MessageLog(self.settings.record, digest=self.settings.digest)
         self.scheduler: Scheduler | None = None
@@ -163,29 +164,20 @@ class Session:
             role_data = {role: SitedData(part, sites) for role, part in role_data.items()}
 
         roles = self.plan.protocol.roles(learner, aggregation)
-        threads = settings.threads
-        ideal = settings.faults == FaultPlan() and settings.devices == Devices()
-        network = None if ideal else _build_network(settings, self.plan)
-        detach = not ideal or any(role.continuous for role in roles.values())
+        is_ideal = settings.faults == FaultPlan() and settings.devices == Devices()
+        network = None if is_ideal else _build_network(settings, self.plan)
+        detach = not is_ideal or any(role.continuous for role in roles.values())
 
-        pool = None
-        obstacle = explain_unsafe_fork(learner) if settings.processes > 1 and not settings.backend else ""
-        if list_programs(learner) and (settings.backend or settings.processes > 1):
-            warnings.warn(_PROGRAMS_IN_TURN, RuntimeWarning, stacklevel=1)
-        elif settings.backend or (settings.processes > 1 and not obstacle):
-            pool = WorkerPool(_start_workers(settings, require_batch_learner(learner), data, self.params), self.params)
-        elif obstacle or settings.workers > 1:
-            reason = f", but {obstacle}" if obstacle else ", which this platform lacks"
-            warnings.warn(_NO_FORK.format(reason), RuntimeWarning, stacklevel=1)
-
+        pool = _start_pool(settings, learner, data, self.params)
         try:
-            with limit_threads(threads):
+            with limit_threads(settings.threads):
                 # Ray's driver may lack the workers' GPUs and memory, so it never trains in their place.
                 placement = None if pool is None or settings.backend else Placement()
-                batching = Batching(
-                    learner, pool, detach, self._on_batch if self.trackers else None, placement=placement
-                )
-                scheduler = self.scheduler = self._build_scheduler(roles, role_data, batching, network)
+                on_batch = self._on_batch if self.trackers else None
+                batching = Batching(learner, pool, detach, on_batch, placement=placement)
+
+                scheduler = self._build_scheduler(roles, role_data, batching, network)
+                self.scheduler = scheduler
                 first_round = self._restore(scheduler) if resume else self._queue_owner_requests(scheduler)
                 self._begin(first_round)
                 status, cause, error = self._run_scheduler(scheduler)
@@ -206,7 +198,8 @@ class Session:
         parties = build_federation(self.plan, roles, role_data, self.inputs, self.server_examples, self.public)
         for name in (*settings.record, *self.owner_requests):
             if not any(name in roster for roster in parties.rosters.values()):
-                raise ConfigError(f"{'asked' if name in self.owner_requests else 'record'}: no party is named {name!r}")
+                argument = "asked" if name in self.owner_requests else "record"
+                raise ConfigError(f"{argument}: no party is named {name!r}")
 
         _check_names(settings, parties.rosters, roles)
         if network is not None and not _is_sampling_secret(self.plan, len(self.data)):
@@ -259,6 +252,10 @@ class Session:
         self.provenance = Provenance(
             ancestors=self.ancestors, fingerprints=fingerprints, population=parties, sizes=sizes, began=time()
         )
+
+        inputs = files_of(self.plan.inputs) | {
+            name: earlier.folder.resolve().name for name, earlier in self.inputs.items() if earlier.folder
+        }
         info = RunInfo(
             name=self.plan.name,
             plan=self.plan.to_toml(),
@@ -273,8 +270,7 @@ class Session:
             began=self.provenance.began,
             bundle=b"" if self.plan.bundle is None else self.plan.bundle.encoded,
             examples=self.data.source_examples if self.folder is not None and not self.plan.dp_unit else None,
-            inputs=files_of(self.plan.inputs)
-            | {name: earlier.folder.resolve().name for name, earlier in self.inputs.items() if earlier.folder},
+            inputs=inputs,
         )
         for tracker in self.trackers:
             tracker.begin(info)
@@ -300,12 +296,10 @@ class Session:
         try:
             scheduler.run()
         except KeyboardInterrupt:
-            return (
-                "interrupted",
-                "interrupted from the keyboard"
-                + (f"; continue with resume=True, or --resume {self.folder.path}" if self.folder is not None else ""),
-                None,
-            )
+            cause = "interrupted from the keyboard"
+            if self.folder is not None:
+                cause += f"; continue with resume=True, or --resume {self.folder.path}"
+            return "interrupted", cause, None
         except HansaError as error:
             detailed_error = _attach_cause(error, self.failures)
             return "failed", str(detailed_error), detailed_error
@@ -313,15 +307,8 @@ class Session:
 
     def _end(self, scheduler: Scheduler, status: Status, cause: str, error: Exception | None) -> Run:
         results = dict(scheduler.results)
-        starting = (name for role, r in scheduler.roles.items() if r.starts for name in scheduler.rosters[role])
-        final = next((results[name] for name in starting if isinstance(results.get(name), Params)), None)
-        best_models = (
-            r.best(scheduler.states[name], self.data.example)
-            for role, r in scheduler.roles.items()
-            for name in scheduler.rosters[role]
-            if r.starts and r.best is not None and name in scheduler.states
-        )
-        best = next(best_models, None)
+        final = _find_final_model(scheduler)
+        best = _find_best_model(scheduler, self.data)
         baselines: Mapping[str, Mapping[str, float]] = {}
         if self.settings.baselines and status == "completed":
             baselines = self.run_baselines()
@@ -353,14 +340,12 @@ class Session:
             write_models(self.folder, run, self.data)
             write_classification(self.folder, run, self.data, self.counted)
 
-        if self.folder is not None and scheduler.states:
-            party_states.write(self.folder.path, scheduler.states)
-
-        if self.folder is not None:
+            if scheduler.states:
+                party_states.write(self.folder.path, scheduler.states)
             for name, result in results.items():
                 result_table.write(self.folder.path, name, result)
 
-        traffic = {name: {"messages": t.messages, "bytes": t.nbytes} for name, t in run.traffic.items()}
+        traffic = {name: {"messages": counts.messages, "bytes": counts.nbytes} for name, counts in run.traffic.items()}
         failures = {failure.party: f"{type(failure.error).__name__}: {failure.error}" for failure in self.failures}
         answer = result_table.describe_answer(results.get("server"))
         for tracker in self.trackers:
@@ -374,15 +359,19 @@ class Session:
 
         now = perf_counter()
         assert self.scheduler is not None
-        time = self.scheduler.clock
+        virtual_time = self.scheduler.clock
         network = self.scheduler.network
-        waited = {} if network is None or sender not in network.clocks else network.clocks[sender].end(time).answers
-        pace = RoundTiming({name: round(seconds, 4) for name, seconds in self.phases.items()}, waited)
-        record = build_round_record(message, time, now - self.last, pace)
+        response_times: Mapping[str, float] = {}
+        if network is not None and sender in network.clocks:
+            response_times = network.clocks[sender].end(virtual_time).answers
+
+        phases = {name: round(seconds, 4) for name, seconds in self.phases.items()}
+        record = build_round_record(message, virtual_time, now - self.last, RoundTiming(phases, response_times))
+        self.history.append(record)
         self.last = now
         self.phases = {}
-        self.history.append(record)
-        self.counted = message if isinstance(message, PooledProgress) else self.counted
+        if isinstance(message, PooledProgress):
+            self.counted = message
 
         for tracker in self.trackers:
             try:
@@ -402,20 +391,23 @@ class Session:
 
     def _on_save(self, party: str) -> None:
         every = self.settings.checkpoint_every
-        if self.folder is None or not every or not self.history or self.history[-1].round % every:
+        if self.folder is None or not every or not self.history:
             return
 
-        assert self.scheduler is not None
+        round = self.history[-1].round
+        if round % every:
+            return
 
         # With several self-starting parties, only the first triggers checkpoints.
-        if party == next(
-            name for role, r in self.scheduler.roles.items() if r.starts for name in self.scheduler.rosters[role]
-        ):
-            keep_every = self.settings.keep_checkpoints
-            snapshot = checkpoint.take(self.scheduler, party, fingerprint(self.plan, self.data, self.settings))
-            self.folder.write_checkpoint(
-                snapshot, self.history, keep=keep_every > 0 and self.history[-1].round % keep_every == 0
-            )
+        assert self.scheduler is not None
+        first_party, _ = next(_iter_starting_parties(self.scheduler))
+        if party != first_party:
+            return
+
+        snapshot = checkpoint.take(self.scheduler, party, fingerprint(self.plan, self.data, self.settings))
+        keep_every = self.settings.keep_checkpoints
+        keep = keep_every > 0 and round % keep_every == 0
+        self.folder.write_checkpoint(snapshot, self.history, keep=keep)
 
     def _on_failure(self, failure: Failure) -> None:
         self.failures.append(failure)
@@ -428,7 +420,51 @@ class Session:
 
     def _expected_fits(self) -> int:
         terms = self.plan.protocol.terms()
-        return (terms.rounds or 0) * (len(self.data) if terms.cohort is None else terms.cohort)
+        cohort = len(self.data) if terms.cohort is None else terms.cohort
+        return (terms.rounds or 0) * cohort
+
+
+def _iter_starting_parties(scheduler: Scheduler) -> Iterator[tuple[str, Role]]:
+    """Yield each party that starts by itself, such as a server or a peer, with its role."""
+    for role_name, role in scheduler.roles.items():
+        if role.starts:
+            for party in scheduler.rosters[role_name]:
+                yield party, role
+
+
+def _find_final_model(scheduler: Scheduler) -> Params | None:
+    """Return the model of the first self-starting party whose program returned one."""
+    for party, _ in _iter_starting_parties(scheduler):
+        result = scheduler.results.get(party)
+        if isinstance(result, Params):
+            return result
+    return None
+
+
+def _find_best_model(scheduler: Scheduler, data: FederatedData) -> Params | None:
+    """Return the best model according to the first self-starting party that tracks one in its state."""
+    for party, role in _iter_starting_parties(scheduler):
+        if role.best is not None and party in scheduler.states:
+            return role.best(scheduler.states[party], data.example)
+    return None
+
+
+def _start_pool(settings: Simulation, learner: Learner, data: FederatedData, params: Params) -> WorkerPool | None:
+    """Start the workers that the settings ask for. If that is not possible, warn and return None."""
+    forks = settings.processes > 1 and not settings.backend
+    obstacle = explain_unsafe_fork(learner) if forks else ""
+
+    if list_programs(learner) and (settings.backend or forks):
+        warnings.warn(_PROGRAMS_IN_TURN, RuntimeWarning, stacklevel=1)
+        return None
+
+    if settings.backend or (forks and not obstacle):
+        return WorkerPool(_start_workers(settings, require_batch_learner(learner), data, params), params)
+
+    if obstacle or settings.workers > 1:
+        reason = f", but {obstacle}" if obstacle else ", which this platform lacks"
+        warnings.warn(_NO_FORK.format(reason), RuntimeWarning, stacklevel=1)
+    return None
 
 
 def _start_workers(settings: Simulation, learner: BatchLearner, data: FederatedData, params: Params) -> Workers:
@@ -442,8 +478,8 @@ def _start_workers(settings: Simulation, learner: BatchLearner, data: FederatedD
         raise MissingExtra(f"simulation: on = {settings.backend!r}", "ray") from error
 
     address = settings.backend.removeprefix("ray").removeprefix(":")
-    count = settings.workers
-    return RayWorkers(address, count if count > 1 else 0, learner, data, params, settings.threads, settings.gpus)
+    count = settings.workers if settings.workers > 1 else 0  # 0 starts one worker per CPU.
+    return RayWorkers(address, count, learner, data, params, settings.threads, settings.gpus)
 
 
 def _build_network(settings: Simulation, plan: Plan) -> Network:

@@ -95,7 +95,9 @@ class Simulation:
     @property
     def processes(self) -> int:
         """The effective number of worker processes; 1 on platforms without fork."""
-        return (self.workers or os.cpu_count() or 1) if CAN_FORK else 1
+        if not CAN_FORK:
+            return 1
+        return self.workers or os.cpu_count() or 1
 
 
 TABLES: Final[Mapping[str, Any]] = {"simulation": Simulation, "attack": tuple[Attack, ...]}

@@ -85,11 +85,15 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
         else:
             root = run_folder.resolve() / STATE_FOLDER
             logs = run_folder.resolve() / LOG_FOLDER
-            for stale in () if resume else root.glob("party-*"):
-                remove_tree(stale)
+            if not resume:
+                for stale in root.glob("party-*"):
+                    remove_tree(stale)
 
         stack.callback(learner.close)
-        base = (plan.data and plan.data.folder) or Path()
+
+        base = Path()
+        if plan.data is not None and plan.data.folder is not None:
+            base = plan.data.folder
         programs = {name: read_program(name, table).resolve_paths(base) for name, table in settings.programs.items()}
         if plan.code:
             programs[LAUNCHER] = _choose_launcher(plan, settings).resolve_paths(base)
@@ -123,28 +127,33 @@ def _choose_launcher(plan: Plan, settings: Simulation) -> Program:
     if len(settings.programs) > 1:
         raise ConfigError("a plan with code has one launcher, but [simulation.programs] has several tables")
 
-    for name, table in settings.programs.items():
-        program = read_program(name, table)
-        if program.command[-3:-1] == ("-m", "hansa.client.flower"):  # as 'hansa import flower --python' writes it
-            return replace(program, command=(*program.command[:-3], ENTRY))
-        if not any(ENTRY in argument for argument in program.command):
-            raise ConfigError(
-                f'[simulation.programs.{name}] would not run the code bundle; write command = ["python", "{ENTRY}"],'
-                " or remove the table. The script finds its party's path in the environment variable HANSA_DATA"
-            )
+    if not settings.programs:
+        return Program(("{python}", ENTRY))
 
-        return program
+    ((name, table),) = settings.programs.items()
+    program = read_program(name, table)
 
-    return Program(("{python}", ENTRY))
+    # 'hansa import flower --python' writes a command that ends in: -m hansa.client.flower APP
+    if program.command[-3:-1] == ("-m", "hansa.client.flower"):
+        return replace(program, command=(*program.command[:-3], ENTRY))
+    if not any(ENTRY in argument for argument in program.command):
+        raise ConfigError(
+            f'[simulation.programs.{name}] would not run the code bundle; write command = ["python", "{ENTRY}"],'
+            " or remove the table. The script finds its party's path in the environment variable HANSA_DATA"
+        )
+    return program
 
 
 def request_initial_model(plan: Plan, settings: Simulation, data: FederatedData | None) -> Params:
     """Return the initial model that the first party's program builds; without ``data``, a party that has none."""
     assert isinstance(plan.learner, SupportsGivenLayout)
     with open_sites(plan, settings, None, resume=False) as sites:
+        examples: Examples
         if data is None:
-            empty = LocalData.empty()
-            return plan.learner.request_initial_model(
-                empty if sites is None else empty.at(sites.make_site("submitter"))
-            )
-        return plan.learner.request_initial_model((data if sites is None else SitedData(data, sites)).shard(0).train)
+            examples = LocalData.empty()
+            if sites is not None:
+                examples = examples.at(sites.make_site("submitter"))
+        else:
+            parties = data if sites is None else SitedData(data, sites)
+            examples = parties.shard(0).train
+        return plan.learner.request_initial_model(examples)

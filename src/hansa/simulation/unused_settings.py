@@ -34,21 +34,32 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
         raise ConfigError("[simulation] baselines need a model, but this plan trains none; remove baselines")
 
     sources = [name for name in ("public", "server") if getattr(settings, name)]
-    texts = [text for data in role_data.values() for text in check_support(plan, data)]
-    texts += check_options(plan.protocol, None, sources) + list_accuracy_warnings(plan.aggregation)
+    texts: list[str] = []
+    for data in role_data.values():
+        texts += check_support(plan, data)
+    texts += check_options(plan.protocol, None, sources)
+    texts += list_accuracy_warnings(plan.aggregation)
     texts += list_size_warnings(plan, size)
-    texts += [text for data in role_data.values() for text in _check_feature_scales(plan, data)]
-    for text in dict.fromkeys([*texts, *_check_role_settings(plan), *_check_codebook(plan, role_data)]):
+    for data in role_data.values():
+        texts += _check_feature_scales(plan, data)
+    texts += _check_role_settings(plan)
+    texts += _check_codebook(plan, role_data)
+
+    for text in dict.fromkeys(texts):
         warnings.warn(text, stacklevel=3)
 
 
 def list_size_warnings(plan: Plan, size: int) -> list[str]:
     """Return the warnings of each stage whose optional ``warn_of_size`` finds a model of ``size`` parameters too small."""
-    if not size or plan.protocol.contributes != Protocol.contributes:
+    sends_model_updates = plan.protocol.contributes == Protocol.contributes
+    if not size or not sends_model_updates:
         return []
-    return [
-        text for part in stages(plan.aggregation) if hasattr(part, "warn_of_size") for text in part.warn_of_size(size)
-    ]
+
+    texts: list[str] = []
+    for stage in stages(plan.aggregation):
+        if hasattr(stage, "warn_of_size"):
+            texts += stage.warn_of_size(size)
+    return texts
 
 
 def _check_feature_scales(plan: Plan, data: FederatedData) -> list[str]:
@@ -96,33 +107,32 @@ def _check_codebook(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[
     for data in role_data.values():
         if isinstance(data.example, LocalData):
             return []
-        recipes += (
-            [data.table(party).recipe for party in range(len(data))] if isinstance(data, Columns) else [data.recipe]
-        )
+        if isinstance(data, Columns):
+            recipes += [data.table(party).recipe for party in range(len(data))]
+        else:
+            recipes.append(data.recipe)
 
-    applied = {
-        column: recipe.get("reading", {}).get("codebook", {}).get(column, {})
-        for recipe in recipes
-        for column in recipe.get("columns", ())
-    }
-    unused = [
-        column
-        for column, code in plan.codebook.items()
-        if column in applied and any(_differs(key, value, applied[column]) for key, value in code.items())
-    ]
-    if not unused:
-        return []
+    # For each column of the data, the codebook entry with which it was read; empty if it had none.
+    applied = {}
+    for recipe in recipes:
+        codebook = recipe.get("reading", {}).get("codebook", {})
+        for column in recipe.get("columns", ()):
+            applied[column] = codebook.get(column, {})
 
-    return [
-        (
-            f"the data is not encoded by the plan's [codebook] entry '{unused[0]}'; load it through the plan's [data] table"
-            " from a table source without a codebook of its own, or pass the same codebook to hs.data.load"
-        )
-    ]
+    for column, entry in plan.codebook.items():
+        if column in applied and any(_differs(key, value, applied[column]) for key, value in entry.items()):
+            text = (
+                f"the data is not encoded by the plan's [codebook] entry '{column}'; load it through the plan's [data] table"
+                " from a table source without a codebook of its own, or pass the same codebook to hs.data.load"
+            )
+            return [text]
+    return []
 
 
-def _differs(key: str, value: object, code: Mapping[str, object]) -> bool:
-    stored = code.get(key, {"mean": 0, "deviation": 1}.get(key))
+def _differs(key: str, value: object, applied: Mapping[str, object]) -> bool:
+    """Return whether a setting of a plan's codebook entry differs from that of the entry that was ``applied``."""
+    defaults = {"mean": 0, "deviation": 1}
+    stored = applied.get(key, defaults.get(key))
     if isinstance(value, list | tuple) and isinstance(stored, list | tuple):
         return list(map(str, value)) != list(map(str, stored))
     return key in ("categories", "mean", "deviation", "fill") and value != stored

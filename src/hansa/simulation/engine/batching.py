@@ -219,14 +219,18 @@ class Batching:
         except WorkerLost:
             raise
         except Exception as error:
-            return [error, *batch.outcomes[1:]] if batch.done else [error] * len(batch.calls)
+            if batch.done:  # The calls have their outcomes, and only `on_batch` raised.
+                return [error, *batch.outcomes[1:]]
+            return [error] * len(batch.calls)
         return batch.outcomes
 
     def _find_batch_learner(self, function: Callable[..., Any]) -> SupportsBatchFit | None:
         """Return the learner or trainer that can batch ``function``, or None if it cannot be batched."""
         owner = getattr(function, "__self__", None)
-        if owner is self.learner or owner is None:
-            return self.batched if owner is not None else None
+        if owner is None:
+            return None
+        if owner is self.learner:
+            return self.batched
 
         if type(owner) not in self._supports_batch_fit:  # isinstance on a runtime protocol is slow
             self._supports_batch_fit[type(owner)] = isinstance(owner, SupportsBatchFit)
@@ -268,7 +272,8 @@ class Batching:
                 del self.open_batches[batch.key]
 
         job.batch = Batch(batch.learner, batch.name, batch.params, 1)
-        job.batch.closed = job.batch.done = True
+        job.batch.closed = True
+        job.batch.done = True
         job.outcome = outcome
 
     def run(self, batch: Batch) -> None:
@@ -299,6 +304,7 @@ class Batching:
         for job, outcome in zip(batch.jobs, outcomes, strict=False):
             job.outcome = outcome
 
+        # A batch of `submit_cohort` has no jobs, and holds its outcomes itself.
         batch.outcomes = [] if batch.jobs else outcomes
 
         # Break the job-batch reference cycle, which would keep the model alive until the next garbage collection.
@@ -326,7 +332,10 @@ class Batching:
         try:
             return job.function(*job.arguments)
         finally:
-            (self._slow if perf_counter() - start > MIN_OFFLOAD_SECONDS else self._fast).add(job.function)
+            if perf_counter() - start > MIN_OFFLOAD_SECONDS:
+                self._slow.add(job.function)
+            else:
+                self._fast.add(job.function)
             untimed = self._untimed
             self._untimed = []
             for pending in untimed:
@@ -338,7 +347,8 @@ class Batching:
         try:
             return self._call(job)
         finally:
-            on_batch(getattr(job.function, "func", job.function).__name__, 1, start, time_ns())
+            function = getattr(job.function, "func", job.function)  # A partial has no name of its own.
+            on_batch(function.__name__, 1, start, time_ns())
 
     def _close_batch(self, batch: Batch, is_alone: bool) -> None:
         batch.calls = [job.arguments[1:] for job in batch.jobs]
@@ -360,15 +370,19 @@ def _get_capacity(learner: SupportsBatchFit, params: Params) -> int:
 def run_batch(learner: SupportsBatchFit, name: str, params: Params, calls: list[tuple[Any, ...]]) -> list[Any]:
     """Run one batch and return, for each call, its result or the exception that it raises when run alone."""
     try:
+        # A call holds the arguments after the parameters: the examples and, for `fit`, the work and the key.
+        examples: list[Examples] = [call[0] for call in calls]
         if name == "evaluate":
             assert isinstance(learner, BatchLearner)
-            return list(learner.evaluate_many(params, [call[0] for call in calls]))
-        examples: list[Examples] = [call[0] for call in calls]
+            return list(learner.evaluate_many(params, examples))
+
         works = _intern_works([call[1] for call in calls])
-        return _stack_updates(learner.fit_many(params, examples, works, [call[2] for call in calls]))
+        keys = [call[2] for call in calls]
+        return _stack_updates(learner.fit_many(params, examples, works, keys))
     except Exception as error:
         if len(calls) == 1:
             return [error]
+
         # Isolate the failing call by running each separately, so that the other parties still finish the round.
         outcomes = [outcome for call in calls for outcome in run_batch(learner, name, params, [call])]
         if name == "fit":
@@ -383,7 +397,8 @@ def _detach_update(update: Update) -> Update:
 
 def _intern_works(works: list[LocalWork]) -> list[LocalWork]:
     """Intern equal :class:`LocalWork` values, so that the learner plans each distinct one only once."""
-    if not any(map(is_not, works, works[1:])):
+    are_one_object = not any(map(is_not, works, works[1:]))
+    if are_one_object:
         return works
     interned: dict[LocalWork, LocalWork] = {}
     return [interned.setdefault(work, work) if work.plain else work for work in works]
@@ -391,13 +406,16 @@ def _intern_works(works: list[LocalWork]) -> list[LocalWork]:
 
 def _stack_updates(updates: Sequence[Update]) -> list[Update]:
     """Stack updates as the rows of one batch, in order, so that local and worker sums are bit-identical."""
-    rows = updates[0].delta.rows if updates else None
-    deltas = [update.delta for update in updates]
-    same_count = rows is not None and rows.count == len(updates)
-    if same_count and [d.index for d in deltas if d.rows is rows and d.scale == 1.0] == list(range(len(deltas))):
-        return list(updates)
     if not updates:
         return []
+
+    deltas = [update.delta for update in updates]
+    rows = deltas[0].rows
+    if rows is not None and rows.count == len(updates):
+        # Nothing is copied if the updates already are the unscaled rows of one batch, in order.
+        indices = [delta.index for delta in deltas if delta.rows is rows and delta.scale == 1.0]
+        if indices == list(range(len(deltas))):
+            return list(updates)
 
     dense = Dense(np.stack([delta.array for delta in deltas]))
     return [Update(Tensor(None, dense, index), update.weight, update.scalars) for index, update in enumerate(updates)]
