@@ -142,7 +142,6 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
     "Plan": Renames(["plan"], {"published_constructions_only": "published_only"}),
     "CodebookEntry": Renames(["codebook entry"], {"std": "deviation"}),
     "Deployment": Renames(["deployment"], {"min_parties": "least", "join_timeout": "within"}),
-    "NetworkPartition": Renames(class_name="Partition"),
     "Simulation": Renames(["simulation"], {"backend": "on"}),
     # Horizontal protocols
     "AFL": Renames(["protocols.afl"], {"lambda_learning_rate": "weight_rate"}),
@@ -280,6 +279,8 @@ COMPONENTS: Final[Mapping[str, Renames]] = {
         [TABLE_SOURCE],
         values={"missing": {"error": "refuse"}, "task": {"classification": "classes", "regression": "real"}},
     ),
+    # Simulated faults
+    "NetworkPartition": Renames(class_name="Partition"),
     # Attacks
     "Attack": Renames(
         _entries("attacks", "sign_flip random_update free_rider alie inner_product min_max min_sum tailored mimic mpaf")
