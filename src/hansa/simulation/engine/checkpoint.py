@@ -11,18 +11,20 @@ import heapq
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from itertools import accumulate, pairwise
+from operator import itemgetter
 from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
 from hansa.core.message import Frame, Message, decode, encode, parts
 from hansa.core.params import Params
+from hansa.core.protocol import Role
 from hansa.core.replay import Computed, Kind
 from hansa.errors import HansaError, MessageError, ResumeError, RunError
 from hansa.simulation.engine.journal import RECOMPUTE, Journal, Step, divergence_error
 from hansa.simulation.engine.message_log import Traffic
 from hansa.simulation.engine.party import SimulatedParty
-from hansa.simulation.engine.runtime import COMPUTED, DELIVER, REDELIVER, TIMER, WOKEN, is_stale
+from hansa.simulation.engine.runtime import COMPUTED, DELIVER, REDELIVER, TIMER, WOKEN, DueEvent, FutureEvent, is_stale
 from hansa.simulation.engine.scheduler import Scheduler
 
 Piece: TypeAlias = bytes | memoryview
@@ -44,9 +46,16 @@ class StoredStep(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Standing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The serialized state of a running program: its journal, unread messages and pending wait.
+    """The serialized state of a running program. Messages are given by their index in the message table.
 
-    ``first`` is true if the first unread message is the program's invitation. ``waits`` is empty if unknown.
+    Args:
+        name, number: the party, and the id of the program instance.
+        since, saved, steps, sent: its journal; see :class:`~hansa.simulation.engine.journal.Journal`.
+        first: whether the first unread message is the program's invitation.
+        unread: the sender and the message of each unread delivery.
+        waits: what it is waiting for, in words; empty if unknown.
+        order, timer: the tie-breaker of the pending receive's deadline, and the (deadline, order) of its timer.
+        outcome: the result of the pending compute call, if its batch was already closed.
     """
 
     name: str
@@ -76,7 +85,22 @@ class Event(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Snapshot(Message, frozen=True):
-    """The state of a federation between two events."""
+    """The state of a federation between two events. Messages are given by their index in the message table.
+
+    Args:
+        digest: the run's fingerprint.
+        clock, sequence, order: the runtime's virtual time and counters.
+        begun, stale: the scheduler's counts of started programs and of late messages.
+        refused: the sender role, message class, receiver role and count of the rejected messages.
+        starter, number, unread: the party that was saving, the id of its program instance, and its unread messages.
+        sizes: the size of each frame of the message table, which follows the snapshot.
+        states: each party's last saved state.
+        standing: all other running programs.
+        ready, results, later: the runtime's two queues of due events, and its heap of future ones.
+        finished: the result of each self-starting program that has ended.
+        down: the parties that have crashed and not restarted.
+        traffic: the numbers of messages and bytes so far, by message class.
+    """
 
     tag = "hansa.snapshot/2"
     discloses = "everything: it stays on the simulating machine"
@@ -153,11 +177,14 @@ class _MessageTable:
 
     def _intern_models(self, message: Message) -> Message:
         """Intern equal models, because batching groups parties by the identity of their model object."""
-        models = {name: v for name, v in msgspec.structs.asdict(message).items() if isinstance(v, Params)}
-        if not models:
-            return message
-        interned = {n: self._models.setdefault(blake2b(v.flat.tobytes()).digest(), v) for n, v in models.items()}
-        return msgspec.structs.replace(message, **interned)
+        fields = msgspec.structs.asdict(message)
+        interned = {}
+        for name, value in fields.items():
+            if isinstance(value, Params):
+                digest = blake2b(value.flat.tobytes()).digest()
+                interned[name] = self._models.setdefault(digest, value)
+
+        return msgspec.structs.replace(message, **interned) if interned else message
 
 
 def take(scheduler: Scheduler, starter: str, digest: str) -> list[Piece]:
@@ -170,10 +197,13 @@ def take(scheduler: Scheduler, starter: str, digest: str) -> list[Piece]:
     """
     runtime = scheduler.runtime
     messages = _MessageTable()
-    waiting = {id(job): index for index, job in enumerate(scheduler.batching.jobs())}
-    parties = [party for name, party in scheduler.parties.items() if name != starter]
-    parties.sort(key=lambda party: waiting.get(id(party.job), -1))
     saving = scheduler.parties[starter]
+
+    # Programs are replayed in the stored order, so this order lets their compute calls form the same batches again.
+    job_positions = {id(job): index for index, job in enumerate(scheduler.batching.jobs())}
+    parties = [party for name, party in scheduler.parties.items() if name != starter]
+    parties.sort(key=lambda party: job_positions.get(id(party.job), -1))
+
     snapshot = Snapshot(
         digest=digest,
         clock=runtime.clock,
@@ -186,22 +216,16 @@ def take(scheduler: Scheduler, starter: str, digest: str) -> list[Piece]:
         number=saving.number,
         unread=[(sender, messages.put(message)) for sender, message in saving.unread()],
         standing=[_serialize_program(scheduler, party, messages) for party in parties],
-        ready=[_serialize_event(runtime.clock, 0, *event, messages) for event in runtime.ready if not is_stale(*event)],
-        results=[
-            _serialize_event(runtime.clock, 0, *event, messages) for event in runtime.results if not is_stale(*event)
-        ],
-        later=[
-            _serialize_event(*event, messages)
-            for event in sorted(runtime.heap, key=_get_sort_key)
-            if not is_stale(*event[2:])
-        ],
+        ready=_serialize_due_events(runtime.ready, runtime.clock, messages),
+        results=_serialize_due_events(runtime.results, runtime.clock, messages),
+        later=_serialize_future_events(runtime.heap, messages),
         states={name: messages.put(state) for name, state in scheduler.states.items()},
         finished={
             name: messages.put(Ended(result if isinstance(result, Params) else None))
             for name, result in scheduler.results.items()
         },
         down=sorted(scheduler.network.down) if scheduler.network is not None else [],
-        traffic={name: (t.messages, t.nbytes) for name, t in scheduler.log.traffic().items()},
+        traffic={name: (traffic.messages, traffic.nbytes) for name, traffic in scheduler.log.traffic().items()},
         sizes=messages.sizes,
     )
     header = encode(snapshot)
@@ -231,67 +255,80 @@ def restore(
         RunError: a program diverges from its journal.
     """
     view = memoryview(content)
-    end = LENGTH_PREFIX_BYTES + int.from_bytes(view[:LENGTH_PREFIX_BYTES], "little")
+    header_end = LENGTH_PREFIX_BYTES + int.from_bytes(view[:LENGTH_PREFIX_BYTES], "little")
     try:
-        snapshot = decode(view[LENGTH_PREFIX_BYTES:end], Snapshot)
+        snapshot = decode(view[LENGTH_PREFIX_BYTES:header_end], Snapshot)
         if snapshot.digest != digest and not accepts(snapshot.digest):
             raise ResumeError(mismatch_message)
-        _restore(scheduler, snapshot, view, end)
+
+        offsets = accumulate(snapshot.sizes, initial=header_end)
+        messages = _MessageTable([view[start:end] for start, end in pairwise(offsets)])
+        _restore(scheduler, snapshot, messages)
     except MessageError as error:
         raise ResumeError(f"the checkpoint is damaged: {error}; restart the run from scratch") from None
 
 
-def _restore(scheduler: Scheduler, snapshot: Snapshot, view: memoryview, end: int) -> None:
-    ends = list(accumulate(snapshot.sizes, initial=end))
-    runtime = scheduler.runtime
-
-    messages = _MessageTable([view[start:end] for start, end in pairwise(ends)])
+def _restore(scheduler: Scheduler, snapshot: Snapshot, messages: _MessageTable) -> None:
     for name, index in snapshot.finished.items():
         ended = messages.get(index, [Ended])
         assert isinstance(ended, Ended)
         scheduler.results[name] = ended.params
         scheduler.unfinished.discard(name)
 
-    dropped = [program_state for program_state in snapshot.standing if not _recover(scheduler, program_state, messages)]
-    snapshot = _drop_programs(snapshot, dropped) if dropped else snapshot
+    dropped = []
+    for program_state in snapshot.standing:
+        if not _recover(scheduler, program_state, messages):
+            dropped.append(program_state)
+    if dropped:
+        snapshot = _drop_programs(snapshot, dropped)
+
+    # The replay has saved states, advanced counters and queued events. The snapshot's replace them.
     for name, index in snapshot.states.items():
         scheduler.states[name] = _load_state(scheduler, name, index, messages)
+    _restore_counters(scheduler, snapshot)
+    _restore_events(scheduler, snapshot, messages)
 
+    kinds = _get_role(scheduler, snapshot.starter).receives
+    unread = [(sender, messages.get(index, kinds)) for sender, index in snapshot.unread]
+    scheduler.restored = (snapshot.starter, snapshot.number, unread)
+
+
+def _restore_counters(scheduler: Scheduler, snapshot: Snapshot) -> None:
     scheduler.log.before = {name: Traffic(*counts) for name, counts in snapshot.traffic.items()}
     scheduler.programs_started = snapshot.begun
     scheduler.stale = snapshot.stale
+    if scheduler.network is not None:
+        scheduler.network.down.update(snapshot.down)
+
+    runtime = scheduler.runtime
     runtime.clock = snapshot.clock
     runtime.sequence = snapshot.sequence
     runtime.order = snapshot.order
     runtime.refused.update({(sender, kind, to): count for sender, kind, to, count in snapshot.refused})
+
+
+def _restore_events(scheduler: Scheduler, snapshot: Snapshot, messages: _MessageTable) -> None:
+    runtime = scheduler.runtime
     runtime.ready.clear()
     runtime.results.clear()
     runtime.heap.clear()
     runtime.stale_timers = 0
-    if scheduler.network is not None:
-        scheduler.network.down.update(snapshot.down)
 
     runtime.ready.extend(_deserialize_event(scheduler, event, messages) for event in snapshot.ready)
     runtime.results.extend(_deserialize_event(scheduler, event, messages) for event in snapshot.results)
     for event in snapshot.later:
         heapq.heappush(runtime.heap, (event.time, event.order, *_deserialize_event(scheduler, event, messages)))
 
-    kinds = scheduler.roles[runtime.find(snapshot.starter)[1]].receives
-    unread = [(sender, messages.get(index, kinds)) for sender, index in snapshot.unread]
-    scheduler.restored = (snapshot.starter, snapshot.number, unread)
-
-
-def _get_sort_key(event: tuple[float, int, int, Any, Any]) -> tuple[float, int]:
-    return event[:2]
-
 
 def _serialize_program(scheduler: Scheduler, party: SimulatedParty, messages: _MessageTable) -> Standing:
     journal = party.journal
-    outcome = _NONE
     assert journal is not None
-    if party.job is not None and party.job.batch is not None and party.job.batch.closed:
-        scheduler.batching.run(party.job.batch)
-        outcome = messages.put_computed(party.job.outcome)
+
+    outcome = _NONE
+    job = party.job
+    if job is not None and job.batch is not None and job.batch.closed:
+        scheduler.batching.run(job.batch)
+        outcome = messages.put_computed(job.outcome)
 
     return Standing(
         name=party.name,
@@ -313,35 +350,54 @@ def _serialize_step(step: Step, messages: _MessageTable) -> StoredStep:
     if step.kind == "took":
         sender, message = step.value
         return StoredStep(step.time, step.kind, sender, messages.put(message))
-    return StoredStep(
-        step.time, step.kind, value=messages.put_computed(step.value) if step.kind == "computed" else _NONE
-    )
+    if step.kind == "computed":
+        return StoredStep(step.time, step.kind, value=messages.put_computed(step.value))
+    return StoredStep(step.time, step.kind)
 
 
 def _deserialize_step(step: StoredStep, kinds: Iterable[type[Message]], messages: _MessageTable) -> Step:
     if step.kind == "took":
         return Step(step.time, step.kind, (step.sender, messages.get(step.value, kinds)))
-    return Step(step.time, step.kind, messages.get_computed(step.value) if step.kind == "computed" else None)
+    if step.kind == "computed":
+        return Step(step.time, step.kind, messages.get_computed(step.value))
+    return Step(step.time, step.kind)
 
 
-def _serialize_event(time: float, order: int, code: int, target: Any, payload: Any, messages: _MessageTable) -> Event:
+def _serialize_due_events(queue: Iterable[DueEvent], now: float, messages: _MessageTable) -> list[Event]:
+    return [_serialize_event(now, 0, event, messages) for event in queue if not is_stale(*event)]
+
+
+def _serialize_future_events(heap: Iterable[FutureEvent], messages: _MessageTable) -> list[Event]:
+    events = []
+    for time, order, code, target, payload in sorted(heap, key=itemgetter(0, 1)):
+        if not is_stale(code, target, payload):
+            events.append(_serialize_event(time, order, (code, target, payload), messages))
+    return events
+
+
+def _serialize_event(time: float, order: int, event: DueEvent, messages: _MessageTable) -> Event:
+    code, target, payload = event
     if code in (DELIVER, REDELIVER):
-        return Event(
-            time=time, order=order, code=code, party=target[0], sender=payload[0], message=messages.put(payload[1])
-        )
-    if isinstance(target, str):
+        receiver, _, _ = target
+        sender, message = payload
+        return Event(time=time, order=order, code=code, party=receiver, sender=sender, message=messages.put(message))
+
+    if isinstance(target, str):  # a crash or a restart
         return Event(time, order, code, target, restart=payload)
     return Event(time, order, code, target.name)
 
 
-def _deserialize_event(scheduler: Scheduler, event: Event, messages: _MessageTable) -> tuple[int, Any, Any]:
+def _deserialize_event(scheduler: Scheduler, event: Event, messages: _MessageTable) -> DueEvent:
     if event.code in (DELIVER, REDELIVER):
         seat = scheduler.runtime.find(event.party)
-        return event.code, seat, (event.sender, messages.get(event.message, scheduler.roles[seat[1]].receives))
+        message = messages.get(event.message, _get_role(scheduler, event.party).receives)
+        return event.code, seat, (event.sender, message)
 
     if event.code in (COMPUTED, TIMER, WOKEN):
         party = scheduler.parties[event.party]
-        return event.code, party, {COMPUTED: party.job, TIMER: party.timer, WOKEN: party.coroutine}[event.code]
+        payloads = {COMPUTED: party.job, TIMER: party.timer, WOKEN: party.coroutine}
+        return event.code, party, payloads[event.code]
+
     return event.code, event.party, event.restart
 
 
@@ -359,15 +415,22 @@ def _recover(scheduler: Scheduler, program_state: Standing, messages: _MessageTa
 
 def _drop_programs(snapshot: Snapshot, dropped: Sequence[Standing]) -> Snapshot:
     """Remove programs from a snapshot: drop their own events and redeliver their unread messages."""
-    names = {program_state.name for program_state in dropped}
-    ready, results, later = (
-        [event for event in events if event.party not in names or event.code not in (COMPUTED, TIMER, WOKEN)]
-        for events in (snapshot.ready, snapshot.results, snapshot.later)
-    )
+    names = {program.name for program in dropped}
+
+    def without_own_events(events: list[Event]) -> list[Event]:
+        return [event for event in events if event.party not in names or event.code not in (COMPUTED, TIMER, WOKEN)]
+
     redeliveries = [
-        Event(snapshot.clock, 0, REDELIVER, program.name, *unread) for program in dropped for unread in program.unread
+        Event(time=snapshot.clock, order=0, code=REDELIVER, party=program.name, sender=sender, message=index)
+        for program in dropped
+        for sender, index in program.unread
     ]
-    return msgspec.structs.replace(snapshot, ready=redeliveries + ready, results=results, later=later)
+    return msgspec.structs.replace(
+        snapshot,
+        ready=redeliveries + without_own_events(snapshot.ready),
+        results=without_own_events(snapshot.results),
+        later=without_own_events(snapshot.later),
+    )
 
 
 def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _MessageTable) -> None:
@@ -375,11 +438,9 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Me
     party = scheduler.create(scheduler.runtime.find(program_state.name), program_state.number)
     kinds = party.role.receives
     steps = [_deserialize_step(step, kinds, messages) for step in program_state.steps]
-    saved = (
-        None
-        if program_state.saved == _NONE
-        else _load_state(scheduler, program_state.name, program_state.saved, messages)
-    )
+    saved = None
+    if program_state.saved != _NONE:
+        saved = _load_state(scheduler, program_state.name, program_state.saved, messages)
 
     journal = Journal(program_state.number, program_state.since, saved, steps, program_state.sent)
     try:
@@ -389,11 +450,13 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Me
     except Exception as error:
         raise divergence_error(party.name, f"it raised {type(error).__name__}: {error}") from error
 
-    # The peers of 0.2.0 did not wait for a Withdraw.
-    waits = ("", party.describe_wait(), party.describe_wait().replace(" or Withdraw", "")) if is_waiting else ()
-    if program_state.waits not in waits:
-        now = f"waits for {party.describe_wait()}" if is_waiting else "has saved or ended"
-        raise divergence_error(party.name, f"it waited for {program_state.waits}, but now {now}")
+    if not is_waiting:
+        raise divergence_error(party.name, f"it waited for {program_state.waits}, but now has saved or ended")
+
+    current_wait = party.describe_wait()
+    former_wait = current_wait.replace(" or Withdraw", "")  # the peers of 0.2.0 did not wait for a Withdraw
+    if program_state.waits not in ("", current_wait, former_wait):
+        raise divergence_error(party.name, f"it waited for {program_state.waits}, but now waits for {current_wait}")
 
     journal.resent.clear()
     unread = [(sender, messages.get(index, kinds)) for sender, index in program_state.unread]
@@ -408,6 +471,11 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Me
 
 
 def _load_state(scheduler: Scheduler, name: str, index: int, messages: _MessageTable) -> Message:
-    kind = scheduler.roles[scheduler.runtime.find(name)[1]].saves
+    kind = _get_role(scheduler, name).saves
     assert kind is not None
     return messages.get(index, [kind])
+
+
+def _get_role(scheduler: Scheduler, party: str) -> Role:
+    _, role, _ = scheduler.runtime.find(party)
+    return scheduler.roles[role]

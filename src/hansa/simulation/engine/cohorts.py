@@ -46,7 +46,7 @@ def plan_round(
 ) -> CohortRound | None:
     """Return the vectorized round that the delivery of ``invitation`` to ``first`` begins, or None. Changes nothing."""
     sender, message = invitation
-    role = first[1]
+    _, role, _ = first
     inviter = running.get(sender)
     program = runtime.roles[role].program
     if not isinstance(program, CohortProgram) or runtime.roles[role].starts or runtime.results:
@@ -55,13 +55,18 @@ def plan_round(
     # The failure of a sole self-starting party ends the run, so it cannot leave a cohort half finished.
     if inviter is None or inviter.journal is not None or not inviter.role.starts or inviter.role.multi_party:
         return None
+
+    # The inviter must be waiting in a receive that takes replies in batches.
     if inviter.kind is None or inviter.receiver is None or not program.can_vectorize(message):
         return None
 
-    seats: list[Seat] = [first, *[event[1] for event in runtime.ready if event[2] is invitation]]
+    # The broadcast must be all that is due. Its deliveries share one payload object.
+    seats: list[Seat] = [first, *[seat for _, seat, payload in runtime.ready if payload is invitation]]
     names, _, indices = zip(*seats, strict=True)
     if len(seats) != len(runtime.ready) + 1 or not inviter.receiver.awaits_all(names):
         return None
+
+    # No receiver may be running, be recorded, or start from an input.
     if any(table and not table.keys().isdisjoint(names) for table in (running, runtime.recorded, runtime.inputs)):
         return None
 
@@ -91,7 +96,8 @@ def send_replies(runtime: Runtime, round: CohortRound, names: Sequence[str], out
     except Exception:  # as in plan_round
         return ()
 
-    if inviter_role not in runtime.accepting(round.seats[0][1], type(replies[0])):
+    _, cohort_role, _ = round.seats[0]
+    if inviter_role not in runtime.accepting(cohort_role, type(replies[0])):
         return ()
 
     if step.make_state is not None:

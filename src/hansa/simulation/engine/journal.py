@@ -69,12 +69,15 @@ class Journal:
 
     def rewind(self) -> None:
         """Start a replay, in which effects return their recorded results and recorded sends are suppressed."""
-        digests: Replay[Step] = Replay()
+        # The replay checks the program's sends against a running hash of the recorded ones.
+        hasher: Replay[Step] = Replay()
         trail = b""
         for to, fingerprint in self.sent:
-            trail = digests.record(to, fingerprint)
+            trail = hasher.record(to, fingerprint)
+        if UNKNOWN_SEND in self.sent:
+            trail = b""
 
-        self.past = Replay(self.steps, len(self.sent), b"" if UNKNOWN_SEND in self.sent else trail)
+        self.past = Replay(self.steps, len(self.sent), trail)
         self.steps = []
         self.sent = []
         self.resent = []

@@ -49,7 +49,7 @@ class MessageLog:
     def __init__(self, views: Collection[str] = (), keep: int = DEFAULT_MAX_ENTRIES, digest: bool = False) -> None:
         self.entries: list[Entry] = []
         self.keep = keep
-        self.counts: dict[type[Message], list[int]] = {}
+        self.counts: dict[type[Message], list[int]] = {}  # [messages, bytes] by class
         self.received: dict[str, list[tuple[str, Message]]] = {name: [] for name in views}
 
         # In a resumed run, the traffic up to the checkpoint.
@@ -106,13 +106,15 @@ class MessageLog:
 
     def traffic(self) -> dict[str, Traffic]:
         """Return message and byte counts by class, excluding progress reports, which stay with the owner."""
+        traffic = dict(self.before)
         sent = {
             kind.__name__: Traffic(messages, nbytes)
             for kind, (messages, nbytes) in self.counts.items()
             if not issubclass(kind, Progress)
         }
-        names = dict.fromkeys([*self.before, *sent])
-        return {name: total([t[name] for t in (self.before, sent) if name in t]) for name in names}
+        for name, since_start in sent.items():
+            traffic[name] = total([traffic[name], since_start]) if name in traffic else since_start
+        return traffic
 
     def view(self, party: str) -> View:
         """Return the messages that ``party`` received; it must have been named in ``views``."""
@@ -162,4 +164,4 @@ def _format_bytes(count: int) -> str:
 
 def total(traffic: Collection[Traffic]) -> Traffic:
     """Sum traffic counts."""
-    return Traffic(sum(t.messages for t in traffic), sum(t.nbytes for t in traffic))
+    return Traffic(sum(part.messages for part in traffic), sum(part.nbytes for part in traffic))

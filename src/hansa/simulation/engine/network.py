@@ -221,27 +221,31 @@ class Network:
         target = self.device(to)
         departure = source.next_available(now)
         arrival = departure + source.latency + target.latency + nbytes / source.up + nbytes / target.down
-        arrival += self.devices.apart * (source.site != target.site)
-        faults = self.faults
-        affected = not faults.only or kind.__name__ in faults.only
+        if source.site != target.site:
+            arrival += self.devices.apart
         if not math.isfinite(arrival):
             return self._drop_message()
-        if any((sender in p.parties) != (to in p.parties) and p.start <= departure < p.end for p in faults.partitions):
-            return self._drop_message()
+
+        faults = self.faults
+        for partition in faults.partitions:
+            crosses = (sender in partition.parties) != (to in partition.parties)
+            if crosses and partition.start <= departure < partition.end:
+                return self._drop_message()
 
         times = [arrival]
-        if affected and (faults.drop or faults.duplicate or faults.delay[1]):
-            drop_draw, duplicate_draw, first, second = (
-                self.key.child("message", sequence).generator().random(4).tolist()
-            )
+        low, high = faults.delay
+        is_affected = not faults.only or kind.__name__ in faults.only
+        if is_affected and (faults.drop or faults.duplicate or high):
+            draws = self.key.child("message", sequence).generator().random(4).tolist()
+            drop_draw, duplicate_draw, delay_draw, duplicate_delay_draw = draws
             if drop_draw < faults.drop:
                 return self._drop_message()
 
-            low, high = faults.delay
-            times = [arrival + low + (high - low) * first]
+            times = [arrival + low + (high - low) * delay_draw]
             if duplicate_draw < faults.duplicate:
-                times.append(arrival + low + (high - low) * second)
+                times.append(arrival + low + (high - low) * duplicate_delay_draw)
 
+        # A message that arrives outside the receiver's windows is lost.
         delivered = [time for time in times if target.next_available(time) == time]
         self.dropped += len(times) - len(delivered)
         return delivered
@@ -256,13 +260,15 @@ class Network:
         if math.isinf(device.examples_per_second):
             return 0.0
 
-        examples = sum(len(a) for a in arguments if isinstance(a, Examples))
+        examples = sum(len(argument) for argument in arguments if isinstance(argument, Examples))
         for work in arguments:
-            if isinstance(work, LocalWork):
-                if work.steps is not None and self.batch_size:
-                    examples = work.steps * (examples if work.full_batch else min(self.batch_size, examples))
-                else:
-                    examples *= work.epochs or self.epochs
+            if not isinstance(work, LocalWork):
+                continue
+            if work.steps is not None and self.batch_size:
+                examples_per_step = examples if work.full_batch else min(self.batch_size, examples)
+                examples = work.steps * examples_per_step
+            else:
+                examples *= work.epochs or self.epochs
 
         return examples / device.examples_per_second
 

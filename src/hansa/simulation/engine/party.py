@@ -1,4 +1,9 @@
-"""The simulator's implementation of :class:`~hansa.core.party.Party`: effects queue events and suspend the program."""
+"""The simulator's implementation of :class:`~hansa.core.party.Party`: effects queue events and suspend the program.
+
+An effect, such as a send or a receive, returns an awaitable of one of two kinds. A completed one (``_SENT``, ``_done``,
+``_failed``) lets the program continue at once. ``_PENDING`` suspends it, until the scheduler resumes it with the result
+of the event that the effect has queued. These methods run for every message, which is why they avoid further calls.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,7 @@ _NO_DATA: Final = Shard(_EMPTY, _EMPTY)
 def _done(value: Any) -> Generator[Any, Any, Any]:
     """Complete an effect immediately with ``value``."""
     return value
-    yield
+    yield  # makes this a generator
 
 
 @coroutine
@@ -48,7 +53,7 @@ def _failed(error: Exception) -> Generator[Any, Any, Any]:
         raise error
     finally:
         del error  # its traceback holds this frame, and the cycle would keep the program's frames and their models
-    yield
+    yield  # makes this a generator
 
 
 @final
@@ -96,24 +101,28 @@ class Inbox:
         self, kind: type[Message] | tuple[type[Message], ...], sender: Senders, until: int | None = None
     ) -> Incoming | None:
         """Remove and return the oldest matching message, or None; see :meth:`hansa.core.party.Party.recv`."""
+        # Find the oldest among the first matches of each class.
         oldest = self.arrived + 1
         position = 0
         best_kind = None
         for queue_kind, queue in self.queues.items():
-            if queue[0][0] < oldest and issubclass(queue_kind, kind):
-                for index, (arrived, incoming) in enumerate(queue):
-                    if accepts(sender, incoming[0]) and is_due(until, incoming[1]):
-                        if arrived < oldest:
-                            oldest = arrived
-                            position = index
-                            best_kind = queue_kind
-                        break
+            first_arrived, _ = queue[0]
+            if first_arrived >= oldest or not issubclass(queue_kind, kind):
+                continue
+
+            for index, (arrived, (source, message)) in enumerate(queue):
+                if accepts(sender, source) and is_due(until, message):
+                    if arrived < oldest:
+                        oldest = arrived
+                        position = index
+                        best_kind = queue_kind
+                    break
 
         if best_kind is None:
             return None
 
         queue = self.queues[best_kind]
-        incoming = queue[position][1]
+        _, incoming = queue[position]
         del queue[position]
         if not queue:
             del self.queues[best_kind]
@@ -203,7 +212,8 @@ class SimulatedParty(Party):
         # The invitation is stored separately so that most programs never allocate an inbox.
         self.invitation = invitation
         self.inbox: Inbox | None = None
-        self.kind = self.receiver = None
+        self.kind = None
+        self.receiver = None
 
         # The (deadline, order) of the timer in the heap, which may belong to a receive that has completed.
         self.timer: tuple[float, int] | None = None
@@ -225,22 +235,24 @@ class SimulatedParty(Party):
         if seat is None:
             seat = self._find_receiver(to, message)
 
+        _, own_role, _ = self.seat
+        _, receiver_role, _ = seat
         if self.last_sent is not message:
             self.last_sent = message
             self.size = wire_size(message)
-            self.accepting = runtime.accepting(self.seat[1], type(message))
+            self.accepting = runtime.accepting(own_role, type(message))
 
         if self.journal is not None and self.journal.swallow(to, message, self.size):
             return _SENT
 
         runtime.log.note(runtime.clock, self.name, to, message, self.size)
-        if seat[1] not in self.accepting:
+        if receiver_role not in self.accepting:
             if to == OBSERVER:
                 runtime.observe(self.name, message)
             elif to == OWNER:
                 runtime.answers.setdefault(self.name, []).append(message)
             else:
-                runtime.reject(self.seat[1], type(message), seat[1])
+                runtime.reject(own_role, type(message), receiver_role)
         elif runtime.network is None:
             runtime.ready.append((DELIVER, seat, (self.name, message)))
         else:
@@ -270,7 +282,11 @@ class SimulatedParty(Party):
         count = len(names)
         incoming = (self.name, message)
         runtime.log.note_many(
-            runtime.clock, [self.name] * count, names, [message] * count, [wire_size(message)] * count
+            time=runtime.clock,
+            senders=[self.name] * count,
+            receivers=names,
+            messages=[message] * count,
+            sizes=[wire_size(message)] * count,
         )
 
         # The scheduler recognizes a broadcast by the identity of `incoming`.
@@ -288,8 +304,9 @@ class SimulatedParty(Party):
         except RunError:
             return []
 
-        roles = {seat[1] for seat in seats}
-        if len(roles) == 1 and roles <= runtime.accepting(self.seat[1], type(message)):
+        _, own_role, _ = self.seat
+        roles = {role for _, role, _ in seats}
+        if len(roles) == 1 and roles <= runtime.accepting(own_role, type(message)):
             return seats
         return []
 
@@ -303,11 +320,13 @@ class SimulatedParty(Party):
         self, kind: Any, *, within: float | None, sender: Senders = None, until: int | None = None
     ) -> Awaitable[Any]:
         journal = self.journal
-        if journal is not None and (step := self._replay_step("took", "expired")) is not None:
+        step = None if journal is None else self._replay_step("took", "expired")
+        if step is not None:
             if step.kind == "took":
                 return _done(step.value)
             return _failed(self._timeout_error(kind, sender))
 
+        # Take a message that has already arrived. The invitation is the oldest.
         incoming = self.invitation
         if (
             incoming is not None
@@ -324,6 +343,7 @@ class SimulatedParty(Party):
                 journal.steps.append(Step(self.runtime.clock, "took", incoming))
             return _done(incoming)
 
+        # Otherwise wait for one.
         self.kind = kind
         self.sender = sender
         self.until = until
@@ -334,8 +354,12 @@ class SimulatedParty(Party):
             return _failed(self.expire())
         else:
             runtime = self.runtime
-            deadline = self.deadline = runtime.clock + within
-            self.order = runtime.order = runtime.order + 1
+            deadline = runtime.clock + within
+            self.deadline = deadline
+            runtime.order += 1
+            self.order = runtime.order
+
+            # A timer that is due no later stays in the heap. When it fires, the scheduler sets it to this deadline.
             if self.timer is None or self.timer[0] > deadline:
                 if self.timer is not None:
                     runtime.count_stale_timer()
@@ -344,7 +368,8 @@ class SimulatedParty(Party):
         return _PENDING
 
     def compute(self, function: Callable[..., R], *arguments: object) -> Awaitable[R]:
-        if self.journal is not None and (step := self._replay_step("computed")) is not None:
+        step = None if self.journal is None else self._replay_step("computed")
+        if step is not None:
             if step.value is RECOMPUTE:
                 return _done(function(*arguments))
             if isinstance(step.value, Exception):
@@ -355,13 +380,17 @@ class SimulatedParty(Party):
             return _PENDING
 
         runtime = self.runtime
-        job = self.job = runtime.batching.submit(function, arguments)
+        job = runtime.batching.submit(function, arguments)
+        self.job = job
+
         seconds = 0.0 if runtime.network is None else runtime.network.compute_seconds(self.name, arguments)
         if seconds > 0:
             runtime.schedule(runtime.clock + seconds, COMPUTED, self, job)
-        else:
+        elif job.deferred or runtime.results:
             # Queue behind pending results, so that a cohort's second training calls are batched like its first.
-            (runtime.results if job.deferred or runtime.results else runtime.ready).append((COMPUTED, self, job))
+            runtime.results.append((COMPUTED, self, job))
+        else:
+            runtime.ready.append((COMPUTED, self, job))
 
         return _PENDING
 
@@ -371,7 +400,8 @@ class SimulatedParty(Party):
             state = decode(encode(state), type(state))
 
         journal = self.journal
-        self.saved = runtime.states[self.name] = state
+        self.saved = state
+        runtime.states[self.name] = state
 
         if self.timer is not None:
             # A restored program starts here, so later timeouts must not depend on timers set before the save.
@@ -381,6 +411,7 @@ class SimulatedParty(Party):
         if not self.role.starts:
             return _SENT
 
+        # A self-starting program's journal runs from one save to the next, so a replay ends here.
         if journal is not None:
             if journal.past is not None:
                 return _RESTART_PROGRAM
@@ -440,7 +471,8 @@ class SimulatedParty(Party):
     def expire(self) -> DeadlineExpired:
         """Time out the pending receive and return the error to raise in the program."""
         error = self._timeout_error(self.kind, self.sender)
-        self.kind = self.receiver = None
+        self.kind = None
+        self.receiver = None
         if self.journal is not None:
             self.journal.steps.append(Step(self.runtime.clock, "expired"))
         return error
@@ -457,7 +489,8 @@ class SimulatedParty(Party):
         self.saved = journal.saved
         self.runtime.clock = journal.since
 
-        program = self.coroutine = self.role.program(self)
+        program = self.role.program(self)
+        self.coroutine = program
         try:
             try:
                 is_waiting = program.send(None) is not RESTART_PROGRAM
@@ -475,9 +508,14 @@ class SimulatedParty(Party):
             self.timer = None
             self.runtime.count_stale_timer()
 
-        self.coroutine = self.job = self.kind = self.saved = self.last_sent = self.journal = self.invitation = (
-            self.inbox
-        ) = None
+        self.coroutine = None
+        self.job = None
+        self.kind = None
+        self.saved = None
+        self.last_sent = None
+        self.journal = None
+        self.invitation = None
+        self.inbox = None
         self.data = _NO_DATA
         self.receiver = None
 

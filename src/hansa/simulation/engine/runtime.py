@@ -32,6 +32,17 @@ Seat: TypeAlias = tuple[str, str, int]
 Incoming: TypeAlias = tuple[str, Message]
 """A (sender, message) pair."""
 
+DueEvent: TypeAlias = tuple[int, Any, Any]
+"""An event's code, target and payload. It is a plain tuple, like a seat, because every message creates one.
+
+- ``DELIVER`` and ``REDELIVER`` have the receiver's :data:`Seat` and an :data:`Incoming`.
+- ``COMPUTED``, ``WOKEN`` and ``TIMER`` have the waiting party and its job, coroutine or timer; see :func:`is_stale`.
+- ``CRASH`` and ``RESTART`` have the party's name and, for a crash that is followed by a restart, its delay.
+"""
+
+FutureEvent: TypeAlias = tuple[float, int, int, Any, Any]
+"""An event's time and tie-breaker, followed by the fields of a :data:`DueEvent`."""
+
 _MAX_CACHED_SEATS: Final = 10_000
 """The size limit of the seat cache. Parties beyond it are looked up in the rosters each time."""
 
@@ -132,6 +143,8 @@ class Runtime:
 
         # Whether clients may still be in a secure sum of 0.2.0, which had other signature labels and thresholds.
         self.former_secure_sums = False
+
+        # The virtual time, in seconds.
         self.clock = 0.0
 
         # Counts network messages and heap events; it keys the random draws for fault injection.
@@ -139,11 +152,13 @@ class Runtime:
 
         # Tie-breaker for simultaneous events.
         self.order = 0
-        self.ready: deque[tuple[int, Any, Any]] = deque()
+
+        # The events that are due now.
+        self.ready: deque[DueEvent] = deque()
 
         # Compute results that are due now but run only when the ready queue is empty.
-        self.results: deque[tuple[int, Any, Any]] = deque()
-        self.heap: list[tuple[float, int, int, Any, Any]] = []
+        self.results: deque[DueEvent] = deque()
+        self.heap: list[FutureEvent] = []
 
         # The number of stale timers in the heap.
         self.stale_timers = 0
@@ -196,7 +211,8 @@ class Runtime:
             return
 
         if order is None:
-            order = self.order = self.order + 1
+            self.order += 1
+            order = self.order
 
         self.sequence += 1
         heappush(self.heap, (time, order, code, target, payload))

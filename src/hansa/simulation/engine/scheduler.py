@@ -41,6 +41,7 @@ from hansa.simulation.engine.runtime import (
 )
 
 _GC_THRESHOLD: Final = 100_000
+_MAX_LISTED_WAITS: Final = 10
 
 
 @dataclass(frozen=True)
@@ -97,22 +98,25 @@ class Scheduler:
         load_train: Callable[[str, Sequence[int]], Sequence[Examples]] | None = None,
     ) -> None:
         # A sole self-starting party needs no journal, because snapshots are taken exactly when it saves.
-        several_starters = sum(len(rosters[role]) for role, r in roles.items() if r.starts) > 1
-        journals = [name for name, role in roles.items() if snapshots and (several_starters or not role.starts)]
+        n_starters = sum(len(rosters[name]) for name, role in roles.items() if role.starts)
+        journalled_roles = []
+        if snapshots:
+            journalled_roles = [name for name, role in roles.items() if n_starters > 1 or not role.starts]
+
         self.runtime = Runtime(
-            roles,
-            rosters,
-            key,
-            batching,
-            network,
-            log,
-            observe,
-            agreement,
-            inputs or {},
-            amnesia,
-            on_save,
-            journals,
-            record,
+            roles=roles,
+            rosters=rosters,
+            key=key,
+            batching=batching,
+            network=network,
+            log=log,
+            observe=observe,
+            agreement=agreement,
+            inputs=inputs or {},
+            amnesia=amnesia,
+            on_save=on_save,
+            journals=journalled_roles,
+            record=record,
         )
         self.roles = roles
         self.rosters = rosters
@@ -122,9 +126,11 @@ class Scheduler:
         self.log = log
         self.on_failure = on_failure
         self.states = self.runtime.states
+
+        # The parties with a running program, the results of self-starting ones, and those that the run still awaits.
         self.parties: dict[str, SimulatedParty] = {}
         self.results: dict[str, Any] = {}
-        self.unfinished = {name for role, r in roles.items() if _ends_run(r) for name in rosters[role]}
+        self.unfinished = {party for name, role in roles.items() if _ends_run(role) for party in rosters[name]}
 
         # Whether delivery must check for crashed receivers or record views.
         self._inspects_deliveries = network is not None or bool(log.received)
@@ -171,17 +177,9 @@ class Scheduler:
             PartyFailed: a self-starting program raised an exception that is not a HansaError.
         """
         if self.restored is None:
-            if self.network is not None:
-                for time, name, restart in self.network.crashes():
-                    self.runtime.schedule(time, CRASH, name, restart)
-            for name in [name for role, r in self.roles.items() if r.starts for name in self.rosters[role]]:
-                self._start(self.create(self.runtime.find(name)))
-        elif self.restored[0] in self.unfinished:
-            name, number, unread = self.restored
-            party = self.create(self.runtime.find(name), number)
-            for incoming in unread:
-                party.put(incoming)
-            self._start(party)
+            self._start_run()
+        else:
+            self._continue_from_save(*self.restored)
 
         # Reference counting frees finished parties; the cyclic GC would only rescan the waiting ones repeatedly.
         thresholds = gc.get_threshold()
@@ -193,6 +191,26 @@ class Scheduler:
             gc.set_threshold(*thresholds)
 
         return self.results
+
+    def _start_run(self) -> None:
+        """Schedule the crashes, and start the self-starting programs."""
+        if self.network is not None:
+            for time, name, restart in self.network.crashes():
+                self.runtime.schedule(time, CRASH, name, restart)
+
+        starters = [party for name, role in self.roles.items() if role.starts for party in self.rosters[name]]
+        for name in starters:
+            self._start(self.create(self.runtime.find(name)))
+
+    def _continue_from_save(self, name: str, number: int, unread: Sequence[Incoming]) -> None:
+        """Start the party that was saving when the snapshot was taken. All other programs have been replayed."""
+        if name not in self.unfinished:
+            return
+
+        party = self.create(self.runtime.find(name), number)
+        for incoming in unread:
+            party.put(incoming)
+        self._start(party)
 
     def _loop(self) -> None:
         runtime = self.runtime
@@ -211,6 +229,7 @@ class Scheduler:
                 runtime.clock, _, code, target, payload = heappop(heap)
             else:
                 raise self._deadlock_error()
+
             if code == DELIVER:
                 deliver(target, payload)
             elif code == COMPUTED:
@@ -235,7 +254,9 @@ class Scheduler:
             self._restart(target)
 
     def _deliver(self, seat: Seat, incoming: Incoming, redelivery: bool = False) -> None:
-        name = seat[0]
+        """Pass a message to the program that awaits it, to a program that it starts, or to the receiver's inbox."""
+        name, role, _ = seat
+        sender, message = incoming
         if self._inspects_deliveries:
             if self.network is not None and name in self.network.down:
                 self.network.dropped += 1
@@ -245,24 +266,31 @@ class Scheduler:
 
         party = self.parties.get(name)
         if party is None:
-            ready = self.runtime.ready
-            if type(incoming[1]) not in self.roles[seat[1]].invitations:
+            if type(message) not in self.roles[role].invitations:
                 self.stale += 1
-            elif not (ready and ready[-1][2] is incoming and self._run_cohort(seat, incoming)):
-                self._start(self.create(seat, invitation=incoming))
+                return
+
+            # The deliveries of a broadcast share one payload, so it also ends the queue.
+            ready = self.runtime.ready
+            is_broadcast = ready and ready[-1][2] is incoming
+            if is_broadcast and self._run_cohort(seat, incoming):
+                return
+
+            self._start(self.create(seat, invitation=incoming))
             return
 
-        kind = party.kind
-        if (
-            kind is None
-            or not isinstance(incoming[1], kind)
-            or (party.sender is not None and not accepts(party.sender, incoming[0]))
-            or (party.until is not None and not is_due(party.until, incoming[1]))
-        ):
+        is_awaited = (
+            party.kind is not None
+            and isinstance(message, party.kind)
+            and (party.sender is None or accepts(party.sender, sender))
+            and (party.until is None or is_due(party.until, message))
+        )
+        if not is_awaited:
             party.put(incoming)
             return
 
-        party.kind = party.receiver = None
+        party.kind = None
+        party.receiver = None
         if party.journal is not None:
             party.journal.steps.append(Step(self.runtime.clock, "took", incoming))
 
@@ -277,30 +305,34 @@ class Scheduler:
         if round is None:
             return False
 
+        # Each party takes the id that its program would have had.
         self.runtime.ready.clear()
-        started = self.programs_started
-        start = 0
+        first_number = self.programs_started + 1
         self.programs_started += len(round.seats)
 
         batches = self.batching.submit_cohort(round.step.params, round.cohort.train, round.step.works, round.step.keys)
+        start = 0
         while batches:
             outcomes = self.batching.take_outcomes(batches.popleft())
             end = start + len(outcomes)
             senders = round.cohort.names[start:end]
             replies = send_replies(self.runtime, round, senders, outcomes)
-            if not replies:
+
+            if not replies:  # something failed, which the parties' own programs must report
                 for index in range(start, end):
-                    party = self.create(round.seats[index], started + index + 1, invitation)
+                    party = self.create(round.seats[index], first_number + index, invitation)
                     self._finish_precomputed(party, outcomes[index - start])
             elif self._take_many(round, senders[:-1], replies[:-1]):
+                # The last reply is delivered as usual, which resumes the inviter's program.
                 self.runtime.ready.append((DELIVER, round.inviter.seat, (senders[-1], replies[-1])))
             else:
                 self.runtime.ready.extend(
                     (DELIVER, round.inviter.seat, pair) for pair in zip(senders, replies, strict=True)
                 )
-
             start = end
-            del outcomes, replies  # memory holds one batch of updates at a time
+
+            # Memory holds one batch of updates at a time, so no variable may keep a reply.
+            del outcomes, replies
             while batches and self.runtime.ready:  # the main loop delivers the last batch, which ends the round
                 self._deliver(*self.runtime.ready.popleft()[1:])
 
@@ -328,7 +360,8 @@ class Scheduler:
             self._on_failed(round.inviter, error)
 
         # Each receive would have drawn a tie-breaker, which checkpoints store.
-        round.inviter.order = self.runtime.order = self.runtime.order + len(replies)
+        self.runtime.order += len(replies)
+        round.inviter.order = self.runtime.order
         return True
 
     def create(self, seat: Seat, number: int | None = None, invitation: Incoming | None = None) -> SimulatedParty:
@@ -340,7 +373,8 @@ class Scheduler:
             invitation: the invitation that starts the program.
         """
         if number is None:
-            number = self.programs_started = self.programs_started + 1
+            self.programs_started += 1
+            number = self.programs_started
 
         name, role, index = seat
         party = SimulatedParty(
@@ -365,7 +399,8 @@ class Scheduler:
             mark = program.send(value) if error is None else program.throw(error)
             while mark is RESTART_PROGRAM:
                 program.close()
-                program = party.coroutine = party.role.program(party)
+                program = party.role.program(party)
+                party.coroutine = program
                 mark = program.send(None)
         except StopIteration as stop:
             self._on_finished(party, stop.value)
@@ -428,6 +463,7 @@ class Scheduler:
         self._resume(party, result, failure)
 
     def _on_timer(self, party: SimulatedParty, timer: tuple[float, int]) -> None:
+        """Time out a party's receive, unless the timer dates from an earlier one."""
         if party.timer is not timer:
             self.runtime.stale_timers -= 1
             return
@@ -467,8 +503,9 @@ class Scheduler:
 
     def _can_continue_without(self, name: str) -> bool:
         """Return whether the run can continue without this party: it is one of several peers, and not the last."""
-        others = len(self.unfinished) > 1 or any(result is not None for result in self.results.values())
-        return self.roles[self.runtime.find(name)[1]].multi_party and others
+        has_others = len(self.unfinished) > 1 or any(result is not None for result in self.results.values())
+        _, role, _ = self.runtime.find(name)
+        return self.roles[role].multi_party and has_others
 
     def _restart(self, name: str) -> None:
         assert self.network is not None
@@ -478,13 +515,11 @@ class Scheduler:
 
     def _deadlock_error(self) -> Deadlock:
         waits = [f"{party.name} for {party.describe_wait()}" for party in self.parties.values()]
-        listing = "; ".join(waits[:10]) + ("; ..." if len(waits) > 10 else "")
-        text = "; ".join(
-            [
-                f"deadlock: all parties are waiting and no message is in flight: {listing}",
-                *describe_rejections(self.refused),
-            ]
-        )
+        if len(waits) > _MAX_LISTED_WAITS:
+            waits = [*waits[:_MAX_LISTED_WAITS], "..."]
+
+        deadlock = f"deadlock: all parties are waiting and no message is in flight: {'; '.join(waits)}"
+        text = "; ".join([deadlock, *describe_rejections(self.refused)])
         return Deadlock(text, remedy="add a timeout to the receive (within=)")
 
 
@@ -502,7 +537,8 @@ def describe_rejections(refused: Mapping[tuple[str, str, str], int]) -> list[str
 
 def _strip_scheduler_frame(error: Exception) -> Exception:
     """Strip the scheduler's frame from an error's traceback, because that frame keeps the party alive."""
-    return error.with_traceback(error.__traceback__ and error.__traceback__.tb_next)
+    frames = error.__traceback__
+    return error.with_traceback(None if frames is None else frames.tb_next)
 
 
 def _clear_frames(error: BaseException) -> None:

@@ -20,7 +20,11 @@ def explain_unsafe_fork(learner: object) -> str:
 
     for part in (learner, getattr(learner, "head", None)):
         device = str(getattr(part, "device", "cpu"))
-        if not device.startswith("cpu") and (device != "auto" or torch.cuda.is_available()):
+        if device == "auto":
+            uses_accelerator = torch.cuda.is_available()
+        else:
+            uses_accelerator = not device.startswith("cpu")
+        if uses_accelerator:
             return f"device {device!r} cannot be used after a fork"
 
     if not _can_train_in_child(torch):
@@ -43,4 +47,5 @@ def _can_train_in_child(torch: ModuleType) -> bool:
         finally:
             os._exit(status)
 
-    return os.waitpid(pid, 0)[1] == 0
+    _, wait_status = os.waitpid(pid, 0)
+    return wait_status == 0

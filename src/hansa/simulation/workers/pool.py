@@ -45,8 +45,9 @@ from hansa.simulation.workers.worker import (
 _MAX_IN_FLIGHT: Final = 2
 """The maximum number of in-flight batches per worker, enough that it never idles between batches."""
 _MAX_SHORT_IN_FLIGHT = 4
+"""The same for short batches, of which two can end while this process waits for a core."""
 _SHORT_SECONDS = 0.02
-"""The same for batches so short that two can end while this process waits for a core."""
+"""The run time below which a batch counts as short."""
 _MAX_CALL_BYTES: Final = 1 << 25
 """The size limit for a call's arguments; sending more would take longer than running most functions locally."""
 _MAX_WORKER_LOSSES: Final = 3
@@ -87,18 +88,27 @@ class WorkerPool:
 
     def submit(self, batch: Batch) -> bool:
         """Start a batch; return False if workers cannot reference its examples or model, so that it must run locally."""
-        refs = [call[0].ref for call in batch.calls]
+        examples = [call[0] for call in batch.calls]
+        refs = [data.ref for data in examples]
         if any(ref is None for ref in refs) or batch.params is None or batch.params.layout != self.layout:
             return False
 
         works = []
         keys = []
         if batch.name == "fit":
-            works = serialize_works([call[1] for call in batch.calls])
-            keys = [call[2].digest for call in batch.calls]
+            works = serialize_works([work for _, work, _ in batch.calls])
+            keys = [key.digest for _, _, key in batch.calls]
 
-        sites = [(str(site.folder), site.round) for call in batch.calls if (site := call[0].site)]
-        submitted = _SubmittedBatch(self._next_ticket, batch.name, batch.params, refs, works, keys, sites)
+        sites = [(str(data.site.folder), data.site.round) for data in examples if data.site]
+        submitted = _SubmittedBatch(
+            ticket=self._next_ticket,
+            name=batch.name,
+            params=batch.params,
+            refs=refs,
+            works=works,
+            keys=keys,
+            sites=sites,
+        )
         batch.ticket = self._next_ticket
         self._next_ticket += 1
         self._batches[submitted.ticket] = submitted
@@ -113,8 +123,12 @@ class WorkerPool:
         submitted = self._batches[batch.ticket]
         response = self._wait_for_batch(submitted)
         batch.seconds = response.seconds
-        rows = _RemoteRows(self, response, self.dtype) if batch.name == "fit" and response.size else None
-        if rows is None:
+
+        # A batch with updates stays registered until its rows are garbage collected, which calls forget().
+        rows = None
+        if batch.name == "fit" and response.size:
+            rows = _RemoteRows(self, response, self.dtype)
+        else:
             del self._batches[batch.ticket]
 
         return _unpack_outcomes(rows, batch, response)
@@ -172,6 +186,7 @@ class WorkerPool:
         return submitted.answer
 
     def _send_query(self, query: Sum | Products | Norms) -> _Query:
+        """Send a query to the worker that holds its batch, once that worker has room for it."""
         submitted = self._batches[query.ticket]
         while True:
             self._wait_for_batch(submitted)
@@ -191,27 +206,40 @@ class WorkerPool:
         for worker, load in enumerate(self._loads):
             while self._calls and load.call is None and not load.busy:
                 self._send_call(worker, self._calls.popleft())
+
         while self._queue:
-            # Skip workers with a pending call: writing a large request while they write a large response deadlocks.
-            free = [worker for worker, load in enumerate(self._loads) if load.call is None]
-            worker = min(free, key=lambda i: self._loads[i].busy, default=-1)
-            slot = (
-                self._acquire_slot(self._queue[0].params)
-                if worker >= 0 and self._loads[worker].busy < self._max_in_flight
-                else None
-            )
+            worker = self._choose_worker()
+            if worker is None:
+                return
+            slot = self._acquire_slot(self._queue[0].params)
             if slot is None:
                 return
+            self._send_batch(worker, slot, self._queue.popleft())
 
-            submitted = self._queue.popleft()
-            submitted.worker = worker
-            submitted.slot = slot
-            self._loads[worker].busy += 1
-            self._slots[slot].users += 1
-            run = Run(
-                submitted.ticket, submitted.name, slot, submitted.refs, submitted.works, submitted.keys, submitted.sites
-            )
-            self.workers.send(worker, encode(run), slot)
+    def _choose_worker(self) -> int | None:
+        """Return the least loaded worker that can take another batch; None if there is none."""
+        # Skip workers with a pending call: writing a large request while they write a large response deadlocks.
+        candidates = [
+            worker for worker, load in enumerate(self._loads) if load.call is None and load.busy < self._max_in_flight
+        ]
+        return min(candidates, key=lambda worker: self._loads[worker].busy, default=None)
+
+    def _send_batch(self, worker: int, slot: int, submitted: _SubmittedBatch) -> None:
+        submitted.worker = worker
+        submitted.slot = slot
+        self._loads[worker].busy += 1
+        self._slots[slot].users += 1
+
+        request = Run(
+            ticket=submitted.ticket,
+            name=submitted.name,
+            slot=slot,
+            refs=submitted.refs,
+            works=submitted.works,
+            keys=submitted.keys,
+            sites=submitted.sites,
+        )
+        self.workers.send(worker, encode(request), slot)
 
     def _acquire_slot(self, params: Params) -> int | None:
         """Return the slot that holds a model, sharing it with the workers if necessary; None if all slots are in use."""
@@ -228,16 +256,13 @@ class WorkerPool:
         return None
 
     def _send_call(self, worker: int, call: _Call) -> None:
-        try:
-            request = Call(*get_import_name(call.function), pack(call.arguments))
-            frame = encode(request) if wire_size(request) <= _MAX_CALL_BYTES else b""
-        except (Unpackable, MessageError):
-            frame = b""
-        if frame:
-            self._loads[worker].call = call
-            self.workers.send(worker, frame)
-        else:
-            call.answer = Called(False, None)
+        frame = _encode_call(call)
+        if frame is None:
+            call.answer = Called(returned=False, value=None)  # so that it runs locally
+            return
+
+        self._loads[worker].call = call
+        self.workers.send(worker, frame)
 
     def _receive(self) -> None:
         """Wait for a response from any busy worker. Waiting for a particular one would let the others run out of work."""
@@ -275,11 +300,11 @@ class WorkerPool:
             pending.lost = True
 
         if load.call is not None:
-            load.call.answer = Called(False, None)
+            load.call.answer = Called(returned=False, value=None)  # so that it runs locally
 
-        for submitted in [
-            submitted for submitted in reversed(list(self._batches.values())) if submitted.worker == worker
-        ]:
+        # Newest first, because each goes to the front of the queue.
+        held = [submitted for submitted in self._batches.values() if submitted.worker == worker]
+        for submitted in reversed(held):
             submitted.losses += 1
             if submitted.losses == _MAX_WORKER_LOSSES:
                 raise WorkerLost(
@@ -293,7 +318,8 @@ class WorkerPool:
             else:
                 submitted.lost = True
 
-            submitted.worker = submitted.answer = None
+            submitted.worker = None
+            submitted.answer = None
 
 
 @dataclass(eq=False)
@@ -316,7 +342,7 @@ class _Query:
 
 @dataclass(eq=False)
 class _WorkerLoad:
-    """The outstanding requests of one worker."""
+    """The outstanding requests of one worker: the number of its batches, its call, and its queries in order."""
 
     busy: int = 0
     call: _Call | None = None
@@ -405,24 +431,43 @@ class _RemoteRows(Rows):
         return products.array
 
 
+def _encode_call(call: _Call) -> bytes | None:
+    """Return a call's request; None if it cannot be serialized, or is too large to be worth sending."""
+    try:
+        module, name = get_import_name(call.function)
+        request = Call(module, name, pack(call.arguments))
+        return encode(request) if wire_size(request) <= _MAX_CALL_BYTES else None
+    except (Unpackable, MessageError):
+        return None
+
+
 def _unpack_outcomes(rows: Rows | None, batch: Batch, response: Ran) -> list[Any]:
-    failed = {failure.place: _rebuild_error(failure) for failure in response.failed}
-    table, present, weights = (part.array.tolist() for part in (response.scalars, response.present, response.weights))
+    """Return each call's update, metrics or exception. The response has a row only for each call that succeeded."""
+    errors = {failure.place: _rebuild_error(failure) for failure in response.failed}
+    table = response.scalars.array.tolist()
+    present = response.present.array.tolist()
+    weights = response.weights.array.tolist()
+
     outcomes: list[Any] = []
     row = 0
     for job in range(len(batch.calls)):
-        if job in failed:
-            outcomes.append(failed[job])
+        if job in errors:
+            outcomes.append(errors[job])
             continue
+
         columns = zip(response.names, table[row], present[row], strict=True)
         scalars = {name: float(value) for name, value, is_present in columns if is_present}
-        outcomes.append(scalars if rows is None else Update(Tensor(None, rows, row), float(weights[row]), scalars))
+        if rows is None:
+            outcomes.append(scalars)
+        else:
+            outcomes.append(Update(Tensor(None, rows, row), float(weights[row]), scalars))
         row += 1
 
     return outcomes
 
 
 def _rebuild_error(failed: Failed) -> Exception:
+    """Return a stand-in for a worker's exception, with the same class name and text."""
     error: Exception = type(failed.kind, (Exception,), {})(failed.text)
     error.add_note(f"in a worker process:\n{failed.traceback}")
     return error

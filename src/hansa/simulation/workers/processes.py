@@ -50,6 +50,7 @@ class Processes(Workers):
         for _ in range(count):
             parent_end, child_end = context.Pipe()
             sums = [_allocate_shared(params.flat) for _ in range(MAX_PENDING_QUERIES)]
+            # The child closes its copies of the parent's ends, or else no worker would see the parent exit.
             inherited = [child.pipe for child in self._children] + [parent_end]
             worker = Worker(learner, data, params)
             process = context.Process(
@@ -82,7 +83,7 @@ class Processes(Workers):
         except (EOFError, OSError):
             return None
 
-        if not frame:
+        if not frame:  # the answer is a sum, in the next shared buffer
             return next(child.sums).copy()
         return decode_answer(frame)
 
@@ -152,13 +153,16 @@ def _serve(
             if answer is None:
                 continue
 
-            if isinstance(answer, np.ndarray) and answer.size != sums[0].size:  # see LocalWork.reports_gradient
-                answer = Measured(Tensor(answer))
-            if isinstance(answer, np.ndarray):
+            if not isinstance(answer, np.ndarray):
+                frame = encode(answer)
+            elif answer.size == sums[0].size:
                 next(buffers)[:] = answer
+                frame = b""
+            else:  # it does not fit the shared buffers; see LocalWork.reports_gradient
+                frame = encode(Measured(Tensor(answer)))
 
             try:
-                pipe.send_bytes(b"" if isinstance(answer, np.ndarray) else encode(answer))
+                pipe.send_bytes(frame)
             except OSError:
                 return
 

@@ -27,7 +27,7 @@ class Unpackable(Exception):
 
 
 def pack(value: Any) -> Any:
-    """Convert ``value`` to types that a frame can hold.
+    """Convert ``value`` to types that a frame can hold: a plain value, or a list of its kind followed by its parts.
 
     Raises:
         Unpackable: it contains an unsupported type.
@@ -49,7 +49,9 @@ def pack(value: Any) -> Any:
     if isinstance(value, Params):
         return ["params", _to_tensor(value.flat), pack(value.layout)]
 
-    return ["record", *get_import_name(type(value)), *(pack(getattr(value, name)) for name in _fields(type(value)))]
+    module, name = get_import_name(type(value))
+    values = [pack(getattr(value, field)) for field in _list_fields(type(value))]
+    return ["record", module, name, *values]
 
 
 def _to_tensor(array: Any) -> Tensor:
@@ -59,7 +61,7 @@ def _to_tensor(array: Any) -> Tensor:
     return Tensor(array)
 
 
-def _fields(kind: type[Any]) -> Sequence[str]:
+def _list_fields(kind: type[Any]) -> Sequence[str]:
     """Return the constructor fields of a record class; its other attributes are derived from them."""
     if issubclass(kind, msgspec.Struct):
         return kind.__struct_fields__
@@ -92,10 +94,12 @@ def unpack(packed: Any) -> Any:
         case "dict":
             return {unpack(key): unpack(item) for key, item in rest}
         case "params":
-            return Params(rest[0].array.copy(), unpack(rest[1]))
+            flat, layout = rest
+            return Params(flat.array.copy(), unpack(layout))
 
-    cls = import_by_name(rest[0], rest[1])
-    return cls(**dict(zip(_fields(cls), map(unpack, rest[2:]), strict=True)))
+    module, name, *values = rest
+    cls = import_by_name(module, name)
+    return cls(**dict(zip(_list_fields(cls), map(unpack, values), strict=True)))
 
 
 def _to_array(tensor: Tensor) -> Array:

@@ -49,7 +49,15 @@ class Work(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Run(Message, frozen=True):
-    """The request to run a batch."""
+    """The request to run a batch.
+
+    Args:
+        ticket: the batch's id.
+        name: the learner's method.
+        slot: the slot of the shared model.
+        refs: each call's examples, as the party's index and 0 for its training or 1 for its test set.
+        works, keys: for training, each call's local work (or one for all) and RNG key.
+    """
 
     tag = "hansa.pool.run/1"
     discloses = "nothing: it stays on the simulating machine"
@@ -171,24 +179,45 @@ def serialize_works(works: Sequence[LocalWork]) -> list[Work]:
     first = works[0]
     all_equal = first.plain and all(work.plain and work == first for work in works[1:])
 
+    if all_equal:
+        works = works[:1]
+
     return [
         Work(
-            round=w.round,
-            proximal=w.proximal,
-            gradient_correction=None if w.gradient_correction is None else Tensor(w.gradient_correction),
-            epochs=w.epochs,
-            steps=w.steps,
-            full_batch=w.full_batch,
-            lr_scale=w.lr_scale,
-            statistics=w.statistics,
-            initial_params=None if w.initial_params is None else Tensor(w.initial_params),
-            trainable=None if w.trainable is None else sorted(w.trainable),
-            traces_sgd=w.traces_sgd,
-            returns_model=w.returns_model,
-            reports_gradient=w.reports_gradient,
+            round=work.round,
+            proximal=work.proximal,
+            gradient_correction=None if work.gradient_correction is None else Tensor(work.gradient_correction),
+            epochs=work.epochs,
+            steps=work.steps,
+            full_batch=work.full_batch,
+            lr_scale=work.lr_scale,
+            statistics=work.statistics,
+            initial_params=None if work.initial_params is None else Tensor(work.initial_params),
+            trainable=None if work.trainable is None else sorted(work.trainable),
+            traces_sgd=work.traces_sgd,
+            returns_model=work.returns_model,
+            reports_gradient=work.reports_gradient,
         )
-        for w in (works[:1] if all_equal else works)
+        for work in works
     ]
+
+
+def _deserialize_work(work: Work) -> LocalWork:
+    return LocalWork(
+        round=work.round,
+        proximal=work.proximal,
+        gradient_correction=None if work.gradient_correction is None else work.gradient_correction.array,
+        epochs=work.epochs,
+        steps=work.steps,
+        full_batch=work.full_batch,
+        lr_scale=work.lr_scale,
+        statistics=work.statistics,
+        initial_params=None if work.initial_params is None else work.initial_params.array,
+        trainable=None if work.trainable is None else frozenset(work.trainable),
+        traces_sgd=work.traces_sgd,
+        returns_model=work.returns_model,
+        reports_gradient=work.reports_gradient,
+    )
 
 
 @final
@@ -235,49 +264,23 @@ class Worker:
 def _run(
     learner: BatchLearner, data: Population, params: Params, request: Run, rows_by_ticket: dict[int, Rows]
 ) -> Message:
-    examples = [_resolve_examples(data.shard, ref) for ref in request.refs]
-    for index, (folder, round) in enumerate(request.sites):
-        site = examples[index].site
-        if site is not None:
-            examples[index] = examples[index].at(replace(site, folder=Path(folder), round=round))
-
-    calls: list[tuple[Any, ...]]
-    if request.name == "fit":
-        works = [
-            LocalWork(
-                round=w.round,
-                proximal=w.proximal,
-                gradient_correction=None if w.gradient_correction is None else w.gradient_correction.array,
-                epochs=w.epochs,
-                steps=w.steps,
-                full_batch=w.full_batch,
-                lr_scale=w.lr_scale,
-                statistics=w.statistics,
-                initial_params=None if w.initial_params is None else w.initial_params.array,
-                trainable=None if w.trainable is None else frozenset(w.trainable),
-                traces_sgd=w.traces_sgd,
-                returns_model=w.returns_model,
-                reports_gradient=w.reports_gradient,
-            )
-            for w in request.works
-        ]
-        if len(works) == 1:
-            works = works * len(examples)
-
-        calls = [(e, w, Key(k)) for e, w, k in zip(examples, works, request.keys, strict=True)]
-    else:
-        calls = [(e,) for e in examples]
-
+    """Run a batch, keep its updates in ``rows_by_ticket``, and return its other results."""
+    calls = _build_calls(data, request)
     start = perf_counter()
     outcomes = run_batch(learner, request.name, params, calls)
     seconds = perf_counter() - start
-    failed = [
-        Failed(index, type(o).__name__, str(o), "".join(traceback.format_exception(o)))
-        for index, o in enumerate(outcomes)
-        if isinstance(o, Exception)
-    ]
-    results = [o for o in outcomes if not isinstance(o, Exception)]
-    tables = [o.scalars for o in results] if request.name == "fit" else results
+
+    results = []
+    failed = []
+    for index, outcome in enumerate(outcomes):
+        if isinstance(outcome, Exception):
+            trace = "".join(traceback.format_exception(outcome))
+            failed.append(Failed(place=index, kind=type(outcome).__name__, text=str(outcome), traceback=trace))
+        else:
+            results.append(outcome)
+
+    # The scalars of the updates, or the metrics of an evaluation, become one matrix.
+    tables = [update.scalars for update in results] if request.name == "fit" else results
     names = sorted({name for table in tables for name in table})
     shape = (len(results), len(names))
     scalars = np.array([[table.get(name, 0.0) for name in names] for table in tables]).reshape(shape)
@@ -306,11 +309,29 @@ def _run(
     )
 
 
+def _build_calls(data: Population, request: Run) -> list[tuple[Any, ...]]:
+    """Return the arguments of each call of a batch, without the model."""
+    all_examples = [_resolve_examples(data.shard, ref) for ref in request.refs]
+    for index, (folder, round) in enumerate(request.sites):
+        site = all_examples[index].site
+        if site is not None:
+            all_examples[index] = all_examples[index].at(replace(site, folder=Path(folder), round=round))
+
+    if request.name != "fit":
+        return [(examples,) for examples in all_examples]
+
+    works = [_deserialize_work(work) for work in request.works]
+    if len(works) == 1:
+        works = works * len(all_examples)
+    return list(zip(all_examples, works, map(Key, request.keys), strict=True))
+
+
 def _call(request: Call) -> Called:
     try:
-        return Called(True, pack(import_by_name(request.module, request.name)(*unpack(request.arguments))))
-    except Exception:
-        return Called(False, None)
+        function = import_by_name(request.module, request.name)
+        return Called(returned=True, value=pack(function(*unpack(request.arguments))))
+    except Exception:  # the pool repeats the call locally, which raises the error where the program sees it
+        return Called(returned=False, value=None)
 
 
 def _resolve_examples(shard: Callable[[int], Shard], ref: tuple[int, int]) -> Examples:
