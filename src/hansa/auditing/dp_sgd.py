@@ -59,7 +59,7 @@ def audit_examples(
     *It finds* missing noise, noise at half the claimed scale, ineffective clipping and non-random batches.
 
     Args:
-        learner: a learner with ``private`` set.
+        learner: a learner with ``dp_sgd`` set.
         example: any examples that it can train on; only their shape and classes matter.
         draws: the number of trials per dataset.
         delta: the delta at which the claim and the bound are compared.

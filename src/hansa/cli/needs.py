@@ -58,11 +58,11 @@ def daemon_needs(file: Path) -> Iterator[Need]:
     """Yield the extras, other than ``net``, that a hub or node requires for the settings in ``file``."""
     settings = read_tables(file)
     store = subtable(settings, "store")
-    used = {
+    used = {  # a renamed setting may be in either spelling
         "console": settings.get("console"),
-        "otel": settings.get("traces"),
+        "otel": settings.get("otlp_endpoint") or settings.get("traces"),
         "postgresql": store.get("url"),
-        "s3": store.get("objects"),
+        "s3": store.get("object_store_url") or store.get("objects"),
     }
     yield from (Need(extra) for extra, value in used.items() if value)
 

@@ -86,6 +86,10 @@ _RUN_TIME: Final[Mapping[str, tuple[Need, ...]]] = {
 _WITHOUT_PSI: Final = ("OnlinePrediction", "PredictionService")
 
 
+_DP_SETTINGS: Final = ("record_level_dp", "row_noise", "dp_sgd", "private")
+"""The settings that need the accountant, in both spellings."""
+
+
 def require(what: str, needs: Iterable[Need]) -> None:
     """Check that all required dependencies in ``needs`` are installed.
 
@@ -114,40 +118,63 @@ def plan_needs(table: Mapping[str, Any]) -> Iterator[Need]:
     This works on the raw TOML tables, because the plan cannot be built while a library is missing. Malformed tables are
     skipped; the plan parser reports them.
     """
-    protocol, learner, simulation = (subtable(table, key) for key in ("protocol", "learner", "simulation"))
+    protocol = subtable(table, "protocol")
+    learner = subtable(table, "learner")
+    stages = table.get("aggregation")
+
     yield from part_needs("learners", learner.get("name"))
     yield from part_needs("protocols", protocol.get("name"))
     yield from part_needs("queries", subtable(protocol, "query").get("name"))
-    stages = table.get("aggregation")
     if isinstance(stages, list):
         for stage in stages:
-            yield from part_needs("stages", stage.get("name") if isinstance(stage, Mapping) else None)
+            if isinstance(stage, Mapping):
+                yield from part_needs("stages", stage.get("name"))
 
     # Without the schema, a nested name may also be that of something else.
     for nested in _walk_tables([protocol, learner, stages]):
         yield from optional([*part_needs("stages", nested.get("name")), *part_needs("learners", nested.get("name"))])
-        if any(nested.get(key) for key in ("record_level_dp", "row_noise", "dp_sgd", "private")):
+        if any(nested.get(key) for key in _DP_SETTINGS):
             yield _ACCOUNTANT
 
-    if subtable(learner, "model").get("name") == "lora":
+    yield from _model_needs(learner)
+    yield from _vertical_needs(protocol, subtable(table, "inputs"))
+    if "privacy" in table:
+        yield from (CRYPTOGRAPHY, _ACCOUNTANT)
+
+    for source in _list_sources(table):
+        yield from source_needs(source)
+
+
+def _model_needs(learner: Mapping[str, Any]) -> Iterator[Need]:
+    """Yield what a learner needs for LoRA adapters or a pretrained model."""
+    model = subtable(learner, "model")
+    if model.get("name") == "lora":
         yield Need("lora")
-        if subtable(learner, "model").get("quantized"):
+        if model.get("quantized"):
             yield Need("qlora", ("bitsandbytes",), optional=True)  # a hub does not quantize
     elif any(str(value).startswith(registry.PRETRAINED) for value in learner.values()):
         yield Need("lora", ("transformers",))
 
-    module, _, name = _get_import_path("protocols", protocol.get("name")).partition(":")
-    if module == "hansa.vertical":
-        yield Need("vertical", optional=True)
-        yield Need("vertical", ("rbcl",), optional=name in _WITHOUT_PSI or "alignment" in subtable(table, "inputs"))
 
-    if "privacy" in table:
-        yield from (CRYPTOGRAPHY, _ACCOUNTANT)
+def _vertical_needs(protocol: Mapping[str, Any], inputs: Mapping[str, Any]) -> Iterator[Need]:
+    """Yield what a vertical protocol needs; nothing for any other."""
+    module, _, class_name = _get_import_path("protocols", protocol.get("name")).partition(":")
+    if module != "hansa.vertical":
+        return
 
+    yield Need("vertical", optional=True)
+    skips_psi = class_name in _WITHOUT_PSI or "alignment" in inputs
+    yield Need("vertical", ("rbcl",), optional=skips_psi)
+
+
+def _list_sources(table: Mapping[str, Any]) -> list[object]:
+    """Return the values in a plan that may be source strings."""
     data = subtable(table, "data")
+    simulation = subtable(table, "simulation")
     sources = [data.get("source"), simulation.get("server"), simulation.get("public")]
-    for source in sources + [value for roles in _walk_tables(data.get("roles")) for value in roles.values()]:
-        yield from source_needs(source)
+    for roles in _walk_tables(data.get("roles")):
+        sources += roles.values()
+    return sources
 
 
 def part_needs(group: str, name: object) -> Iterator[Need]:
@@ -169,9 +196,11 @@ def part_needs(group: str, name: object) -> Iterator[Need]:
 def source_needs(source: object) -> Iterator[Need]:
     """Yield what a data source such as ``"parquet:rows.parquet"`` needs."""
     scheme, location, _ = split_source(str(source))
-    if scheme in TABLE_SCHEMES and TABLE_SCHEMES[scheme].extra:
-        yield Need("sql" if scheme == "sql" and location.startswith("postgres") else TABLE_SCHEMES[scheme].extra)
-    elif scheme == "hf" or (scheme == "sklearn" and location != "digits"):
+    if scheme == "sql" and location.startswith("postgres"):
+        yield Need("sql")
+    elif scheme in TABLE_SCHEMES and TABLE_SCHEMES[scheme].extra:
+        yield Need(TABLE_SCHEMES[scheme].extra)
+    elif scheme == "hf" or (scheme == "sklearn" and location != "digits"):  # Hansa ships the digits itself
         yield Need(scheme)
 
 
@@ -185,7 +214,9 @@ def subtable(table: Mapping[str, Any], key: str) -> Mapping[str, Any]:
 
 def _get_import_path(group: str, name: object) -> str:
     """Return a built-in entry's ``"module:Class"`` path; empty for any other name."""
-    import_path = registry.names(group).get(name.lower().replace("-", "_"), "") if isinstance(name, str) else ""
+    if not isinstance(name, str):
+        return ""
+    import_path = registry.names(group).get(registry.normalize_name(name), "")
     return import_path if import_path.startswith("hansa.") else ""
 
 

@@ -82,9 +82,10 @@ def find_key_level(protocol: Protocol) -> tuple[str, KeyLevel] | None:
     if getattr(protocol, "scheme", None) == "oblivious_transfer":
         return None
 
+    # Another package's protocol may follow the former spelling, "level".
     for setting in ("security_level", "level", "encryption"):
+        value = getattr(protocol, setting, None)
         for level in KEY_LEVELS:
-            value = getattr(protocol, setting, None)
             if isinstance(value, str) and value == level:
                 return setting, level
 
@@ -97,9 +98,12 @@ def describe_unpublished(constructions: Iterable[Construction], parties: int) ->
     Supplementary constructions are left out: removing one could only reveal more.
     """
     names_by_remedy: dict[str, list[str]] = {}
-    for used in constructions:
-        if not (used.published or used.supplementary) and parties >= used.min_parties:
-            names_by_remedy.setdefault(used.alternative or "use another component", []).append(used.name)
+    for construction in constructions:
+        if construction.published or construction.supplementary or parties < construction.min_parties:
+            continue
+        remedy = construction.alternative or "use another component"
+        names_by_remedy.setdefault(remedy, []).append(construction.name)
+
     return "; ".join(f"{' and '.join(names)}: {remedy}" for remedy, names in names_by_remedy.items())
 
 
@@ -110,22 +114,28 @@ def select_published(component: Any) -> Any:
     except that Paillier gets full-length randomizers.
     """
     protocol_name = _find_builtin_name(component, "protocols")
+    stage_name = _find_builtin_name(component, "stages")
+
     changes: dict[str, Any] = {}
-    if _find_builtin_name(component, "stages") == "secure_sum":
+    if stage_name == "secure_sum":
         changes["complete_graph"] = True
-    if _find_builtin_name(component, "stages") == "skellam":
+    if stage_name == "skellam":
         changes["rdp_only"] = True
     if protocol_name == "psi" and component.method is None:
         changes["method"] = "ecdh"
     if protocol_name and hasattr(component, "align"):
         changes["align"] = select_published(component.align)
-
-    if protocol_name and any(
-        item.name == "scheme" and component.scheme in (item.default, "paillier") for item in fields(component)
-    ):
+    if protocol_name and _has_default_or_paillier_scheme(component):
         changes["scheme"] = "textbook-paillier"
 
     return replace(component, **changes) if changes else component
+
+
+def _has_default_or_paillier_scheme(protocol: Any) -> bool:
+    for field in fields(protocol):
+        if field.name == "scheme":
+            return protocol.scheme in (field.default, "paillier")
+    return False
 
 
 def _find_builtin_name(component: object, group: str) -> str:
@@ -181,7 +191,7 @@ def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Const
         yield from _SCHEMES[protocol.scheme]
     if getattr(protocol, "label_epsilon", None) is not None:
         yield c.RANDOMIZED_RESPONSE
-    if getattr(protocol, "row_noise", None) is not None:
+    if getattr(protocol, "record_level_dp", None) is not None:
         yield c.ADDITIVE_NOISE
     if name == "vertical_regression" and protocol.family in ("exponential", "poisson"):
         yield c.HE_REGRESSION_FAMILIES

@@ -48,7 +48,8 @@ def open_modules(folder: Path, plan: Mapping[str, Any]) -> None:
         sys.path.append(directory)
 
     importlib.invalidate_caches()
-    for name in dict.fromkeys(_modules([plan.get(part) for part in ("protocol", "learner", "aggregation", "data")])):
+    tables = [plan.get(key) for key in ("protocol", "learner", "aggregation", "data")]
+    for name in dict.fromkeys(_modules(tables)):
         local_files = [path for path in (folder / f"{name}.py", folder / name / "__init__.py") if path.is_file()]
         origin = _origin(name)
         if local_files and origin is not None and origin.resolve() != local_files[0].resolve():
@@ -66,8 +67,10 @@ def _modules(tables: Sequence[Any]) -> Iterator[str]:
             stack += value.values()
         elif isinstance(value, list):
             stack += value
-        elif isinstance(value, str) and (reference := _OBJECT_REFERENCE.fullmatch(value.partition("?")[0])):
-            yield reference[1]
+        elif isinstance(value, str):
+            reference = _OBJECT_REFERENCE.fullmatch(value.partition("?")[0])
+            if reference:
+                yield reference[1]
 
 
 def _origin(name: str) -> Path | None:
@@ -92,8 +95,13 @@ def replace_files_by_digest(inputs: Mapping[str, str], folder: Path) -> tuple[di
     Raises:
         ConfigError: a file is missing or unreadable.
     """
-    files = {name: folder / where[len(_FILE) :] for name, where in inputs.items() if where.startswith(_FILE)}
-    return {**inputs, **{name: content_of(path) for name, path in files.items()}}, files
+    references = dict(inputs)
+    files = {}
+    for name, reference in inputs.items():
+        if reference.startswith(_FILE):
+            files[name] = folder / reference.removeprefix(_FILE)
+            references[name] = content_of(files[name])
+    return references, files
 
 
 def content_of(path: Path) -> str:
@@ -124,47 +132,51 @@ def resolve_source_paths(source: str, folder: Path) -> str:
     scheme, location, query = split_source(source)
     if not location and ":" not in source:
         return source
-
-    prefix, path = split_path(scheme, location) if scheme in FILES else ("", location)
     if scheme in LAZY:
         return resolve_lazy_source(source, folder, search_cwd=True)
 
-    options = [
-        f"{key}={_quote(_resolve_path(unquote_plus(value), folder, scheme))}"
-        if key in FILE_OPTIONS and scheme in FILES
-        else option
-        for option in query.split("&")
-        for key, _, value in [option.partition("=")]
-    ]
-    return f"{scheme}:{prefix}{_resolve_path(path, folder, scheme)}{'?' if query else ''}{'&'.join(options)}"
+    prefix, path = split_path(scheme, location) if scheme in FILES else ("", location)
+    resolved = f"{scheme}:{prefix}{_resolve_path(path, folder, scheme)}"
+    if not query:
+        return resolved
+
+    options = []
+    for option in query.split("&"):
+        key, _, value = option.partition("=")
+        if key in FILE_OPTIONS and scheme in FILES:
+            option_path = _resolve_path(unquote_plus(value), folder, scheme)
+            options.append(f"{key}={_quote(option_path)}")
+        else:
+            options.append(option)
+    return f"{resolved}?{'&'.join(options)}"
 
 
 def resolve_option_paths(source: str, options: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     """Resolve the file paths in a source's options relative to the plan's folder, like :func:`resolve_source_paths`."""
-    scheme = split_source(source)[0]
+    scheme, _, _ = split_source(source)
     if scheme in LAZY:
         return resolve_lazy_options(scheme, options, folder, search_cwd=True)
 
-    return {
-        key: _resolve_path(value, folder, scheme)
-        if key in FILE_OPTIONS and scheme in FILES and isinstance(value, str)
-        else value
-        for key, value in options.items()
-    }
+    resolved = dict(options)
+    for key, value in options.items():
+        if key in FILE_OPTIONS and scheme in FILES and isinstance(value, str):
+            resolved[key] = _resolve_path(value, folder, scheme)
+    return resolved
 
 
 def resolve_lazy_source(source: str, folder: Path, search_cwd: bool = False) -> str:
     """Make the paths in the string of a lazy source absolute; see :func:`resolve_lazy_options`."""
     scheme, _, rest = source.partition(":")
-    location, mark, query = rest.partition("?")
+    location, separator, query = rest.partition("?")
     if scheme in LAZY_PATHS:
-        location = resolve_lazy_options(scheme, {"path": location}, folder, search_cwd)["path"]
+        location = _resolve_lazy_option(scheme, "path", location, folder, search_cwd)
 
+    # The query keeps its own quoting unless a path in it changes.
     pairs = parse_qsl(query, keep_blank_values=True)
-    resolved = [
-        pair for key, value in pairs for pair in resolve_lazy_options(scheme, {key: value}, folder, search_cwd).items()
-    ]
-    return f"{scheme}:{location}{mark}{query if resolved == pairs else urlencode(resolved)}"
+    resolved = [(key, _resolve_lazy_option(scheme, key, value, folder, search_cwd)) for key, value in pairs]
+    if resolved != pairs:
+        query = urlencode(resolved)
+    return f"{scheme}:{location}{separator}{query}"
 
 
 def resolve_lazy_options(
@@ -180,21 +192,26 @@ def resolve_lazy_options(
         folder: the folder of the plan or of the settings file.
         search_cwd: whether a path that is missing there may be relative to the working directory.
     """
+    return {key: _resolve_lazy_option(scheme, key, value, folder, search_cwd) for key, value in options.items()}
 
-    def resolve(key: str, value: Any) -> Any:
-        if not isinstance(value, str) or not value or os.path.isabs(value):
-            return value
 
-        is_path = value.startswith(("./", "../")) or (key == "path" and scheme in LAZY_PATHS and "://" not in value)
-        is_declared = scheme in ("folder", "text") and key in ("test", "tokenizer")
-        if is_path or is_declared or "/" in value or _PATH_OPTION.search(key):
-            for base in (folder, Path()) if search_cwd else (folder,):
-                if os.path.exists(base / value) or (scheme == "text" and glob.glob(value, root_dir=base)):
-                    return os.path.abspath(base / value)
+def _resolve_lazy_option(scheme: str, key: str, value: Any, folder: Path, search_cwd: bool) -> Any:
+    if not isinstance(value, str) or not value or os.path.isabs(value):
+        return value
 
-        return os.path.abspath(folder / value) if is_path else value
+    is_location = key == "path" and scheme in LAZY_PATHS and "://" not in value
+    is_certainly_path = is_location or value.startswith(("./", "../"))
+    is_file_option = scheme in ("folder", "text") and key in ("test", "tokenizer")
+    may_be_path = is_certainly_path or is_file_option or "/" in value or _PATH_OPTION.search(key)
+    if not may_be_path:
+        return value
 
-    return {key: resolve(key, value) for key, value in options.items()}
+    bases = (folder, Path()) if search_cwd else (folder,)
+    for base in bases:
+        if os.path.exists(base / value) or (scheme == "text" and glob.glob(value, root_dir=base)):
+            return os.path.abspath(base / value)
+
+    return os.path.abspath(folder / value) if is_certainly_path else value
 
 
 def _quote(path: str) -> str:
@@ -203,12 +220,15 @@ def _quote(path: str) -> str:
 
 
 def _resolve_path(path: str, folder: Path, scheme: str) -> str:
+    """Return a path or glob pattern below ``folder`` if it matches there, or else relative to the working directory."""
     if not path or Path(path).is_absolute() or folder == Path():
         return path
 
-    escaped = glob.escape(str(folder))
-    if glob.glob(f"{escaped}/{path}"):
-        return f"{escaped if glob.has_magic(path) else folder}/{path}"
+    escaped_folder = glob.escape(str(folder))
+    if glob.glob(f"{escaped_folder}/{path}"):
+        return f"{escaped_folder}/{path}" if glob.has_magic(path) else f"{folder}/{path}"
 
     # If the file exists in neither location, the eventual error should show the path next to the plan.
-    return f"{folder}/{path}" if scheme in FILES and not glob.glob(path) else path
+    if scheme in FILES and not glob.glob(path):
+        return f"{folder}/{path}"
+    return path

@@ -66,7 +66,8 @@ class Program:
     def resolve_paths(self, base: Path) -> Program:
         """Return the program with its folders resolved against ``base``."""
         base = base.resolve()
-        return replace(self, folder=str(base / self.folder), exchange=self.exchange and str(base / self.exchange))
+        exchange = str(base / self.exchange) if self.exchange else ""
+        return replace(self, folder=str(base / self.folder), exchange=exchange)
 
 
 def read_program(name: str, value: Program | Mapping[str, Any] | Sequence[Any]) -> Program:

@@ -68,7 +68,9 @@ def read(hint: Any, data: Any, place: str, note: Note) -> Any:
     if origin in (Union, types.UnionType):
         return _read_union(arguments, data, place, note)
 
-    group = registry.ABSTRACT.get(f"{getattr(hint, '__module__', '')}:{getattr(hint, '__qualname__', '')}")
+    # A field whose type is an abstract class, such as Sampling, takes any entry of that class's registry group.
+    import_path = f"{getattr(hint, '__module__', '')}:{getattr(hint, '__qualname__', '')}"
+    group = registry.ABSTRACT.get(import_path)
     if group is not None:
         return read_entry(group, data, place, note)
     if dataclasses.is_dataclass(hint):
@@ -76,21 +78,9 @@ def read(hint: Any, data: Any, place: str, note: Note) -> Any:
     if origin is tuple:
         return _read_tuple(arguments, data, place, note)
 
-    if origin in (Mapping, dict) or (isinstance(origin, type) and issubclass(origin, Mapping)):
-        if not isinstance(data, Mapping):
-            note(place, f"expected a table, got {_describe_type(data)}")
-            return MISSING
-        values = {key: read(arguments[1], value, f"{place}.{key}", note) for key, value in data.items()}
-        return MISSING if any(value is MISSING for value in values.values()) else values
-
-    try:
-        if origin is Literal and isinstance(data, str) and data not in arguments:
-            note(place, f"invalid value {data!r}; {nearest(data, map(str, arguments))}")
-            return MISSING
-        return msgspec.convert(data, hint, strict=True)
-    except (msgspec.ValidationError, TypeError) as error:
-        note(place, str(error).replace("`", "'").replace("Expected", "expected"))
-        return MISSING
+    if isinstance(origin, type) and issubclass(origin, Mapping):
+        return _read_mapping(arguments[1], data, place, note)
+    return _read_plain(hint, data, place, note)
 
 
 def read_entry(group: str, data: Any, place: str, note: Note) -> Any:
@@ -154,9 +144,11 @@ def type_name(kind: type) -> str | None:
 
 def display_name(kind: type) -> str:
     """Return the name of a class for messages: the standard spelling of its name in a plan, or else its own."""
-    group = next((group for group in spellings.NAMES if registry.name_of(group, kind)), None)
     name = type_name(kind) or kind.__name__
-    return name if group is None else registry.standard_name(group, name)
+    for group in spellings.NAMES:
+        if registry.name_of(group, kind):
+            return registry.standard_name(group, name)
+    return name
 
 
 @lru_cache(maxsize=1024)
@@ -167,6 +159,7 @@ def _type_name(kind: Hashable) -> str | None:
         if name is not None:
             return name
 
+    # Optimizers, schedules and adapters are in no registry group. A plan selects one of a union by its class name.
     if kind.__module__.startswith("hansa.learners."):
         return kind.__name__.lower()
     return None
@@ -197,7 +190,8 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
         values[name] = value
 
     for name, field in fields.items():
-        if name not in values and field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
+        is_required = field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
+        if is_required and name not in values:
             note(place, f"{_describe_target(kind, place)} needs the setting '{renames.standard(name)}'")
             valid = False
 
@@ -217,12 +211,39 @@ def _hints(kind: Hashable) -> Mapping[str, Any]:
     return typing.get_type_hints(kind, include_extras=True)
 
 
+def _read_plain(hint: Any, data: Any, path: str, note: Note) -> Any:
+    """Read a number, a string, a boolean or a ``Literal``, without converting between those types."""
+    choices = get_args(hint)
+    if get_origin(hint) is Literal and isinstance(data, str) and data not in choices:
+        note(path, f"invalid value {data!r}; {nearest(data, map(str, choices))}")
+        return MISSING
+
+    try:
+        return msgspec.convert(data, hint, strict=True)
+    except (msgspec.ValidationError, TypeError) as error:
+        note(path, str(error).replace("`", "'").replace("Expected", "expected"))
+        return MISSING
+
+
+def _read_mapping(value_hint: Any, data: Any, path: str, note: Note) -> Any:
+    if not isinstance(data, Mapping):
+        note(path, f"expected a table, got {_describe_type(data)}")
+        return MISSING
+
+    values = {key: read(value_hint, value, f"{path}.{key}", note) for key, value in data.items()}
+    return MISSING if any(value is MISSING for value in values.values()) else values
+
+
 def _read_annotated(arguments: tuple[Any, ...], data: Any, path: str, note: Note) -> Any:
-    text = next((extra for extra in arguments[1:] if isinstance(extra, Text)), None)
-    if text is None or not (text.example or isinstance(data, str)):
-        return read(arguments[0], data, path, note)
+    """Read an ``Annotated`` type, with the parser of its :class:`Text` marker if it has one."""
+    hint, *markers = arguments
+    text = next((marker for marker in markers if isinstance(marker, Text)), None)
+    if text is None:
+        return read(hint, data, path, note)
 
     if not isinstance(data, str):
+        if not text.example:  # the type's plain form is valid too, such as a number of seconds
+            return read(hint, data, path, note)
         note(path, f"expected a string such as {text.example!r}, got {_describe_type(data)}")
         return MISSING
 
@@ -258,23 +279,28 @@ def _read_named(data: Any, path: str, note: Note, find: Callable[[str], Any]) ->
 
 
 def _read_union(arguments: tuple[Any, ...], data: Any, path: str, note: Note) -> Any:
+    """Read a union. A table selects one of its dataclasses by ``name``; other data takes the first type that fits."""
     if data is None and type(None) in arguments:
         return None
 
-    choices = [a for a in arguments if a is not type(None)]
+    choices = [choice for choice in arguments if choice is not type(None)]
     if len(choices) == 1:
         return read(choices[0], data, path, note)
 
-    tables = {a.__name__.lower(): a for a in choices if isinstance(a, type) and dataclasses.is_dataclass(a)}
-    if tables and (isinstance(data, Mapping) or len(tables) == len(choices)):
+    classes = {}
+    for choice in choices:
+        if isinstance(choice, type) and dataclasses.is_dataclass(choice):
+            classes[choice.__name__.lower()] = choice
 
-        def find(name: str) -> Any:
-            plain = name.lower().replace("_", "").replace("-", "")
-            if plain not in tables:
-                raise ConfigError(f"invalid value {name!r}; {nearest(plain, tables)}")
-            return tables[plain]
+    def find_class(name: str) -> Any:
+        class_name = name.lower().replace("_", "").replace("-", "")
+        if class_name not in classes:
+            raise ConfigError(f"invalid value {name!r}; {nearest(class_name, classes)}")
+        return classes[class_name]
 
-        return _read_named(data, path, note, find)
+    has_only_classes = len(classes) == len(choices)
+    if classes and (has_only_classes or isinstance(data, Mapping)):
+        return _read_named(data, path, note, find_class)
 
     problems: list[str] = []
     for choice in choices:

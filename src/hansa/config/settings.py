@@ -128,43 +128,55 @@ class _TypeMismatch(Exception):
 
 
 def _coerce(hint: Any, value: Any) -> Any:
-    """Coerce ``value`` to the type ``hint``.
+    """Coerce ``value`` to the type ``hint``; return the same object if it needs no change.
 
     Raises:
-        _Unfit: the value has an incompatible type.
+        _TypeMismatch: the value has an incompatible type.
     """
+    if hint in _SCALARS:
+        return _coerce_scalar(hint, value)
+
     origin = get_origin(hint)
     arguments = get_args(hint)
-    if hint in _SCALARS:
-        plain, numpy_type, expected = _SCALARS[hint]
-        if not isinstance(value, plain | numpy_type) or (hint is not bool and isinstance(value, bool | np.bool_)):
-            raise _TypeMismatch(expected)
-        return value if type(value) is hint else hint(value)
-
     if origin is Annotated:
         return _coerce(arguments[0], value)
+    if origin in (Union, types.UnionType):
+        return _coerce_union(arguments, value)
+    if origin is tuple:
+        return _coerce_tuple(arguments, value)
+    if origin is Mapping:
+        return _coerce_mapping(arguments[1], value)
 
     if origin is Literal:
         if type(value) not in {type(literal) for literal in arguments}:  # the component validates the value itself
             raise _TypeMismatch(" or ".join(map(repr, arguments)))
         return value
 
-    if origin in (Union, types.UnionType):
-        return _coerce_union(arguments, value)
-    if origin is tuple:
-        return _coerce_tuple(arguments, value)
-
-    if origin is Mapping:
-        if not isinstance(value, Mapping):
-            raise _TypeMismatch("a table")
-        coerced = {key: _coerce(arguments[1], item) for key, item in value.items()}
-        return value if all(coerced[key] is item for key, item in value.items()) else coerced
-
     is_component = isinstance(hint, type) and (dataclasses.is_dataclass(hint) or inspect.isabstract(hint))
     if is_component and not isinstance(value, hint):
-        suggestion = f": write {value.__name__}(...)" if isinstance(value, type) and issubclass(value, hint) else ""
-        raise _TypeMismatch(f"{'an' if hint.__name__[0] in 'AEIO' else 'a'} {hint.__name__}{suggestion}")
+        article = "an" if hint.__name__[0] in "AEIO" else "a"
+        expected = f"{article} {hint.__name__}"
+        if isinstance(value, type) and issubclass(value, hint):
+            expected += f": write {value.__name__}(...)"
+        raise _TypeMismatch(expected)
     return value
+
+
+def _coerce_scalar(hint: type, value: Any) -> Any:
+    python_type, numpy_type, expected = _SCALARS[hint]
+    is_boolean_for_number = hint is not bool and isinstance(value, bool | np.bool_)  # bool is a subclass of int
+    if is_boolean_for_number or not isinstance(value, python_type | numpy_type):
+        raise _TypeMismatch(expected)
+    return value if type(value) is hint else hint(value)
+
+
+def _coerce_mapping(value_hint: Any, value: Any) -> Any:
+    if not isinstance(value, Mapping):
+        raise _TypeMismatch("a table")
+
+    coerced = {key: _coerce(value_hint, item) for key, item in value.items()}
+    is_unchanged = all(coerced[key] is item for key, item in value.items())
+    return value if is_unchanged else coerced
 
 
 def _coerce_union(choices: tuple[Any, ...], value: Any) -> Any:
@@ -219,22 +231,32 @@ def _default(field: dataclasses.Field[Any]) -> Any:
 def _parse_descriptions(part: Hashable) -> Mapping[str, str]:
     """Parse each setting's description from the ``Args:`` sections of a component and its base classes."""
     descriptions: dict[str, str] = {}
-    for owner in reversed(part.__mro__ if isinstance(part, type) else (part,)):
-        text = inspect.cleandoc(owner.__doc__ or "")
-        for name in re.findall(r":func:`(\w+)`", text):  # "options as for :func:`csv`"
-            descriptions |= (
-                _parse_descriptions(other) if callable(other := vars(sys.modules[owner.__module__]).get(name)) else {}
-            )
+    owners = part.__mro__ if isinstance(part, type) else (part,)
+    for owner in reversed(owners):
+        docstring = inspect.cleandoc(owner.__doc__ or "")
 
-        args_section = re.search(r"^Args:\n((?:[ ]{4}.*\n?|\n)+)", text, re.MULTILINE)
-        for names, description in re.findall(
-            r"^ {4}(\w[\w, ]*): (.*(?:\n {8}.*)*)", args_section[1] if args_section else "", re.MULTILINE
-        ):
-            for name in names.split(","):
-                descriptions[name.strip()] = " ".join(
-                    re.sub(r":\w+:`~?([^`]*)`", r"\1", description).replace("``", "").split()
-                )
+        # A docstring may leave the descriptions to a function of its module: "options as for :func:`csv`".
+        for name in re.findall(r":func:`(\w+)`", docstring):
+            function = vars(sys.modules[owner.__module__]).get(name)
+            if callable(function):
+                descriptions |= _parse_descriptions(function)
 
+        descriptions |= _parse_args_section(docstring)
+
+    return descriptions
+
+
+def _parse_args_section(docstring: str) -> dict[str, str]:
+    """Return the description of each argument as one line, without Sphinx markup. One entry may name several."""
+    section = re.search(r"^Args:\n((?:[ ]{4}.*\n?|\n)+)", docstring, re.MULTILINE)
+    if section is None:
+        return {}
+
+    descriptions = {}
+    for names, markup in re.findall(r"^ {4}(\w[\w, ]*): (.*(?:\n {8}.*)*)", section[1], re.MULTILINE):
+        text = re.sub(r":\w+:`~?([^`]*)`", r"\1", markup).replace("``", "")
+        for name in names.split(","):
+            descriptions[name.strip()] = " ".join(text.split())
     return descriptions
 
 

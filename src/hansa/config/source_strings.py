@@ -76,7 +76,10 @@ def split_source(source: str) -> tuple[str, str, str]:
     ('sql', 'postgresql://ann:why?@db/clinic', 'table=visits')
     """
     scheme, _, rest = add_scheme(source).partition(":")
-    start = user.end() if scheme == "sql" and (user := _USER_INFO.search(rest)) else 0
+
+    # A database password may contain a question mark, so the query can only start after it.
+    user_info = _USER_INFO.search(rest) if scheme == "sql" else None
+    start = user_info.end() if user_info else 0
     location, _, query = rest[start:].partition("?")
     return scheme, rest[:start] + location, query
 
@@ -117,8 +120,10 @@ def redact(source: str) -> str:
 
 def has_password(value: object) -> bool:
     """Return whether a source, or any string in nested lists and mappings, is a connection string with a password."""
-    if isinstance(value, Mapping | list):
-        return any(map(has_password, value.values() if isinstance(value, Mapping) else value))
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, list):
+        return any(has_password(item) for item in value)
 
     scheme, location, query = split_source(str(value))
     if scheme.startswith("postgres") or scheme == "sql":

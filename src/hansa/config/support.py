@@ -69,7 +69,9 @@ _BASE_PACKAGES: Final = ("hansa.", "abc", "typing")
 
 def supports_option(component: object, name: str) -> bool:
     """Return whether a protocol or learner supports an option of :data:`OPTIONS`."""
-    external = [kind for kind in type(component).__mro__[:-1] if not kind.__module__.startswith(_BASE_PACKAGES)]
+    # A class of another package that declares nothing is trusted to support everything.
+    classes = type(component).__mro__[:-1]  # without object
+    external = [kind for kind in classes if not kind.__module__.startswith(_BASE_PACKAGES)]
     if external and not any("supported_options" in vars(kind) for kind in external):
         return True
     return name in getattr(component, "supported_options", ())
@@ -99,8 +101,11 @@ def check_options(protocol: object, learner: object | None, names: Iterable[str]
 def check_input_names(protocol: object, names: Collection[str]) -> list[str]:
     """Apply :func:`check_options` to a plan's inputs. An input that nothing reads still counts as an ancestor."""
     known = [name.removeprefix("inputs.") for name in OPTIONS if name.startswith("inputs.")]
-    return check_options(protocol, None, [f"inputs.{name}" for name in names if name in known]) + [
-        f"the protocol {type(protocol).__name__} does not use [inputs] {name}; {nearest(name, known)}"
-        for name in names
-        if name not in known and not supports_option(protocol, f"inputs.{name}")
-    ]
+    warnings = check_options(protocol, None, [f"inputs.{name}" for name in names if name in known])
+
+    for name in names:
+        if name not in known and not supports_option(protocol, f"inputs.{name}"):
+            warnings.append(
+                f"the protocol {type(protocol).__name__} does not use [inputs] {name}; {nearest(name, known)}"
+            )
+    return warnings

@@ -17,6 +17,10 @@ _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 _UNDECODED: Final = re.compile("[\udc80-\udcff]")
+"""Matches what the error handler ``surrogateescape`` leaves of a byte that is not UTF-8."""
+_ESCAPED_PATH: Final = re.compile(r'"(?:\w+:)?(?:[A-Za-z]:|[\w./-]+)(?:\\[btnfr][\w -]*)+\.[A-Za-z]\w{1,7}(?:\?.*)?"')
+"""Matches a quoted file path, with an optional scheme and query, whose backslashes all start valid TOML escapes."""
+_MAX_PATH_CHARS: Final = 500
 STRING_OR_COMMENT: Final = re.compile(
     r'''"""(?:[^"\\]|\\.|"(?!""))*+"{0,5}+|"(?:[^"\\\n]|\\.)*+"?|'''
     r"""'''(?:[^']|'(?!''))*+'{0,5}+|'[^'\n]*+'?|\#[^\n]*+""",
@@ -46,16 +50,15 @@ def decode_text(content: bytes) -> str:
     >>> decode_text("a = 1\r\n".encode("utf-16")), decode_text("a = 1 # größe".encode("cp1252"))
     ('a = 1\n', 'a = 1 # größe')
     """
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if content.startswith(mark)), "")
-    if not encoding and content[:2].count(0) == 1 and len(content) % 2 == 0:
-        encoding = "utf-16-le" if content[0] else "utf-16-be"
-
+    encoding = _detect_wide_encoding(content)
     try:
         text = content.decode(encoding) if encoding else content.decode("utf-8", "surrogateescape")
     except UnicodeDecodeError:
         raise ConfigError("is not valid UTF-8 or UTF-16; save it as UTF-8") from None
 
-    text = re.sub("(?m)^\ufeff+", "", re.sub(r"\r\r?\n|\r", "\n", text)).removesuffix("\x1a")
+    text = re.sub(r"\r\r?\n|\r", "\n", text)
+    text = re.sub("(?m)^\ufeff+", "", text)  # concatenated files have byte-order marks on later lines too
+    text = text.removesuffix("\x1a")  # the end-of-file mark of DOS
     if _UNDECODED.search(text):
         text = STRING_OR_COMMENT.sub(lambda match: _decode_comment(match[0]), text)
 
@@ -64,6 +67,18 @@ def decode_text(content: bytes) -> str:
         line = text.count("\n", 0, invalid.start()) + 1
         raise ConfigError(f"is not valid UTF-8 in line {line}; save it with the encoding UTF-8")
     return text
+
+
+def _detect_wide_encoding(content: bytes) -> str:
+    """Return the name of the content's encoding if it is UTF-16 or UTF-32; otherwise an empty string."""
+    for mark, encoding in _BYTE_ORDER_MARKS:
+        if content.startswith(mark):
+            return encoding
+
+    # Without a mark, UTF-16 shows in the first character, which is ASCII and so has one zero byte.
+    if content[:2].count(0) == 1 and len(content) % 2 == 0:
+        return "utf-16-le" if content[0] else "utf-16-be"
+    return ""
 
 
 def _decode_comment(token: str) -> str:
@@ -82,9 +97,10 @@ def explain_syntax_error(text: str, line: int) -> str:
     if content.lstrip().startswith("```"):
         return f"; line {line} is a Markdown code fence: delete it and the closing one"
 
+    # Any character is valid in a comment or a complete string, so only the rest of the line can hold the cause.
     code = STRING_OR_COMMENT.sub(lambda match: match[0] if _is_unterminated(match[0]) else "", content)
+    prefix = f"; line {line} has"
     for character in code:
-        prefix = f"; line {line} has"
         if character in _SMART_QUOTES:
             return f'{prefix} a smart quote ({character}): replace it with a straight quote (")'
         if character in "\u2013\u2014\u2212":
@@ -100,10 +116,9 @@ def explain_syntax_error(text: str, line: int) -> str:
 def reject_escaped_paths(text: str) -> None:
     r"""Reject a quoted Windows path such as ``"data\new.csv"``, which parses, but with a newline in place of ``\n``."""
     for match in STRING_OR_COMMENT.finditer(text):
-        if re.fullmatch(
-            r'"(?:\w+:)?(?:[A-Za-z]:|[\w./-]+)(?:\\[btnfr][\w -]*)+\.[A-Za-z]\w{1,7}(?:\?.*)?"', match[0][:500]
-        ):
-            raise ConfigError(_describe_backslash(text.count("\n", 0, match.start()) + 1))
+        if _ESCAPED_PATH.fullmatch(match[0][:_MAX_PATH_CHARS]):
+            line = text.count("\n", 0, match.start()) + 1
+            raise ConfigError(_describe_backslash(line))
 
 
 def _is_unterminated(token: str) -> bool:

@@ -49,13 +49,21 @@ def tables_of(text: str) -> dict[str, Any]:
         raise ConfigError(f"has a key of more than {_MAX_KEY_SEGMENTS} parts; quote it if its dots are not separators")
 
     try:
-        text = _NULL.sub(lambda match: f"= {_NULL_FLOAT}" if match[0].startswith("=") else match[0], text)
-        tables = tomllib.loads(text, parse_float=lambda number: None if number == _NULL_FLOAT else float(number))
+        tables = tomllib.loads(_NULL.sub(_replace_null, text), parse_float=_parse_float_or_null)
         return {key: restore_none(value) for key, value in tables.items()}
     except RecursionError:
         raise ConfigError("is not TOML that can be parsed: its lists or tables nest too deep") from None
     except ValueError as error:  # TOMLDecodeError, or an integer with thousands of digits
         raise ConfigError(describe_error(text, error)) from None
+
+
+def _replace_null(match: re.Match[str]) -> str:
+    """Rewrite an assignment of ``null``. The pattern also matches strings and comments, in order to skip them."""
+    return f"= {_NULL_FLOAT}" if match[0].startswith("=") else match[0]
+
+
+def _parse_float_or_null(number: str) -> float | None:
+    return None if number == _NULL_FLOAT else float(number)
 
 
 def read_toml_text(path: Path) -> str:
@@ -113,8 +121,9 @@ class Lines:
             line = line.strip()
             header = _HEADER.match(line)
             if header:
-                name = header[2].strip().replace('"', "").replace("'", "")
-                if header[1] == "[[":
+                brackets, key = header.groups()
+                name = _unquote(key)
+                if brackets == "[[":
                     index = counts.get(name, 0)
                     counts[name] = index + 1
                     numbers.setdefault(name, number)
@@ -126,7 +135,7 @@ class Lines:
 
             assignment = _ASSIGNMENT.match(line)
             if assignment:
-                numbers.setdefault(prefix + assignment[1].strip().replace('"', "").replace("'", ""), number)
+                numbers.setdefault(prefix + _unquote(assignment[1]), number)
 
         # Errors name a setting by its standard spelling, whichever one the file has.
         for path, number in list(numbers.items()):
@@ -139,6 +148,7 @@ class Lines:
         while place:
             if place in self.numbers:
                 return self.numbers[place]
+            # Drop the last key or index.
             place = place[: max(place.rfind("."), place.rfind("["), 0)]
         return 0
 
@@ -146,6 +156,10 @@ class Lines:
         """Return the file's name and, where it is known, the line of ``place``, as the start of an error."""
         line = self.find(place)
         return f"{self.source} line {line}" if line else self.source
+
+
+def _unquote(key: str) -> str:
+    return key.strip().replace('"', "").replace("'", "")
 
 
 def _to_standard_path(path: str) -> str:
@@ -185,14 +199,20 @@ def put(data: dict[str, Any], path: str, value: Any) -> None:
 
 def to_toml(table: Mapping[str, Any]) -> str:
     """Return TOML text for plain data: scalars first, then tables; nested tables inline."""
-    blocks = ["".join(f"{key} = {inline(value)}\n" for key, value in table.items() if _is_scalar(value))]
+    scalars = {key: value for key, value in table.items() if _is_scalar(value)}
+    blocks = [_format_assignments(scalars)] if scalars else []
+
     for key, value in table.items():
         if isinstance(value, Mapping):
-            blocks.append(f"[{key}]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in value.items()))
-        elif not _is_scalar(value):
-            blocks += [f"[[{key}]]\n" + "".join(f"{k} = {inline(v)}\n" for k, v in item.items()) for item in value]
+            blocks.append(f"[{key}]\n{_format_assignments(value)}")
+        elif key not in scalars:
+            blocks += [f"[[{key}]]\n{_format_assignments(item)}" for item in value]
 
-    return "\n".join(block for block in blocks if block)
+    return "\n".join(blocks)
+
+
+def _format_assignments(table: Mapping[str, Any]) -> str:
+    return "".join(f"{key} = {inline(value)}\n" for key, value in table.items())
 
 
 def respell_text(text: str, spelling: Spelling) -> str:

@@ -51,7 +51,10 @@ def in_seconds(text: str) -> float:
 
 def _read(text: str, units: Mapping[str, int], expected: str) -> float:
     match = _NUMBER.fullmatch(text.strip())
-    unit = {name.lower(): size for name, size in units.items()}.get(match[2].lower()) if match else None
-    if match is None or unit is None:
-        raise ConfigError(f"expected {expected}, not {text!r}; units: {', '.join(units)}")
-    return float(match[1]) * unit
+    if match:
+        number, unit = match.groups()
+        for name, size in units.items():
+            if name.lower() == unit.lower():
+                return float(number) * size
+
+    raise ConfigError(f"expected {expected}, not {text!r}; units: {', '.join(units)}")

@@ -38,9 +38,12 @@ def not_negative(place: str, value: object) -> None:
 def in_unit(place: str, value: object, *, zero: bool = True, one: bool = True) -> None:
     """Check that ``value`` is in the unit interval; ``zero`` and ``one`` say whether each endpoint is included."""
     number = real(place, value)
-    if not ((number > 0 or (zero and number == 0)) and (number < 1 or (one and number == 1))):
-        interval = f"{'[' if zero else '('}0, 1{']' if one else ')'}"
-        raise ConfigError(f"{place} must be in {interval}, not {value!r}")
+    fits_below = number >= 0 if zero else number > 0
+    fits_above = number <= 1 if one else number < 1
+    if not (fits_below and fits_above):
+        opening = "[" if zero else "("
+        closing = "]" if one else ")"
+        raise ConfigError(f"{place} must be in {opening}0, 1{closing}, not {value!r}")
 
 
 def count(place: str, value: object, least: int = 1) -> None:

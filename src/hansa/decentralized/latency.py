@@ -167,7 +167,7 @@ def get_period(topology: Topology, peers: int) -> Sequence[RoundGraph]:
         reason = f"with {type(topology).__name__} each of {peers} peers sends to all others"
 
     if reason:
-        raise ConfigError(f"{reason}, so latency-aware placement has no effect; remove places")
+        raise ConfigError(f"{reason}, so latency-aware placement has no effect; remove placement")
     return meetings[:period]
 
 

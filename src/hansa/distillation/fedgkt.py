@@ -161,7 +161,7 @@ class FedGKT(Protocol):
         for part in (learner, self.body, self.head):
             require_distillable("FedGKT", part)
             if uses_dp_sgd(part):
-                raise ConfigError("FedGKT sends features and labels, which DP-SGD does not protect; remove 'private'")
+                raise ConfigError("FedGKT sends features and labels, which DP-SGD does not protect; remove 'dp_sgd'")
 
         async def server(me: Party) -> Params:
             return await _run_server(self, learner, me)

@@ -142,12 +142,12 @@ class Distilling(Protocol):
             require_distillable(name, candidate)
             if not have_same_privacy(candidate, learner):
                 raise ConfigError(
-                    f"{name}: the privacy statement has one epsilon for all parties; give all learners the same 'private', batch_size and epochs"
+                    f"{name}: the privacy statement has one epsilon for all parties; give all learners the same 'dp_sgd', batch_size and epochs"
                 )
 
         if uses_dp_sgd(learner) and method.first_epochs is not None:
             raise ConfigError(
-                f"{name}: the accountant for 'private' assumes the learner's own epochs; remove pretrain_epochs"
+                f"{name}: the accountant for 'dp_sgd' assumes the learner's own epochs; remove pretrain_epochs"
             )
         if any(isinstance(stage, FoolsGold) for stage in stages(aggregation)):
             raise ConfigError(

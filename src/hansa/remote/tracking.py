@@ -37,7 +37,7 @@ def check_names(trackers: Sequence[Tracker | str]) -> None:
         require_known(name)
 
     if "otel" in names:
-        raise ConfigError("the hub exports a networked run's spans itself: set traces in hub.toml")
+        raise ConfigError("the hub exports a networked run's spans itself: set otlp_endpoint in hub.toml")
 
     require("the tracker", map(Need, names))
 

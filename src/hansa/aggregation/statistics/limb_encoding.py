@@ -29,7 +29,7 @@ def check_magnitudes(values: Array, largest: float) -> None:
     if not (-largest < values.min(initial=0) and values.max(initial=0) < largest):
         raise DataError(
             f"one of this party's sums is {np.abs(values).max():.3g}, but the plan allows less than"
-            f" {largest:g}; raise 'largest' of its protocol"
+            f" {largest:g}; raise 'max_abs_sum' of its protocol"
         )
 
 

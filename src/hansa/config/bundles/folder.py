@@ -8,7 +8,7 @@ import unicodedata
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from hansa.config.bundles.format import FILE, MAX_BYTES, MAX_FILE_BYTES, MAX_FILES, Bundle
 from hansa.core.escaping import printable
@@ -32,8 +32,12 @@ _SECRET: Final = re.compile(
 _PLAN: Final = re.compile(r"^(\[protocol\]|protocol\s*[=.])", re.MULTILINE)
 _MAX_LISTED: Final = 20
 
-_Rules = Sequence[tuple[str, str]]
-"""Ignore rules, each with the name of its file."""
+
+class _Rule(NamedTuple):
+    """A line of an ignore file, and that file's name. A pattern that starts with ``!`` includes what it matches."""
+
+    file: str
+    pattern: str
 
 
 def collect_bundle(folder: str | os.PathLike[str]) -> Bundle:
@@ -79,14 +83,16 @@ def read_bundle(run_folder: Path, digest: str) -> Bundle:
 def describe_bundle(bundle: Bundle) -> list[str]:
     """Return lines that list what a bundle includes, and what was left out of its folder."""
     count = len(bundle.files)
-    omitted = sorted(bundle.omitted.items())
-    lines = [f"code bundle {bundle.digest}, {count} file{'s' * (count > 1)}:"]
+    noun = "file" if count == 1 else "files"
+    lines = [f"code bundle {bundle.digest}, {count} {noun}:"]
     lines += [f"  {len(text.encode()):>7,} bytes  {path}" for path, text in bundle.files.items()]
 
+    omitted = sorted(bundle.omitted.items())
     if omitted:
         lines.append(f"left out (to include a text file, write !PATH in {IGNORE_FILE}):")
         lines += [f"  {printable(path)}: {reason}" for path, reason in omitted[:_MAX_LISTED]]
-        lines += [f"  and {len(omitted) - _MAX_LISTED} more"] * (len(omitted) > _MAX_LISTED)
+    if len(omitted) > _MAX_LISTED:
+        lines.append(f"  and {len(omitted) - _MAX_LISTED} more")
 
     return lines
 
@@ -95,7 +101,7 @@ def _read_folder(root: Path) -> tuple[dict[str, str], dict[str, str]]:
     """Return the text of each included file, and the reason for each omitted path."""
     files: dict[str, str] = {}
     omitted: dict[str, str] = {}
-    rules = [(name, rule) for name in (".gitignore", IGNORE_FILE) for rule in _read_rules(root / name)]
+    rules = _read_rules(root / ".gitignore") + _read_rules(root / IGNORE_FILE)
     for path, file in _walk(root, "", rules, omitted):
         if path in files:
             raise ConfigError(f"two files have the path {path!a} after Unicode normalization")
@@ -111,49 +117,68 @@ def _read_folder(root: Path) -> tuple[dict[str, str], dict[str, str]]:
     return files, omitted
 
 
-def _walk(folder: Path, prefix: str, rules: _Rules, omitted: dict[str, str]) -> Iterator[tuple[str, Path]]:
+def _walk(folder: Path, prefix: str, rules: Sequence[_Rule], omitted: dict[str, str]) -> Iterator[tuple[str, Path]]:
+    """Yield the path in the bundle and the file of each included entry, and add the other entries to ``omitted``."""
     for entry in sorted(folder.iterdir()):
-        path = prefix + unicodedata.normalize("NFC", entry.name)
         if entry.name.startswith(".") or any(fnmatchcase(entry.name, pattern) for pattern in _GENERATED):
             continue
 
+        path = prefix + unicodedata.normalize("NFC", entry.name)
         is_folder = entry.is_dir()
-        source, rule = next(((s, r) for s, r in reversed(rules) if _matches(r.lstrip("!"), path, is_folder)), ("", "!"))
-        if not rule.startswith("!"):
-            reason = f"listed in {source}"
-        elif is_folder:
-            marked = (kind for marker, kind in _MARKERS.items() if os.path.exists(entry / marker))
-            reason = "a symbolic link" if entry.is_symlink() else next(marked, "")
-        else:
-            reason = "" if source == IGNORE_FILE else _explain_exclusion(entry.name)
-
+        reason = _explain_exclusion(entry, is_folder, _find_rule(rules, path, is_folder))
         if reason:
-            omitted[path + "/" * is_folder] = reason
+            omitted[f"{path}/" if is_folder else path] = reason
         elif is_folder:
             yield from _walk(entry, f"{path}/", rules, omitted)
         else:
             yield path, entry
 
 
-def _explain_exclusion(name: str) -> str:
-    if name in _MARKERS:
+def _find_rule(rules: Sequence[_Rule], path: str, is_folder: bool) -> _Rule | None:
+    """Return the rule that applies to a path: as in Git, the last one that matches it."""
+    for rule in reversed(rules):
+        if _matches(rule.pattern.lstrip("!"), path, is_folder):
+            return rule
+    return None
+
+
+def _explain_exclusion(entry: Path, is_folder: bool, rule: _Rule | None) -> str:
+    """Return why a file or folder is left out; empty if it is included."""
+    if rule is not None and not rule.pattern.startswith("!"):
+        return f"listed in {rule.file}"
+
+    if is_folder:
+        if entry.is_symlink():
+            return "a symbolic link"
+        for marker, kind in _MARKERS.items():
+            if os.path.exists(entry / marker):
+                return kind
+        return ""
+
+    if rule is not None and rule.file == IGNORE_FILE:  # the user asked for this file
+        return ""
+    if entry.name in _MARKERS:
         return "a machine's settings"
-    if not any(fnmatchcase(name, pattern) for pattern in _SOURCES):
+    if not any(fnmatchcase(entry.name, pattern) for pattern in _SOURCES):
         return "not a source file"
-    return "may hold secrets" if _SECRET_NAME.search(name) else ""
+    return "may hold secrets" if _SECRET_NAME.search(entry.name) else ""
 
 
-def _read_rules(file: Path) -> list[str]:
-    lines = file.read_text(encoding="utf-8-sig", errors="replace").splitlines() if file.is_file() else []
-    return [line.strip() for line in lines if line.strip() and not line.startswith("#")]
+def _read_rules(file: Path) -> list[_Rule]:
+    if not file.is_file():
+        return []
+    lines = file.read_text(encoding="utf-8-sig", errors="replace").splitlines()
+    return [_Rule(file.name, line.strip()) for line in lines if line.strip() and not line.startswith("#")]
 
 
 def _matches(pattern: str, path: str, is_folder: bool) -> bool:
     """Match as Git does: a pattern with an inner slash is relative to the root, and ``**`` spans folders."""
     if pattern.endswith("/") and not is_folder:
         return False
+
     pattern = pattern.rstrip("/")
-    return _match_parts(pattern.lstrip("/").split("/") if "/" in pattern else ["**", pattern], path.split("/"))
+    pattern_parts = pattern.lstrip("/").split("/") if "/" in pattern else ["**", pattern]
+    return _match_parts(pattern_parts, path.split("/"))
 
 
 def _match_parts(pattern: Sequence[str], parts: Sequence[str]) -> bool:

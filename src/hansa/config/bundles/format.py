@@ -145,23 +145,25 @@ class Bundle:
 
         files: dict[str, str] = {}
         offset = len(_MAGIC)
-        previous = b""
+        previous_path = b""
         while offset < len(data):
             header = _HEADER.match(data, offset)
             if header is None:
                 _reject(f"malformed file header at byte {offset}")
             if len(files) == MAX_FILES:
                 _reject(f"it has more than {MAX_FILES} files")
-            if header[2] <= previous:
+
+            size, path = header.groups()
+            if path <= previous_path:
                 _reject("its files are repeated or out of order")
+            previous_path = path
 
-            offset = header.end() + int(header[1]) + 1
-            previous = header[2]
-
+            content_end = header.end() + int(size)
             try:
-                files[header[2].decode()] = data[header.end() : offset - 1].decode()
+                files[path.decode()] = data[header.end() : content_end].decode()
             except UnicodeDecodeError:
-                _reject(f"{header[2][:MAX_PATH_BYTES]!r} is not UTF-8 text")
+                _reject(f"{path[:MAX_PATH_BYTES]!r} is not UTF-8 text")
+            offset = content_end + len(b"\n")
 
         bundle = Bundle(files)
         if bundle.encoded != data:
@@ -213,14 +215,16 @@ def is_visible(character: str) -> bool:
     return character.isprintable() and not _INVISIBLE.match(character)
 
 
+def _is_path_character(character: str) -> bool:
+    return character in "/._-+ " or (character.isalnum() and is_visible(character))
+
+
 def _check_path(path: str) -> None:
     shown = ascii(path[:MAX_PATH_BYTES])
     if len(path.encode(errors="replace")) > MAX_PATH_BYTES:
         _reject(f"the path {shown} is longer than {MAX_PATH_BYTES} bytes")
 
-    if unicodedata.normalize("NFC", path) != path or not all(
-        (c.isalnum() and is_visible(c)) or c in "/._-+ " for c in path
-    ):
+    if unicodedata.normalize("NFC", path) != path or not all(map(_is_path_character, path)):
         _reject(f"the path {shown} may contain only letters, digits, spaces and . _ - +")
 
     parts = _fold(path).split("/")
@@ -250,6 +254,7 @@ def _check_text(path: str, text: str) -> None:
         line = text.count("\n", 0, control.start()) + 1
         _reject(f"{path!a} is not text: line {line} has the control character {control[0]!a}")
 
+    # Python looks for an encoding declaration in the first two lines.
     for head in text.removeprefix("\ufeff").split("\n", 2)[:2]:
         coding = _CODING.match(head)
         if coding and coding[1].lower().replace("_", "-") not in ("utf-8", "utf8", "ascii", "us-ascii"):
@@ -263,7 +268,8 @@ def _check_collisions(paths: Iterable[str]) -> None:
     """Reject paths that some file system would merge, and a file that is also a folder."""
     seen: dict[str, str] = {}
     for path in paths:
-        for name in (*(path[: slash.end()] for slash in re.finditer("/", path)), path):
+        folders = [path[: slash.end()] for slash in re.finditer("/", path)]
+        for name in (*folders, path):
             other = seen.setdefault(_fold(name).rstrip("/"), name)
             if other != name:
                 _reject(f"the paths {other!a} and {name!a} collide on some file systems")

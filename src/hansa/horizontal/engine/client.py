@@ -197,7 +197,7 @@ def _check_dp_sgd_coverage(algorithm: Algorithm, comparison: PersonalizationBase
         )
 
     if problem:
-        raise PlanError([f"{problem}, or remove 'private'"])
+        raise PlanError([f"{problem}, or remove 'dp_sgd'"])
 
 
 def make_round_context(

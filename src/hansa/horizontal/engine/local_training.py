@@ -35,7 +35,7 @@ def require_personalization(learner: Learner, algorithm: str) -> None:
     if not (isinstance(learner, SupportsPartialTraining) and learner.trains_parts):
         name = type(learner).__name__
         problem = f"{algorithm} trains personal models, which {name} does not support with these settings"
-        raise PlanError([f"{problem}; use Linear, Softmax, MLP, Torch or TorchLoop, without 'private'"])
+        raise PlanError([f"{problem}; use Linear, Softmax, MLP, Torch or TorchLoop, without 'dp_sgd'"])
 
 
 def add_local_tensors(algorithm: Algorithm, learner: Learner) -> Algorithm:

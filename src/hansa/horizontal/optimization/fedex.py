@@ -156,7 +156,7 @@ class FedEx(Synchronous):
 
     def algorithm(self, learner: Learner) -> Algorithm:
         if uses_dp_sgd(learner):
-            raise PlanError(["FedEx uses the parties' losses without noise; use FedAvg, or remove 'private'"])
+            raise PlanError(["FedEx uses the parties' losses without noise; use FedAvg, or remove 'dp_sgd'"])
 
         require_work(
             learner,

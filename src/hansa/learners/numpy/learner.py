@@ -22,8 +22,7 @@ from hansa.core.tensor import Array, Dense, Tensor, all_finite
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.metrics import Metric, MetricSpec, resolved
-from hansa.learners.numpy import dp_sgd as private
-from hansa.learners.numpy import inputs, reference
+from hansa.learners.numpy import dp_sgd, inputs, reference
 from hansa.learners.numpy.evaluation import backpropagate, evaluate_parties, mean_loss_and_grad, outputs
 from hansa.learners.numpy.initializers import init_params
 from hansa.learners.numpy.network import Network
@@ -50,7 +49,7 @@ class NetworkLearner(ABC):
     engine: Engine
     dtype: Precision
     metrics: tuple[MetricSpec, ...] | None
-    private: DPSGDConfig | None
+    dp_sgd: DPSGDConfig | None
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -72,8 +71,8 @@ class NetworkLearner(ABC):
         return self.fit_many(params, [data], [work], [rng])[0]
 
     def privacy_event(self, examples: int) -> DPSGDEvent | None:
-        """Return the privacy event of one local training on this many examples, or None without :attr:`private`."""
-        return private.release(self.private, examples, self.batch_size, self.epochs)
+        """Return the privacy event of one local training on this many examples, or None without :attr:`dp_sgd`."""
+        return dp_sgd.release(self.dp_sgd, examples, self.batch_size, self.epochs)
 
     def fit_many(
         self,
@@ -86,7 +85,7 @@ class NetworkLearner(ABC):
         if not datas:
             return []
 
-        if self.private is not None or self.engine == "book":
+        if self.dp_sgd is not None or self.engine == "book":
             params, works = apply_start_values(params, works)
 
         first, flat = get_initial_values(params)
@@ -99,9 +98,9 @@ class NetworkLearner(ABC):
                     )
 
         config = TrainConfig(self.network(first), self.optimizer, self.batch_size, self.epochs)
-        if self.private is not None:
-            clip_and_sum = reference.clipped_sum if self.engine == "book" else private.clipped_sum
-            return private.fit(self._name, config, self.private, clip_and_sum, flat, datas, works, rngs)
+        if self.dp_sgd is not None:
+            clip_and_sum = reference.clipped_sum if self.engine == "book" else dp_sgd.clipped_sum
+            return dp_sgd.fit(self._name, config, self.dp_sgd, clip_and_sum, flat, datas, works, rngs)
 
         pool = inputs.pool(self._name, config.network, datas)
         if self.engine == "book":
@@ -149,7 +148,7 @@ class NetworkLearner(ABC):
     @property
     def trains_parts(self) -> bool:
         """Whether training supports a separate starting point and frozen tensors; DP-SGD does not."""
-        return self.private is None
+        return self.dp_sgd is None
 
     def clients_per_batch(self, params: Params) -> int:
         """Return the number of parties whose weights and gradients stay in a core's cache."""
@@ -169,7 +168,7 @@ class NetworkLearner(ABC):
 
     def gradients(self, params: Params, datas: Sequence[Examples]) -> Dense:
         """Return the :meth:`gradient` of each of ``datas``, in one pass."""
-        refuse_private(self._name, self.private)
+        refuse_private(self._name, self.dp_sgd)
         network = self.network(params)
         return Dense(gradients(network, params.flat, inputs.pool(self._name, network, datas)))
 
@@ -179,7 +178,7 @@ class NetworkLearner(ABC):
 
     def backward(self, params: Params, x: Array, slope: Array, rng: Key) -> tuple[Array, Array]:
         """Backpropagate the output gradient ``slope``; return the gradients with respect to the parameters and ``x``."""
-        refuse_private(self._name, self.private)
+        refuse_private(self._name, self.dp_sgd)
         return backpropagate(self._name, self.network(params), params, x, slope)
 
     def loss_and_grad(self, output: Array, y: Array) -> tuple[float, Array]:
@@ -221,9 +220,9 @@ class NetworkLearner(ABC):
 
     def _init_params(self, rng: Key, example: Examples, num_outputs: int) -> Params:
         """Return initial parameters for the features of ``example`` and ``num_outputs`` outputs or classes."""
-        require_noise(self.private)
+        require_noise(self.dp_sgd)
         network = replace(self.shaped(int(np.prod(example.shape, dtype=np.int64)), num_outputs), class_weights=None)
-        if self.private is not None:  # validate only the shapes, because an error would reveal a row
+        if self.dp_sgd is not None:  # validate only the shapes, because an error would reveal a row
             example = example.subset(np.arange(0))
 
         params = init_params(self._name, network, self.dtype, rng, example)

@@ -244,7 +244,7 @@ def _check_class_weights(name: str, class_weights: ClassWeights, private: DPSGDC
         validation.choice(f"{name}.class_weights", class_weights, ("balanced",))
         if private is not None:
             raise ConfigError(
-                f"{name}.class_weights 'balanced' leaks the party's label distribution, which voids the DP guarantee of {name}.private; give explicit weights"
+                f"{name}.class_weights 'balanced' leaks the party's label distribution, which voids the DP guarantee of {name}.dp_sgd; give explicit weights"
             )
         return
     for index, weight in enumerate(class_weights or ()):

@@ -345,7 +345,7 @@ class Torch:
         return find_layers(self._load(params, example.shape)[1], group, example.shape)
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
-        """Train from ``params`` on ``data``; ``scalars`` holds ``steps`` and, without :attr:`private`, ``loss``."""
+        """Train from ``params`` on ``data``; ``scalars`` holds ``steps`` and, without :attr:`dp_sgd`, ``loss``."""
         if not isinstance(data, LocalData):
             return self.fit_many(params, [data], [work], [rng])[0]
 
@@ -377,7 +377,7 @@ class Torch:
             )
 
     def privacy_event(self, examples: int) -> DPSGDEvent | None:
-        """Return the privacy event of one local training on this many examples, or None without :attr:`private`."""
+        """Return the privacy event of one local training on this many examples, or None without :attr:`dp_sgd`."""
         if self.dp_sgd is None:
             return None
         steps = self._minibatches(examples, LocalWork()).steps if examples else 0

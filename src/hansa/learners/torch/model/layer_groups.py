@@ -19,7 +19,7 @@ V = TypeVar("V")
 
 
 def check_layers(rates: Mapping[str, float], unfreezes: Mapping[str, int]) -> None:
-    """Check the settings ``rates`` and ``unfreeze_at_round`` of :class:`hansa.learners.Torch`.
+    """Check the settings ``layer_lr_scales`` and ``unfreeze_at_round`` of :class:`hansa.learners.Torch`.
 
     Raises:
         ConfigError: a factor is negative or not finite, or a round is below 1.
