@@ -46,8 +46,9 @@ THREAT_MODEL: Final = ThreatModel(
     " local sums; with ``secure_sum`` it sees only their total. Exact answers are open to differencing attacks: two"
     " answers, one with a person's row and one without, reveal that row. Only DP noise limits this."
 )
-_DEFAULT_LARGEST: Final = 2.0**40
+_DEFAULT_MAX_ABS_SUM: Final = 2.0**40
 _LAYOUT: Final = 2
+"""The current value of :attr:`Inquiry.layout`."""
 
 
 class Question(Message, frozen=True):
@@ -148,7 +149,7 @@ class Analysis(Protocol):
     deadline: float = 600.0
     quorum: float = 1.0
     record_level_dp: RecordLevelDP | None = None
-    max_abs_sum: float = _DEFAULT_LARGEST
+    max_abs_sum: float = _DEFAULT_MAX_ABS_SUM
 
     uses = frozenset({"aggregation"})
     sums = True
@@ -164,13 +165,9 @@ class Analysis(Protocol):
         validation.in_unit("Analysis.quorum", self.quorum, zero=False)
 
     def terms(self) -> Terms:
+        rounds = self.query.rounds if self.record_level_dp is None else self.query.noisy_rounds
         # Doubled, because a dropout restarts the query.
-        return Terms(
-            2 * (self.query.rounds if self.record_level_dp is None else self.query.noisy_rounds),
-            self.deadline,
-            None,
-            self.quorum,
-        )
+        return Terms(rounds=2 * rounds, timeout=self.deadline, cohort=None, quorum=self.quorum)
 
     @property
     def question(self) -> Query:
@@ -185,10 +182,11 @@ class Analysis(Protocol):
 
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
-        warning = (
-            "The query reveals values of single rows, such as event times, despite min_rows and secure aggregation."
+        if not self.query.exposes_rows:
+            return ()
+        return (
+            "The query reveals values of single rows, such as event times, despite min_rows and secure aggregation.",
         )
-        return (warning,) if self.query.exposes_rows else ()
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
@@ -201,7 +199,9 @@ class Analysis(Protocol):
 
     def count_noisy_answers(self, learner: Learner) -> int:
         """Return the number of answers per party that ``record_level_dp`` is calibrated for; 0 without it."""
-        return 0 if self.record_level_dp is None else self.terms().rounds or 0
+        if self.record_level_dp is None:
+            return 0
+        return self.terms().rounds or 0
 
     def check_shard(self, shard: Shard, aggregation: Aggregation[Any, Any], declared_only: bool = False) -> Reading:
         """Implement :func:`hansa.data.forms.check_shard`."""
@@ -216,38 +216,39 @@ class Analysis(Protocol):
 
         self.query.check(table)
         if self._has_noise(aggregation):
-            for column, rarest in table.inferred.items():
-                # Inferred classes count as public unless a single row holds one, as they do in training.
-                if declared_only or rarest == 1 or not table.is_target(column):
-                    option = "the classes" if table.is_target(column) else "categories=ordinal"
-                    raise DataError(
-                        f"'{column}' is read as indices of {option}, which are inferred from the rows, so one row can change"
-                        f" the values of others and break differential privacy; list them in a codebook, or query"
-                        f" '{column}=CATEGORY'"
-                    )
+            _require_declared_categories(table, declared_only)
 
         return table.reading
 
     def _has_noise(self, aggregation: Aggregation[Any, Any]) -> bool:
         return self.record_level_dp is not None or is_noisy(aggregation)
 
-    def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
-        require_linear("Analysis", aggregation)
+    def _require_compatible(self, aggregation: Aggregation[Any, Any]) -> None:
+        """Raise ``ConfigError`` if the query cannot be answered with this noise, or needs secure aggregation."""
+        name = type(self.query).__name__
         if self.record_level_dp is not None and self.query.reach(self.query.first()) is None:
             raise ConfigError(
-                f"Analysis: record_level_dp needs bounded sensitivity, but that of {type(self.query).__name__} is unbounded; "
+                f"Analysis: record_level_dp needs bounded sensitivity, but that of {name} is unbounded; "
                 "set the columns' range if the query takes one, or remove record_level_dp"
             )
-        if self.query.tests and (is_noisy(aggregation) or self.record_level_dp is not None):
+        if self.query.tests and self._has_noise(aggregation):
             raise ConfigError(
-                f"Analysis: noise would invalidate the p-values and confidence intervals of {type(self.query).__name__}; "
+                f"Analysis: noise would invalidate the p-values and confidence intervals of {name}; "
                 "remove the noise, or query 'statistics' or a 'histogram'"
             )
-        if self.query.searches and not aggregation.is_secure and self.min_rows > 1 and self.record_level_dp is None:
+        if self.query.searches and self.min_rows > 1 and self._reveals_local_sums(aggregation):
             raise ConfigError(
-                f"Analysis: the counts for {type(self.query).__name__} jointly reveal individual rows, so the server must not see a party's local counts;"
-                " end the aggregation with 'secure_sum'"
+                f"Analysis: the counts for {name} jointly reveal individual rows, so the server must not see a party's "
+                "local counts; end the aggregation with 'secure_sum'"
             )
+
+    def _reveals_local_sums(self, aggregation: Aggregation[Any, Any]) -> bool:
+        """Return whether the server sees each party's sums, and no record-level noise protects them."""
+        return self.record_level_dp is None and not aggregation.is_secure
+
+    def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        require_linear("Analysis", aggregation)
+        self._require_compatible(aggregation)
 
         async def server(me: Party) -> Answer:
             return await self._run_server(aggregation, me)
@@ -276,59 +277,42 @@ class Analysis(Protocol):
         return aggregation.roles(roles, "client", "server")
 
     async def _run_server(self, aggregation: Aggregation[Any, Any], me: Party) -> Answer:
-        aggregation.admit(me.roster["client"])
-        initial_state = {name: Tensor(value) for name, value in self.query.first().items()}
-        checkpoint = me.saved
-        if isinstance(checkpoint, Inquiry) and checkpoint.layout != _LAYOUT:
-            checkpoint = replace(checkpoint, state=initial_state, layout=_LAYOUT)
+        clients = me.roster["client"]
+        aggregation.admit(clients)
+        initial_state = _to_tensors(self.query.first())
+        checkpoint = await self._start_or_resume(aggregation, me, initial_state)
 
-        if not isinstance(checkpoint, Inquiry):
-            checkpoint = Inquiry(0, initial_state, list(me.roster["client"]), agreement=me.agreement, layout=_LAYOUT)
-            await me.save(checkpoint)
-        elif checkpoint.agreement != me.agreement:
-            # The interrupted attempt may have revealed the next sum. Skip that round, so that it is never repeated
-            # with fresh noise or with a party missing.
-            checkpoint = replace(
-                checkpoint, round=checkpoint.round + self._is_unrepeatable(aggregation), agreement=me.agreement
-            )
-            await me.save(checkpoint)
-
-        quorum = share_of(len(me.roster["client"]), self.quorum)
+        quorum = share_of(len(clients), self.quorum)
         while True:
             round = checkpoint.round + 1
-            state = _to_arrays(checkpoint.state)
             self._require_allowed(round)
             if checkpoint.round and aggregation.is_secure:
+                # After a restart, the old and the new sums would differ by exactly the missing party's.
                 quorum = len(checkpoint.parties)
 
-            hints = dict(aggregation.get_broadcast_settings(checkpoint.memory))
             question = Question(
                 round=round,
                 state=checkpoint.state,
                 seconds=self.deadline,
                 quorum=quorum,
-                told=hints,
+                told=dict(aggregation.get_broadcast_settings(checkpoint.memory)),
                 parties=len(checkpoint.parties),
             )
             await broadcast(me, checkpoint.parties, question)
+            summation = self._make_sum(aggregation, question)
+            total, contributors, memory = await summation.collect(me, checkpoint.parties, checkpoint.memory)
 
-            total, contributors, memory = await self._make_sum(aggregation, question).collect(
-                me, checkpoint.parties, checkpoint.memory
-            )
+            note = ""
             if len(contributors) < len(checkpoint.parties):
                 note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} parties"
                 next_state = dict(initial_state)
             else:
+                state = _to_arrays(checkpoint.state)
                 result = self.query.next(state, self._unflatten_and_suppress(aggregation, state, total))
                 if isinstance(result, Answer):
                     await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}))
-                    missing = len(me.roster["client"]) - len(contributors)
-                    if missing:
-                        result = result.with_remarks(f"The answer omits {missing} of the parties, which dropped out.")
-                    return _note_clipping(result, aggregation)
-
-                note = ""
-                next_state = {name: Tensor(value) for name, value in result.items()}
+                    return _qualify_answer(result, aggregation, dropouts=len(clients) - len(contributors))
+                next_state = _to_tensors(result)
 
             await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}, note=note))
             checkpoint = Inquiry(
@@ -340,6 +324,27 @@ class Analysis(Protocol):
                 layout=_LAYOUT,
             )
             await me.save(checkpoint)
+
+    async def _start_or_resume(
+        self, aggregation: Aggregation[Any, Any], me: Party, initial_state: dict[str, Tensor]
+    ) -> Inquiry:
+        """Return the checkpoint from which the server continues, and save it if this attempt is new."""
+        checkpoint = me.saved
+        if not isinstance(checkpoint, Inquiry):
+            checkpoint = Inquiry(0, initial_state, list(me.roster["client"]), agreement=me.agreement, layout=_LAYOUT)
+            await me.save(checkpoint)
+            return checkpoint
+
+        if checkpoint.layout != _LAYOUT:
+            checkpoint = replace(checkpoint, state=initial_state, layout=_LAYOUT)
+
+        if checkpoint.agreement != me.agreement:
+            # The interrupted attempt may have revealed the next sum. Skip that round, so that it is never repeated
+            # with fresh noise or with a party missing.
+            skipped = 1 if self._is_unrepeatable(aggregation) else 0
+            checkpoint = replace(checkpoint, round=checkpoint.round + skipped, agreement=me.agreement)
+            await me.save(checkpoint)
+        return checkpoint
 
     async def _run_client(self, aggregation: Aggregation[Any, Any], me: Party) -> None:
         server, question = await me.recv(Question, within=None)
@@ -363,22 +368,25 @@ class Analysis(Protocol):
     async def _compute_vector(self, aggregation: Aggregation[Any, Any], me: Party, state: State) -> Array:
         """Return this party's flattened sums; under client-level DP, zeros if its rows cause an error."""
         shapes = self._list_shapes(aggregation, state)
-        limited = self.record_level_dp is not None
+        noisy = self.record_level_dp is not None
         with conceal_failure(aggregation, me):
-            sums = await me.compute(_compute_local_sums, self.query, me.data, state, limited)
-            optional = self.query.optional_shapes(state)
-            sums = {name: np.zeros(shape) for name, shape in optional.items()} | dict(sums)
-            vector = _flatten(
-                {name: part for name, part in sums.items() if name in shapes or name not in optional}, shapes
-            )
-            if self.record_level_dp is None and not aggregation.is_secure:
-                self._require_no_small_cells(sums, state)
+            sums = dict(await me.compute(_compute_local_sums, self.query, me.data, state, noisy))
 
+            # An optional sum that this party omits counts as zero. Under noise none is sent.
+            optional = self.query.optional_shapes(state)
+            for name, shape in optional.items():
+                sums.setdefault(name, np.zeros(shape))
+            unsent = optional.keys() - shapes.keys()
+            vector = _flatten({name: part for name, part in sums.items() if name not in unsent}, shapes)
+
+            if self._reveals_local_sums(aggregation):
+                self._require_no_small_cells(sums, state)
             return vector
 
-        # An error that recurs without rows, such as a misspelt column, reveals nothing about them and is reported.
+        # This is reached only if conceal_failure suppressed an error. One that recurs without rows, such as a misspelt
+        # column, reveals nothing about them and is reported.
         await me.compute(_compute_empty_sums, self.query, me.data, state)
-        return np.zeros(sum(map(math.prod, shapes.values())))
+        return np.zeros(_count_elements(shapes))
 
     async def _add_noise(self, me: Party, round: int, vector: Array, sensitivity: float | None) -> Array:
         """Add row-level DP noise to this party's sums.
@@ -395,11 +403,12 @@ class Analysis(Protocol):
 
         assert self.record_level_dp is not None and sensitivity is not None and rounds is not None
         await me.save(LastAnswer(round))
-        return self.record_level_dp.hidden(me, vector, self.record_level_dp.deviation(sensitivity, rounds), round)
+        std = self.record_level_dp.deviation(sensitivity, rounds)
+        return self.record_level_dp.hidden(me, vector, std, round)
 
     def _is_unrepeatable(self, aggregation: Aggregation[Any, Any]) -> bool:
         """Return whether a second sum for the same round would leak more than the first."""
-        return aggregation.is_secure or is_noisy(aggregation) or self.record_level_dp is not None
+        return aggregation.is_secure or self._has_noise(aggregation)
 
     def _require_allowed(self, round: int) -> None:
         """Check that a round is within the agreed number of rounds.
@@ -416,10 +425,15 @@ class Analysis(Protocol):
 
     def _make_sum(self, aggregation: Aggregation[Any, Any], question: Question) -> ExactSum:
         """Return the exact summation for a question's round."""
-        size = sum(map(math.prod, self._list_shapes(aggregation, _to_arrays(question.state)).values()))
-        hints = {**question.told, **{f"state/{name}": value for name, value in question.state.items()}}
+        size = _count_elements(self._list_shapes(aggregation, _to_arrays(question.state)))
+        hints = dict(question.told)
+        for name, value in question.state.items():
+            hints[f"state/{name}"] = value
+
         exponent = self.query.dynamic_range
-        largest = 2.0**exponent if exponent and self.max_abs_sum == _DEFAULT_LARGEST else self.max_abs_sum
+        largest = self.max_abs_sum
+        if exponent and self.max_abs_sum == _DEFAULT_MAX_ABS_SUM:
+            largest = 2.0**exponent
 
         return ExactSum(
             aggregation,
@@ -435,10 +449,10 @@ class Analysis(Protocol):
 
     def _list_shapes(self, aggregation: Aggregation[Any, Any], state: State) -> Mapping[str, tuple[int, ...]]:
         """Return the shapes of the sums that are sent."""
-        return {
-            **self.query.shapes(state),
-            **({} if self._has_noise(aggregation) else self.query.optional_shapes(state)),
-        }
+        shapes = dict(self.query.shapes(state))
+        if not self._has_noise(aggregation):
+            shapes.update(self.query.optional_shapes(state))
+        return shapes
 
     def _require_no_small_cells(self, sums: Sums, state: State) -> None:
         """Check that none of this party's local counts is a small cell.
@@ -447,7 +461,10 @@ class Analysis(Protocol):
             DataError: a count is nonzero but below the minimum.
         """
         for name in self.query.cells & sums.keys():
-            min_rows = max(self.min_rows, self.query.get_min_local_rows(name, state)) if self.min_rows > 1 else 1
+            min_rows = self.min_rows
+            if min_rows > 1:  # 1 also disables the query's own minimum
+                min_rows = max(min_rows, self.query.get_min_local_rows(name, state))
+
             if ((sums[name] > 0) & (sums[name] < min_rows)).any():
                 raise DataError(
                     f"small cell: a local count in '{name}' covers fewer than {min_rows} rows, and the server would see it; "
@@ -457,26 +474,41 @@ class Analysis(Protocol):
     def _unflatten_and_suppress(self, aggregation: Aggregation[Any, Any], state: State, total: Array) -> Sums:
         """Unflatten the total into named sums, with NaN for suppressed counts."""
         optional = self.query.optional_shapes(state)
+        sums: dict[str, Array] = {}
+        if optional and self._has_noise(aggregation):
+            sums[NOISY] = np.ones(())
+
         start = 0
-        sums: dict[str, Array] = {NOISY: np.ones(())} if optional and self._has_noise(aggregation) else {}
         for name, shape in self._list_shapes(aggregation, state).items():
             part = total[start : start + math.prod(shape)].reshape(shape)
             start += part.size
             if name in optional and not part.any():
                 continue
 
-            if (
-                name in self.query.cells or name in optional
-            ):  # a mean times the number of parties is off in its last bits
-                part = np.where(np.isclose(part, np.rint(part), rtol=1e-14, atol=0), np.rint(part), part)
+            if name in self.query.cells or name in optional:
+                part = _snap_to_integers(part)
             if name in self.query.cells:
-                part = np.where(
-                    _find_suppressed(np.rint(part), self.min_rows, name in self.query.divided), np.nan, part
-                )
-
+                suppressed = _find_suppressed(np.rint(part), self.min_rows, partitioned=name in self.query.divided)
+                part = np.where(suppressed, np.nan, part)
             sums[name] = part
 
         return sums
+
+
+def _require_declared_categories(table: Table, declared_only: bool) -> None:
+    """Raise ``DataError`` if a query under DP reads a column whose codes are inferred from the rows."""
+    for column, rarest_count in table.inferred.items():
+        # Inferred classes count as public unless a single row holds one, as they do in training.
+        is_target = table.is_target(column)
+        if is_target and not declared_only and rarest_count != 1:
+            continue
+
+        option = "the classes" if is_target else "categories=ordinal"
+        raise DataError(
+            f"'{column}' is read as indices of {option}, which are inferred from the rows, so one row can change"
+            " the values of others and break differential privacy; list them in a codebook, or query"
+            f" '{column}=CATEGORY'"
+        )
 
 
 def _compute_local_sums(query: Query, data: Any, state: State, noisy: bool) -> Sums:
@@ -487,11 +519,19 @@ def _compute_empty_sums(query: Query, data: Any, state: State) -> Sums:
     return query.sums(Table(data).without_rows(), state)
 
 
-def _note_clipping(answer: Answer, aggregation: Aggregation[Any, Any]) -> Answer:
-    """Return ``answer`` with a note on the clip norm if DP clipping may have shortened the parties' sums."""
-    if not isinstance(aggregation, Pipeline) or aggregation.bound is None or not is_noisy(aggregation):
-        return answer
-    return replace(answer, notes={**answer.notes, "each party's sums are clipped to L2 norm": aggregation.bound})
+def _qualify_answer(answer: Answer, aggregation: Aggregation[Any, Any], dropouts: int) -> Answer:
+    """Add to an answer that parties dropped out, and that DP clipping may have shortened the parties' sums."""
+    if dropouts:
+        answer = answer.with_remarks(f"The answer omits {dropouts} of the parties, which dropped out.")
+    if isinstance(aggregation, Pipeline) and aggregation.bound is not None and is_noisy(aggregation):
+        answer = replace(answer, notes={**answer.notes, "each party's sums are clipped to L2 norm": aggregation.bound})
+    return answer
+
+
+def _snap_to_integers(values: Array) -> Array:
+    """Round the values that are almost integers: a mean times the number of parties is off in its last bits."""
+    nearest = np.rint(values)
+    return np.where(np.isclose(values, nearest, rtol=1e-14, atol=0), nearest, values)
 
 
 def _find_suppressed(counts: Array, min_rows: int, partitioned: bool) -> Array:
@@ -501,12 +541,15 @@ def _find_suppressed(counts: Array, min_rows: int, partitioned: bool) -> Array:
     wherever the total would reveal a small sum.
     """
     suppressed: Array = (counts > 0) & (counts < min_rows)
-    if partitioned:
-        for index in np.ndindex(counts.shape[:-1]):
-            row = counts[index]
-            row_mask = suppressed[index]
-            if 0 < row[row_mask].sum() < min_rows:
-                row_mask[np.where(row >= min_rows, row, np.inf).argmin()] = True
+    if not partitioned:
+        return suppressed
+
+    for index in np.ndindex(counts.shape[:-1]):
+        row = counts[index]
+        row_mask = suppressed[index]  # a view, through which the mask is updated
+        if 0 < row[row_mask].sum() < min_rows:
+            next_smallest = np.where(row >= min_rows, row, np.inf).argmin()
+            row_mask[next_smallest] = True
 
     return suppressed
 
@@ -522,6 +565,14 @@ def _flatten(sums: Sums, shapes: Mapping[str, tuple[int, ...]]) -> Array:
             "query state shape mismatch: the server's state gives sums of other shapes than the query declares"
         )
     return np.concatenate([sums[name].ravel() for name in shapes]).astype(np.float64)
+
+
+def _count_elements(shapes: Mapping[str, tuple[int, ...]]) -> int:
+    return sum(math.prod(shape) for shape in shapes.values())
+
+
+def _to_tensors(state: State) -> dict[str, Tensor]:
+    return {name: Tensor(value) for name, value in state.items()}
 
 
 def _to_arrays(tensors: Mapping[str, Tensor]) -> State:

@@ -14,7 +14,6 @@ import numpy as np
 from hansa.analytics.inference.contingency import Contingency as Contingency  # noqa: PLC0414 - its module in 0.2.0
 from hansa.analytics.inference.labels import Label, normalize_label
 from hansa.analytics.query import (
-    WEIGHTED,
     Answer,
     Query,
     State,
@@ -23,6 +22,7 @@ from hansa.analytics.query import (
     get_weighted,
     get_weights,
     if_weighted,
+    list_weight_remarks,
 )
 from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
@@ -72,9 +72,8 @@ class Histogram(Query):
 
     def next(self, state: State, total: Sums) -> Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        return Answer.of(
-            label_bins(self.edges), {"count": get_weighted(total).tolist()}, remarks=[WEIGHTED] * ("weight" in total)
-        )
+        columns = {"count": get_weighted(total).tolist()}
+        return Answer.of(label_bins(self.edges), columns, remarks=list_weight_remarks("weight" in total))
 
 
 def normalize_edges(owner: str, edges: Sequence[Label]) -> tuple[float | str, ...]:
@@ -88,14 +87,7 @@ def normalize_edges(owner: str, edges: Sequence[Label]) -> tuple[float | str, ..
 
     stored = tuple(normalize_label(f"{owner}: edges", edge) for edge in edges)
     try:
-        values: list[Any] = [
-            edge
-            if isinstance(edge, float)
-            else int(edge)
-            if edge.lstrip("-").isdecimal()
-            else datetime.fromisoformat(edge)
-            for edge in stored
-        ]
+        values: list[Any] = [_parse_edge(edge) for edge in stored]
         increasing = all(left < right for left, right in pairwise(values))
     except (ValueError, TypeError):
         raise ConfigError(
@@ -107,12 +99,25 @@ def normalize_edges(owner: str, edges: Sequence[Label]) -> tuple[float | str, ..
     return stored
 
 
+def _parse_edge(edge: float | str) -> float | datetime:
+    """Return a stored edge as a value that can be compared: a string is an integer or a date."""
+    if isinstance(edge, float):
+        return edge
+    if edge.lstrip("-").isdecimal():
+        return int(edge)
+    return datetime.fromisoformat(edge)
+
+
 def count_weighted(table: Table, name: str, edges: Sequence[Label]) -> Array:
     """Return the rows and the weight in each bin, including the underflow and overflow bins; shape (2, bins)."""
     bins = table.locate(name, cast("Sequence[float | str]", edges))
     weights = get_weights(table)
     kept = (bins >= 0) & (weights > 0)
-    return np.array([np.bincount(bins[kept], part, len(edges) + 1) for part in (None, weights[kept])], np.float64)
+
+    size = len(edges) + 1
+    rows_per_bin = np.bincount(bins[kept], minlength=size)
+    weight_per_bin = np.bincount(bins[kept], weights=weights[kept], minlength=size)
+    return np.array([rows_per_bin, weight_per_bin], np.float64)
 
 
 def label_bins(edges: Sequence[Label]) -> list[str]:
@@ -122,4 +127,5 @@ def label_bins(edges: Sequence[Label]) -> list[str]:
     ['below 1', '1 to 2.5', 'from 2.5']
     """
     names = [format_label(edge) if isinstance(edge, int | float) else str(edge) for edge in edges]
-    return [f"below {names[0]}", *map(" to ".join, pairwise(names)), f"from {names[-1]}"]
+    inner_bins = [f"{left} to {right}" for left, right in pairwise(names)]
+    return [f"below {names[0]}", *inner_bins, f"from {names[-1]}"]

@@ -17,7 +17,6 @@ from hansa.analytics.counts import count_weighted, label_bins, normalize_edges
 from hansa.analytics.inference.labels import Label
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import (
-    WEIGHTED,
     Answer,
     Query,
     State,
@@ -25,16 +24,19 @@ from hansa.analytics.query import (
     get_weighted,
     get_weights,
     if_weighted,
+    list_weight_remarks,
     require_columns,
     require_finite,
 )
 from hansa.analytics.table import Table
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 
 _FAULTS: Final = ("missing", "below", "above")
 """The ways in which a value can be invalid. Each value has exactly one of them or is valid (``"possible"``)."""
+_CATEGORIES: Final = (*_FAULTS, "possible")
 
 
 @final
@@ -54,7 +56,7 @@ class DataQuality(Query):
     low: tuple[float, ...] = ()
     high: tuple[float, ...] = ()
 
-    cells: ClassVar[frozenset[str]] = frozenset({"rows", *_FAULTS, "possible"})
+    cells: ClassVar[frozenset[str]] = frozenset({"rows", *_CATEGORIES})
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 64
 
@@ -62,10 +64,10 @@ class DataQuality(Query):
         coerce_fields(self)
         require_columns(self, self.columns)
         require_finite(self, "low", "high")
-        if (self.low or self.high) and (
-            not len(self.columns) == len(self.low) == len(self.high) or (np.array(self.low) > self.high).any()
-        ):
-            raise ConfigError("DataQuality: low and high need one value per column, with low <= high")
+        if self.low or self.high:
+            has_all_ranges = len(self.columns) == len(self.low) == len(self.high)
+            if not has_all_ranges or (np.array(self.low) > self.high).any():
+                raise ConfigError("DataQuality: low and high need one value per column, with low <= high")
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""
@@ -76,45 +78,53 @@ class DataQuality(Query):
         return {}
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return dict.fromkeys(("rows", *_FAULTS, "possible"), (len(self.columns),))
+        return dict.fromkeys(("rows", *_CATEGORIES), (len(self.columns),))
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return {"weight": (4, len(self.columns))}
+        return {"weight": (len(_CATEGORIES), len(self.columns))}
 
     def sums(self, table: Table, state: State) -> Sums:
         weights = get_weights(table)
-        masks = []
-        for index, name in enumerate(self.columns):
-            missing = ~table.read_column(name).valid
-            below = above = np.zeros(len(table), bool)
-            if self.low:
-                (values,) = table.columns([name]).T
-                low, high = table.round([self.low[index], self.high[index]], name)
-                below = values < low
-                above = values > high
-            masks.append([missing, below, above, ~(missing | below | above)])
+        masks = [self._classify_values(table, index) for index in range(len(self.columns))]
+        members = np.stack(masks, axis=1) & (weights > 0)  # shape (categories, columns, rows)
 
-        parts = np.stack(masks, axis=1) & (weights > 0)
-        counts = dict(zip((*_FAULTS, "possible"), parts.sum(axis=2), strict=True))
-        return {"rows": parts.sum(axis=(0, 2)), **counts, **if_weighted(table, parts @ weights)}
+        counts = dict(zip(_CATEGORIES, members.sum(axis=2), strict=True))
+        return {"rows": members.sum(axis=(0, 2)), **counts, **if_weighted(table, members @ weights)}
+
+    def _classify_values(self, table: Table, index: int) -> list[Array]:
+        """Return, for each category, the mask of the rows whose value in one column belongs to it."""
+        name = self.columns[index]
+        missing = ~table.read_column(name).valid
+        if self.low:
+            (values,) = table.columns([name]).T
+            low, high = table.round([self.low[index], self.high[index]], name)
+            below = values < low
+            above = values > high
+        else:
+            below = np.zeros(len(table), bool)
+            above = np.zeros(len(table), bool)
+        return [missing, below, above, ~(missing | below | above)]
 
     def next(self, state: State, total: Sums) -> Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        parts = np.array([total[name] for name in (*_FAULTS, "possible")])
+        counts = np.array([total[name] for name in _CATEGORIES])
 
         # Complementary suppression: the total and three categories determine the fourth.
-        for column in np.flatnonzero(np.isnan(parts).any(axis=0)):
-            parts[np.where(parts[:, column] > 0, parts[:, column], np.inf).argmin(), column] = np.nan
+        for column in np.flatnonzero(np.isnan(counts).any(axis=0)):
+            smallest = np.where(counts[:, column] > 0, counts[:, column], np.inf).argmin()
+            counts[smallest, column] = np.nan
 
         rows = total["rows"]
         if "weight" in total:
-            # NaN stays
+            # The weights replace the counts. Multiplying by zero keeps the NaN of a suppressed count.
             rows = 0 * rows + total["weight"].sum(axis=0)
-            parts = 0 * parts + total["weight"]
+            counts = 0 * counts + total["weight"]
 
-        counts = {"rows": rows, **dict(zip(_FAULTS if self.low else _FAULTS[:1], parts, strict=False))}
-        columns = {name: count.tolist() for name, count in counts.items()}
-        return Answer.of(list(self.columns), columns, remarks=[WEIGHTED] * ("weight" in total))
+        columns = {"rows": rows.tolist()}
+        reported_faults = _FAULTS if self.low else ("missing",)
+        for index, fault in enumerate(reported_faults):
+            columns[fault] = counts[index].tolist()
+        return Answer.of(list(self.columns), columns, remarks=list_weight_remarks("weight" in total))
 
 
 @final
@@ -178,16 +188,17 @@ class Drift(Query):
         count = state["count"]
         parties = round(total["parties"].item())
         statistic = total["statistic"].item()
-        min_dim = min(parties, int((count > 0).sum())) - 1
+        nonempty_bins = int((count > 0).sum())
+        min_dim = min(parties, nonempty_bins) - 1
         if min_dim < 1:
             raise RunError("Drift: the test needs at least two parties with rows and two non-empty bins")
 
-        test = run_chi_squared_test(statistic, (parties - 1) * (int((count > 0).sum()) - 1))
+        test = run_chi_squared_test(statistic, dof=(parties - 1) * (nonempty_bins - 1))
         cramers_v = math.sqrt(statistic / (count.sum() * min_dim))
 
         return Answer.of(
-            label_bins(self.edges),
-            {"count": count.tolist()},
-            {"cramers_v": cramers_v, **test},
-            remarks=[WEIGHTED] * bool(state["weighted"]),
+            rows=label_bins(self.edges),
+            columns={"count": count.tolist()},
+            notes={"cramers_v": cramers_v, **test},
+            remarks=list_weight_remarks(bool(state["weighted"])),
         )

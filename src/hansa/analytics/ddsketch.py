@@ -91,8 +91,10 @@ class QuantileSketch(Query):
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""
+        if "found" not in state:
+            return math.sqrt(len(self.columns))
         # Two counts per bucket index in the state. A malicious server may send more indices than there are levels.
-        return math.sqrt(2 * state["found"].size if "found" in state else len(self.columns))
+        return math.sqrt(2 * state["found"].size)
 
     def first(self) -> State:
         """Return the initial public state."""
@@ -104,32 +106,33 @@ class QuantileSketch(Query):
         return {"count": (len(self.columns), 2 * self._get_sketch(state)._buckets + 1)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return dict.fromkeys(("dates",) if "found" in state else ("weighted", "tiny"), (len(self.columns),))
+        per_column = (len(self.columns),)
+        if "found" in state:
+            return {"dates": per_column}
+        return {"weighted": per_column, "tiny": per_column}
 
     def sums(self, table: Table, state: State) -> Sums:
         sketch = self._get_sketch(state)
         rows, weights = select_weighted_rows(table, self.columns)
         present = ~np.isnan(rows).T
         buckets = [sketch._to_buckets(values[mask]) for values, mask in zip(rows.T, present, strict=True)]
-        if "found" not in state:
-            counts = [
-                np.bincount(indices, weights[mask], 2 * sketch._buckets + 1)
-                for indices, mask in zip(buckets, present, strict=True)
-            ]
-            tiny = ((rows != 0) & (np.abs(rows) < sketch.min_value)).sum(axis=0)
 
-            return {
-                "count": np.stack(counts),
-                **({} if table.noisy else {"tiny": tiny}),
-                **if_weighted(table, present.sum(axis=1), "weighted"),
-            }
+        if "found" in state:
+            below = []
+            above = []
+            for indices, quantile_buckets in zip(buckets, state["found"], strict=True):
+                below.append((indices[:, None] <= quantile_buckets).sum(axis=0))
+                above.append((indices[:, None] >= quantile_buckets).sum(axis=0))
+            return {"below": np.array(below), "above": np.array(above), **flag_dates(table, self.columns)}
 
-        ends = list(zip(buckets, state["found"], strict=True))
-        return {
-            "below": np.array([(indices[:, None] <= end).sum(axis=0) for indices, end in ends]),
-            "above": np.array([(indices[:, None] >= end).sum(axis=0) for indices, end in ends]),
-            **flag_dates(table, self.columns),
-        }
+        counts = [
+            np.bincount(indices, weights=weights[mask], minlength=2 * sketch._buckets + 1)
+            for indices, mask in zip(buckets, present, strict=True)
+        ]
+        sums = {"count": np.stack(counts)}
+        if not table.noisy:
+            sums["tiny"] = ((rows != 0) & (np.abs(rows) < sketch.min_value)).sum(axis=0)
+        return sums | if_weighted(table, present.sum(axis=1), "weighted")
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
@@ -140,37 +143,52 @@ class QuantileSketch(Query):
         counts = total["count"] if "weighted" in total else np.rint(total["count"])
         weight = counts.sum(axis=1)
         require_rows(total.get("weighted", weight).max())
-        found = (counts.cumsum(axis=1)[:, None] >= (weight[:, None] * self.q * (1 - 1e-12))[..., None]).argmax(axis=2)
+
+        # Each quantile lies in the first bucket at which the cumulative count reaches its rank.
+        ranks = weight[:, None] * self.q * (1 - 1e-12)
+        cumulative = counts.cumsum(axis=1)
+        found = (cumulative[:, None] >= ranks[..., None]).argmax(axis=2)
+
+        # The range binds if a quantile is in an outermost bucket, or in a zero bucket that holds nonzero values.
         steps = np.abs(found - sketch._buckets)
         has_tiny = total.get("tiny", np.zeros(len(weight))) > 0.5
-        binds = ((steps == sketch._buckets) | (steps == 0) & has_tiny[:, None]).any(axis=1) & (weight > 0)
-        is_default = (self.min_value, self.max_value) == (QuantileSketch.min_value, QuantileSketch.max_value)
-        if binds.any() and is_default and not state and NOISY not in total:
-            return {"widened": np.array(True)}
+        too_large = steps == sketch._buckets
+        too_small = (steps == 0) & has_tiny[:, None]
+        binds = (too_large | too_small).any(axis=1) & (weight > 0)
 
+        is_default = (self.min_value, self.max_value) == (QuantileSketch.min_value, QuantileSketch.max_value)
+        may_widen = is_default and not state and NOISY not in total
+        if may_widen and binds.any():
+            return {"widened": np.array(True)}
         return {**state, "found": found, "binds": binds, "empty": weight <= 0}
 
     def _get_sketch(self, state: State) -> QuantileSketch:
+        """Return the settings of the current round, whose range may have been widened."""
         return replace(self, min_value=1e-30, max_value=1e30) if "widened" in state else self
 
     def _build_answer(self, state: State, total: Sums) -> Answer:
         hidden = np.isnan(total["below"] + total["above"]) | state["empty"][:, None]
         quantiles = np.where(hidden, np.nan, self._from_buckets(state["found"])).T.tolist()
+        columns = {f"{level:g}": values for level, values in zip(self.q, quantiles, strict=True)}
+
+        dates = total.get("dates", np.zeros(len(self.columns)))
+        texts = {}
+        for level, values in columns.items():
+            texts[level] = [
+                format_date(np.rint(days)) if is_date else "" for days, is_date in zip(values, dates, strict=True)
+            ]
+
         remarks = [
             f"The quantiles are approximate, within a relative error of {self.relative_accuracy:g}; Quantiles is exact."
         ]
-        remarks += [
-            f"A quantile of '{name}' is clipped to the range from {self.min_value:g} to {self.max_value:g}; widen smallest and largest."
-            for name, binds in zip(self.columns, state["binds"], strict=True)
-            if binds
-        ]
-        columns = dict(zip([f"{share:g}" for share in self.q], quantiles, strict=True))
-        dates = total.get("dates", np.zeros(len(self.columns)))
-        remarks += ["The error of a date is relative to its distance from 1970."] * bool(dates.any())
-        texts = {
-            share: [format_date(np.rint(days)) if is_date else "" for days, is_date in zip(values, dates, strict=True)]
-            for share, values in columns.items()
-        }
+        for name, binds in zip(self.columns, state["binds"], strict=True):
+            if binds:
+                remarks.append(
+                    f"A quantile of '{name}' is clipped to the range from {self.min_value:g} to {self.max_value:g}; "
+                    "widen smallest and largest."
+                )
+        if dates.any():
+            remarks.append("The error of a date is relative to its distance from 1970.")
 
         return Answer.of(list(self.columns), columns, remarks=remarks, texts=texts)
 

@@ -113,7 +113,8 @@ class FrequencySketch(Query):
         return {"sketch": (_BYTES, _ROWS, self.width)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return {"weight": state["keys"].shape} if state and "counts" not in state else {}
+        counts_candidates = bool(state) and "counts" not in state
+        return {"weight": state["keys"].shape} if counts_candidates else {}
 
     def check(self, table: Table) -> None:
         require_spellable(table, self.column)
@@ -125,12 +126,14 @@ class FrequencySketch(Query):
 
         rows = KeyedRows.read(table, self.column)
         if state:
-            return count_indices(table, rows.find(state["kinds"], state["keys"]), rows.weights, len(state["keys"]))
+            candidates = rows.find(state["kinds"], state["keys"])
+            return count_indices(table, candidates, rows.weights, size=len(state["keys"]))
 
         sketch = np.zeros((_BYTES, _ROWS, self.width))
-        for size, row in np.ndindex(_BYTES, _ROWS):
-            buckets, signs = self._hash(rows.kinds, rows.keys >> np.uint64(8 * (_BYTES - 1 - size)), size, row)
-            sketch[size, row] = np.bincount(buckets, signs * rows.weights, self.width)
+        for level, row in np.ndindex(_BYTES, _ROWS):
+            prefixes = rows.keys >> np.uint64(8 * (_BYTES - 1 - level))  # the first level + 1 bytes
+            buckets, signs = self._hash(rows.kinds, prefixes, level, row)
+            sketch[level, row] = np.bincount(buckets, weights=signs * rows.weights, minlength=self.width)
 
         return {"sketch": sketch}
 
@@ -142,36 +145,47 @@ class FrequencySketch(Query):
         if "counts" in state:
             result: State | Answer = list_heavy_hitters(state, total)
         else:
-            self._require_candidates(frequent := reaches(total, self.min_count))
+            frequent = reaches(total, self.min_count)
+            self._require_candidates(frequent)
             kinds = state["kinds"][frequent]
             keys = state["keys"][frequent]
             counts = get_weighted(total)[frequent]
             result = rank_heavy_hitters(kinds, keys, counts, total, self.max_values)
 
-        remark = "The sketch may have missed values; HeavyHitters finds all."
-        return result.with_remarks(remark) if isinstance(result, Answer) else result
+        if isinstance(result, Answer):
+            return result.with_remarks("The sketch may have missed values; HeavyHitters finds all.")
+        return result
 
     def _find_candidates(self, sketch: Array) -> State:
+        """Return the keys that may be frequent, found by extending the likely prefixes one byte at a time."""
         kinds = np.array(KINDS)
         prefixes = np.zeros(len(KINDS), np.uint64)
-        for size, table in enumerate(sketch):
+        for level, counters in enumerate(sketch):
             kinds = np.repeat(kinds, 256)
-            extended = (prefixes[:, None] << np.uint64(8) | np.arange(256, dtype=np.uint64)).ravel()
-            rows = [self._hash(kinds, extended, size, row) for row in range(_ROWS)]
-            count = np.median(
-                [counters[buckets] * signs for counters, (buckets, signs) in zip(table, rows, strict=True)], axis=0
-            )
+            extended = ((prefixes[:, None] << np.uint64(8)) | np.arange(256, dtype=np.uint64)).ravel()
+            counts = self._estimate_counts(counters, kinds, extended, level)
 
             # Standard error of one row's estimate. The exact counts of the next round remove false positives.
-            error = math.sqrt((table**2).sum() / _ROWS / self.width)
-            likely = count > self.min_count - 0.5 - error
+            error = math.sqrt((counters**2).sum() / _ROWS / self.width)
+            likely = counts > self.min_count - 0.5 - error
             self._require_candidates(likely)
-            limit = _MAX_PREFIXES if size < _BYTES - 1 else _CANDIDATES_PER_VALUE * self.max_values
-            top = np.argsort(np.where(likely, -count, np.inf), kind="stable")[: min(limit, likely.sum())]
-            kinds = kinds[np.sort(top)]
-            prefixes = extended[np.sort(top)]
+
+            limit = _MAX_PREFIXES if level < _BYTES - 1 else _CANDIDATES_PER_VALUE * self.max_values
+            by_count = np.argsort(np.where(likely, -counts, np.inf), kind="stable")
+            kept = np.sort(by_count[: min(limit, likely.sum())])
+            kinds = kinds[kept]
+            prefixes = extended[kept]
 
         return {"kinds": kinds, "keys": prefixes}
+
+    def _estimate_counts(self, counters: Array, kinds: Array, prefixes: Array, level: int) -> Array:
+        """Return each prefix's estimated count: the median over the rows of one level's sketch."""
+        estimates = []
+        for row in range(_ROWS):
+            buckets, signs = self._hash(kinds, prefixes, level, row)
+            estimates.append(counters[row][buckets] * signs)
+        medians: Array = np.median(estimates, axis=0)
+        return medians
 
     def _require_candidates(self, candidates: Array) -> None:
         """Check that at least one candidate remains.
@@ -185,16 +199,16 @@ class FrequencySketch(Query):
                 remedy="lower min_count, or raise width",
             )
 
-    def _hash(self, kinds: Array, keys: Array, size: int, row: int) -> tuple[Array, Array]:
+    def _hash(self, kinds: Array, keys: Array, level: int, row: int) -> tuple[Array, Array]:
         """Return each key's bucket and sign in one sketch row, by pairwise independent multiply-shift hashing."""
-        key = Key.root(self.seed).child("frequency sketch", size, row)
-
+        key = Key.root(self.seed).child("frequency sketch", level, row)
         # The raw words of a bit generator are the same in every version of NumPy; those of its distributions are not.
         factor, term, sign_factor, sign_term = key.generator().bit_generator.random_raw(4)
-        keys = mix_bits(mix_bits(keys ^ term) ^ kinds.astype(np.uint64)) >> np.uint64(
-            32
-        )  # multiply-shift takes 32 bits
-        buckets = ((keys * factor + term) >> np.uint64(32)) * np.uint64(self.width) >> np.uint64(32)
-        signs = (keys * sign_factor + sign_term) >> np.uint64(63)
 
-        return buckets.astype(np.int64), np.where(signs, 1.0, -1.0)
+        mixed = mix_bits(mix_bits(keys ^ term) ^ kinds.astype(np.uint64))
+        short_keys = mixed >> np.uint64(32)  # multiply-shift takes 32 bits
+        hashes = (short_keys * factor + term) >> np.uint64(32)
+        buckets = (hashes * np.uint64(self.width)) >> np.uint64(32)  # scaled from [0, 2^32) to [0, width)
+        sign_bits = (short_keys * sign_factor + sign_term) >> np.uint64(63)
+
+        return buckets.astype(np.int64), np.where(sign_bits, 1.0, -1.0)

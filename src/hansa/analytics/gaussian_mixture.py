@@ -12,19 +12,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import combinations, combinations_with_replacement
-from typing import ClassVar, Final, final
+from typing import ClassVar, Final, NamedTuple, final
 
 import numpy as np
 
 from hansa.analytics.query import (
-    WEIGHTED,
     Answer,
     Query,
     State,
     Sums,
     if_weighted,
+    list_weight_remarks,
     require_columns,
     require_finite,
+    require_ranges,
     require_rows,
     select_weighted_rows,
 )
@@ -35,12 +36,31 @@ from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
     "The sums of many rounds can jointly reveal individual values of a party with few rows. Secure aggregation is"
     " therefore required, and then the sums do not reveal which party holds a value."
 )
+_VARIANCE_FLOOR: Final = 1e-6
+"""This fraction of a column's variance is added to each component's, so that one of identical rows is not singular."""
+
+
+class _Mixture(NamedTuple):
+    """The result of an M-step, for columns that are rescaled to [-1, 1].
+
+    Attributes:
+        shares, means, covariances: the parameters of each component.
+        is_active: whether each component was updated.
+        is_floored: whether the variance floor noticeably affects each component.
+        pooled_variances: each column's variance over all rows.
+    """
+
+    shares: Array
+    means: Array
+    covariances: Array
+    is_active: Array
+    is_floored: Array
+    pooled_variances: Array
 
 
 @final
@@ -81,8 +101,7 @@ class GaussianMixture(Query):
         validation.count("GaussianMixture.n_components", self.n_components)
         validation.count("GaussianMixture.rounds", self.rounds)
         validation.positive("GaussianMixture.tol", self.tol)
-        if not len(self.columns) == len(self.low) == len(self.high) or not (np.array(self.low) < self.high).all():
-            raise ConfigError("GaussianMixture: low and high need one value per column, with low < high")
+        require_ranges(self, self.columns, self.low, self.high)
 
     def first(self) -> State:
         """Return the initial public state."""
@@ -100,9 +119,15 @@ class GaussianMixture(Query):
         }
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        each = (self.n_components,)
+        components = self.n_components
         width = len(self.columns)
-        return {"rows": (), "share": each, "sum": (*each, width), "product": (*each, width, width), "likelihood": ()}
+        return {
+            "rows": (),
+            "share": (components,),
+            "sum": (components, width),
+            "product": (components, width, width),
+            "likelihood": (),
+        }
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {"weight": (self.n_components,)}
@@ -110,9 +135,11 @@ class GaussianMixture(Query):
     def sums(self, table: Table, state: State) -> Sums:
         values, weights = select_weighted_rows(table, self.columns, complete=True)
         rows = self._rescale(values)
-        density = np.log(state["share"]) + _log_density(rows, state["mean"], state["covariance"])
-        highest = density.max(axis=1, keepdims=True, initial=-np.inf)
-        unnormalized = np.exp(density - highest)
+
+        # The E-step, with the largest log density subtracted so that the exponential does not underflow.
+        log_density = np.log(state["share"]) + _log_density(rows, state["mean"], state["covariance"])
+        highest = log_density.max(axis=1, keepdims=True, initial=-np.inf)
+        unnormalized = np.exp(log_density - highest)
         responsibilities = unnormalized / unnormalized.sum(axis=1, keepdims=True)
         weighted = weights[:, None] * responsibilities
 
@@ -128,70 +155,96 @@ class GaussianMixture(Query):
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         require_rows(float(total["rows"]), self.n_components * (len(self.columns) + 1))
-        mass = total.get("weight", total["share"])
-        weight = total.get("weight", total["rows"]).sum()
         round = int(state["round"]) + 1
-        share = mass / weight
-        with np.errstate(divide="ignore", invalid="ignore"):
-            mean = total["sum"] / mass[:, None]
-            covariance = total["product"] / mass[:, None, None] - mean[:, :, None] * mean[:, None]
+        total_weight = total.get("weight", total["rows"]).sum()
+        mixture = _maximize(state, total, total_weight)
 
-        # The pooled variances, not the range, set the scale of the floor, so that a wide range does not make it bind.
-        pooled = np.diag(total["product"].sum(axis=0)) / weight - (total["sum"].sum(axis=0) / weight) ** 2
-        floor = _VARIANCE_FLOOR * pooled.clip(0, 1) + 1e-14 * np.diag(total["product"].sum(axis=0)) / weight + 1e-100
-        is_floored = (np.diagonal(covariance, axis1=1, axis2=2) < 100 * floor).any(axis=1)
-        covariance += np.diag(floor)
-
-        # A component keeps its parameters if its total responsibility is below 1 or was suppressed.
-        active = total["share"] >= 1
-        share = np.where(active, share, state["share"])
-        mean = np.where(active[:, None], mean, state["mean"])
-        covariance = np.where(active[:, None, None], covariance, state["covariance"])
-        likelihood = total["likelihood"] / weight
+        likelihood = total["likelihood"] / total_weight
         improves = likelihood - state["likelihood"] > self.tol
         if round < self.rounds and improves:
-            new = {"share": share / share.sum(), "mean": mean, "covariance": covariance}
-            return {**new, "likelihood": likelihood, "round": np.array(round)}
+            return {
+                "share": mixture.shares / mixture.shares.sum(),
+                "mean": mixture.means,
+                "covariance": mixture.covariances,
+                "likelihood": likelihood,
+                "round": np.array(round),
+            }
 
-        half = (np.array(self.high) - self.low) / 2
-        columns = {"share": np.where(active, share, np.nan).tolist()}
-        columns |= dict(zip(self.columns, (mean * half + np.add(self.low, self.high) / 2).T.tolist(), strict=True))
+        remarks = list_weight_remarks("weight" in total)
+        if improves:
+            remarks.append(f"EM did not converge in {round} rounds; raise rounds.")
+        remarks += _describe_degeneracies(mixture)
 
+        # Subtract the log Jacobian of the rescaling, to report the likelihood in the original units.
+        notes = {"likelihood": float(likelihood - np.log(self._half_widths).sum()), "rounds": float(round)}
+        names = [f"group {k}" for k in range(1, self.n_components + 1)]
+        return Answer.of(names, self._tabulate(mixture), notes, remarks=remarks)
+
+    def _tabulate(self, mixture: _Mixture) -> dict[str, list[float]]:
+        """Return the columns of the answer, in the original units."""
+        half = self._half_widths
+        means = mixture.means * half + np.add(self.low, self.high) / 2
+
+        columns = {"share": np.where(mixture.is_active, mixture.shares, np.nan).tolist()}
+        columns.update(zip(self.columns, means.T.tolist(), strict=True))
         for a, b in combinations_with_replacement(range(len(half)), 2):
             if a == b:
                 name = f"variance of {self.columns[a]}"
             else:
                 name = f"covariance of {self.columns[a]} and {self.columns[b]}"
-            columns[name] = (covariance[:, a, b] * half[a] * half[b]).tolist()
+            columns[name] = (mixture.covariances[:, a, b] * half[a] * half[b]).tolist()
+        return columns
 
-        names = [f"group {k}" for k in range(1, self.n_components + 1)]
-        remarks = {
-            WEIGHTED: "weight" in total,
-            f"EM did not converge in {round} rounds; raise rounds.": improves,
-            "A component has almost no variance in some column, so a lower bound on it affects the answer.": (
-                is_floored & active
-            ).any(),
-            "A component is empty or a small cell; use fewer groups, another seed, or a range closer to the data.": not active.all(),
-            "Two components coincide; use another seed, or a range closer to the data.": _has_duplicate(
-                mean[active], np.sqrt(pooled.clip(0))
-            ),
-        }
-
-        # Subtract the log Jacobian of the rescaling, to report the likelihood in the original units.
-        return Answer.of(
-            names,
-            columns,
-            {"likelihood": float(likelihood - np.log(half).sum()), "rounds": float(round)},
-            remarks=list(filter(remarks.get, remarks)),
-        )
+    @property
+    def _half_widths(self) -> Array:
+        return (np.array(self.high) - self.low) / 2
 
     def _rescale(self, rows: Array) -> Array:
         """Rescale rows so that each column's range maps to [-1, 1]."""
         return (2 * rows - np.add(self.low, self.high)) / np.subtract(self.high, self.low)
 
 
-_VARIANCE_FLOOR = 1e-6
-"""This fraction of a column's variance is added to each component's, so that one of identical rows is not singular."""
+def _maximize(state: State, total: Sums, total_weight: Array) -> _Mixture:
+    """Compute each component's parameters from the sums over all parties: the M-step."""
+    mass = total.get("weight", total["share"])
+    shares = mass / total_weight
+    with np.errstate(divide="ignore", invalid="ignore"):
+        means = total["sum"] / mass[:, None]
+        covariances = total["product"] / mass[:, None, None] - means[:, :, None] * means[:, None]
+
+    # The pooled variances, not the range, set the scale of the floor, so that a wide range does not make it bind.
+    pooled_squares = np.diag(total["product"].sum(axis=0))
+    pooled_means = total["sum"].sum(axis=0) / total_weight
+    pooled_variances = pooled_squares / total_weight - pooled_means**2
+    rounding_error = 1e-14 * pooled_squares / total_weight
+    floor = _VARIANCE_FLOOR * pooled_variances.clip(0, 1) + rounding_error + 1e-100
+    is_floored = (np.diagonal(covariances, axis1=1, axis2=2) < 100 * floor).any(axis=1)
+    covariances += np.diag(floor)
+
+    # A component keeps its parameters if its total responsibility is below 1 or was suppressed.
+    is_active = total["share"] >= 1
+    return _Mixture(
+        shares=np.where(is_active, shares, state["share"]),
+        means=np.where(is_active[:, None], means, state["mean"]),
+        covariances=np.where(is_active[:, None, None], covariances, state["covariance"]),
+        is_active=is_active,
+        is_floored=is_floored,
+        pooled_variances=pooled_variances,
+    )
+
+
+def _describe_degeneracies(mixture: _Mixture) -> list[str]:
+    """Return a remark for each way in which the fitted components are degenerate."""
+    remarks = []
+    if (mixture.is_floored & mixture.is_active).any():
+        remarks.append("A component has almost no variance in some column, so a lower bound on it affects the answer.")
+    if not mixture.is_active.all():
+        remarks.append(
+            "A component is empty or a small cell; use fewer groups, another seed, or a range closer to the data."
+        )
+    if _has_duplicate(mixture.means[mixture.is_active], np.sqrt(mixture.pooled_variances.clip(0))):
+        remarks.append("Two components coincide; use another seed, or a range closer to the data.")
+    return remarks
 
 
 def _has_duplicate(means: Array, std: Array) -> bool:

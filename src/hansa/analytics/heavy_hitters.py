@@ -19,7 +19,17 @@ from typing import ClassVar, Final, NamedTuple, final
 import numpy as np
 
 from hansa.analytics.inference.labels import Label, encode_levels, format_level, normalize_labels
-from hansa.analytics.query import NOISY, WEIGHTED, Answer, Query, State, Sums, get_weighted, get_weights, if_weighted
+from hansa.analytics.query import (
+    NOISY,
+    Answer,
+    Query,
+    State,
+    Sums,
+    get_weighted,
+    get_weights,
+    if_weighted,
+    list_weight_remarks,
+)
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import KINDS, TEXT, encode_text, encode_values, format_key
 from hansa.config import validation
@@ -37,6 +47,9 @@ THREAT_MODEL: Final = ThreatModel(
 )
 
 _KEY_BITS: Final = 64
+_WIDE_STEP: Final = 8
+_NARROW_STEP: Final = 4
+"""The numbers of bits by which a round can extend the prefixes."""
 _MAX_WIDE_PREFIXES: Final = 256
 """Up to this many prefixes are extended by a whole byte."""
 _MAX_NOISY_PREFIXES: Final = 1024
@@ -63,15 +76,19 @@ class KeyedRows(NamedTuple):
 
     def find(self, kinds: Array, prefixes: Array, bits: int = _KEY_BITS) -> Array:
         """Return each row's index into candidates, which are the first ``bits`` bits of keys; -1 if it matches none."""
-        own = self.keys >> np.uint64(_KEY_BITS - bits) if bits else np.zeros_like(self.keys)
-        matches = np.full(len(own), -1)
+        row_prefixes = self.keys >> np.uint64(_KEY_BITS - bits) if bits else np.zeros_like(self.keys)
+        matches = np.full(len(row_prefixes), -1)
         for kind in KINDS:
             rows = np.flatnonzero(self.kinds == kind)
             candidates = np.flatnonzero(kinds == kind)
-            if len(candidates):
-                candidates = candidates[np.argsort(prefixes[candidates])]
-                index = candidates[np.searchsorted(prefixes[candidates], own[rows]).clip(max=len(candidates) - 1)]
-                matches[rows] = np.where(prefixes[index] == own[rows], index, -1)
+            if not len(candidates):
+                continue
+
+            # A binary search gives the only candidate that each row can match.
+            candidates = candidates[np.argsort(prefixes[candidates])]
+            positions = np.searchsorted(prefixes[candidates], row_prefixes[rows])
+            nearest = candidates[positions.clip(max=len(candidates) - 1)]
+            matches[rows] = np.where(prefixes[nearest] == row_prefixes[rows], nearest, -1)
 
         return matches
 
@@ -126,11 +143,11 @@ class HeavyHitters(Query):
 
     @property
     def rounds(self) -> int:
-        return 1 if self.values else _KEY_BITS // 4 + 1
+        return 1 if self.values else _KEY_BITS // _NARROW_STEP + 1
 
     @property
     def noisy_rounds(self) -> int:
-        return 1 if self.values else _KEY_BITS // 8
+        return 1 if self.values else _KEY_BITS // _WIDE_STEP
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""
@@ -138,13 +155,24 @@ class HeavyHitters(Query):
 
     def first(self) -> State:
         """Return the initial public state."""
-        roots = {"kinds": np.array(KINDS), "keys": np.zeros(len(KINDS), np.uint64)}
-        return {} if self.values else {**roots, "bits": np.array(0), "step": np.array(8)}
+        if self.values:
+            return {}
+
+        # The tree has one root per kind of value: the empty prefix.
+        return {
+            "kinds": np.array(KINDS),
+            "keys": np.zeros(len(KINDS), np.uint64),
+            "bits": np.array(0),
+            "step": np.array(_WIDE_STEP),
+        }
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         if "counts" in state:
             return list_spelling_shapes(state)
-        return {"count": (len(self.values) or len(state["keys"]) << int(state["step"]),)}
+        if self.values:
+            return {"count": (len(self.values),)}
+        children_per_prefix = 2 ** int(state["step"])
+        return {"count": (len(state["keys"]) * children_per_prefix,)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return {} if "counts" in state else {"weight": self.shapes(state)["count"]}
@@ -165,61 +193,69 @@ class HeavyHitters(Query):
         rows = KeyedRows.read(table, self.column)
         bits = int(state["bits"])
         step = int(state["step"])
-        parents = rows.find(state["kinds"], state["keys"], bits)
-        digits = (rows.keys >> np.uint64(_KEY_BITS - bits - step)).astype(np.int64) & ((1 << step) - 1)
 
-        return count_indices(table, np.where(parents < 0, -1, (parents << step) + digits), rows.weights, size)
+        # A row's candidate is numbered by its prefix so far, followed by the next `step` bits of its key.
+        parents = rows.find(state["kinds"], state["keys"], bits)
+        digits = (rows.keys >> np.uint64(_KEY_BITS - bits - step)).astype(np.int64) % 2**step
+        children = np.where(parents < 0, -1, parents * 2**step + digits)
+        return count_indices(table, children, rows.weights, size)
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         if "counts" in state:
             return list_heavy_hitters(state, total)
 
-        count = get_weighted(total)
         if self.values:
-            labels = list(map(format_level, self.values))
-            return Answer.of(labels, {"count": count.tolist()}, remarks=[WEIGHTED] * ("weight" in total))
+            labels = [format_level(value) for value in self.values]
+            columns = {"count": get_weighted(total).tolist()}
+            return Answer.of(labels, columns, remarks=list_weight_remarks("weight" in total))
+        return self._extend_prefixes(state, total)
 
-        step = int(state["step"])
-        bits = int(state["bits"] + state["step"])
+    def _extend_prefixes(self, state: State, total: Sums) -> State | Answer:
+        """Keep the frequent children of the state's prefixes, and rank them once they are whole keys."""
+        counts = get_weighted(total)
         frequent = np.flatnonzero(reaches(total, self.min_count))
         if not len(frequent):
             raise RunError(
                 f"no value of '{self.column}' is in {self.min_count} rows and outside a small cell",
                 remedy="lower min_count or min_rows",
             )
-
         if NOISY in total:
-            frequent = np.sort(frequent[np.argsort(-count[frequent], kind="stable")[:_MAX_NOISY_PREFIXES]])
+            most_frequent = np.argsort(-counts[frequent], kind="stable")[:_MAX_NOISY_PREFIXES]
+            frequent = np.sort(frequent[most_frequent])
 
-        kinds = state["kinds"][frequent >> step]
-        keys = state["keys"][frequent >> step] << np.uint64(step) | (frequent & ((1 << step) - 1)).astype(np.uint64)
-        suppressed = np.asarray(state.get("suppressed", False) | np.isnan(count).any())
+        step = int(state["step"])
+        bits = int(state["bits"]) + step
+        parents, digits = np.divmod(frequent, 2**step)
+        kinds = state["kinds"][parents]
+        keys = (state["keys"][parents] << np.uint64(step)) | digits.astype(np.uint64)
+        suppressed = np.asarray(state.get("suppressed", False) | np.isnan(counts).any())
+
         if bits == _KEY_BITS:
             return rank_heavy_hitters(
-                kinds, keys, counts=count[frequent], total=total, most=self.max_values, suppressed=bool(suppressed)
+                kinds, keys, counts[frequent], total, self.max_values, suppressed=bool(suppressed)
             )
 
-        is_wide = bits % 8 == 0 and (NOISY in total or len(keys) <= _MAX_WIDE_PREFIXES)
+        is_wide = bits % _WIDE_STEP == 0 and (NOISY in total or len(keys) <= _MAX_WIDE_PREFIXES)
         return {
             "kinds": kinds,
             "keys": keys,
             "bits": np.array(bits),
-            "step": np.array(8 if is_wide else 4),
+            "step": np.array(_WIDE_STEP if is_wide else _NARROW_STEP),
             "suppressed": suppressed,
         }
 
 
-def reaches(total: Sums, least: int) -> Array:
+def reaches(total: Sums, min_count: int) -> Array:
     """Return the mask of the counts that reach ``min_count``. With weights, a ``min_count`` of 1 accepts any weight."""
     if "weight" not in total:
         slack = 0.5
-    elif least > 1:
+    elif min_count > 1:
         slack = 1e-9
     else:
         slack = 1.0
 
-    mask: Array = get_weighted(total) > least - slack
+    mask: Array = get_weighted(total) > min_count - slack
     return mask
 
 
@@ -236,7 +272,7 @@ def require_spellable(table: Table, name: str) -> None:
 
 
 def rank_heavy_hitters(
-    kinds: Array, keys: Array, counts: Array, total: Sums, most: int, suppressed: bool = False
+    kinds: Array, keys: Array, counts: Array, total: Sums, max_values: int, suppressed: bool = False
 ) -> State | Answer:
     """Return the ``max_values`` frequent values as the answer or, if some are strings, as the state of the round that spells them.
 
@@ -244,16 +280,18 @@ def rank_heavy_hitters(
         RunError: there are only strings, and DP noise hides them.
     """
     # Under noise a string's key cannot be spelled; in a numeric column it is a false positive.
-    order = np.flatnonzero((kinds != TEXT) | (NOISY not in total))
-    if not len(order):
+    eligible = np.flatnonzero(kinds != TEXT) if NOISY in total else np.arange(len(kinds))
+    if not len(eligible):
         raise RunError("DP noise hides the frequent strings", remedy="list them in HeavyHitters(values=...)")
 
-    omitted = max(len(order) - most, 0)
-    order = order[np.argsort(-counts[order], kind="stable")[:most]]
+    top = eligible[np.argsort(-counts[eligible], kind="stable")[:max_values]]
+    omitted = len(eligible) - len(top)
     flags = np.array([omitted, suppressed, "weight" in total], np.int64)
-    state = {"kinds": kinds[order], "keys": keys[order], "counts": counts[order], "flags": flags}
+    state = {"kinds": kinds[top], "keys": keys[top], "counts": counts[top], "flags": flags}
 
-    return state if (state["kinds"] == TEXT).any() else list_heavy_hitters(state, {})
+    if (state["kinds"] == TEXT).any():
+        return state
+    return list_heavy_hitters(state, {})
 
 
 def list_spelling_shapes(state: State) -> Mapping[str, tuple[int, ...]]:
@@ -270,32 +308,52 @@ def spell_strings(table: Table, name: str, state: State) -> Sums:
     matches = KeyedRows.read(table, name).find(state["kinds"], state["keys"])
     sums["count"] += np.bincount(matches[matches >= 0], minlength=len(state["keys"]))
 
-    positions = {pair: at for at, pair in enumerate(zip(state["kinds"].tolist(), state["keys"].tolist(), strict=True))}
+    index_by_key = {kind_and_key: index for index, kind_and_key in enumerate(_list_keys(state))}
     for text in table.read_column(name).categories:
-        at = positions.get(encode_text(text))
-        if at is not None:
+        index = index_by_key.get(encode_text(text))
+        if index is not None:
             spelled = np.frombuffer(text.encode(errors="replace")[:_TEXT_BYTES], np.uint8)
-            sums["bytes"][at, : len(spelled)] = sums["count"][at] * spelled
+            sums["bytes"][index, : len(spelled)] = sums["count"][index] * spelled
 
     return sums
 
 
 def list_heavy_hitters(state: State, total: Sums) -> Answer:
     """Return the answer from the state of :func:`rank_heavy_hitters` and the totals of :func:`spell_strings`."""
-    labels: list[str] = []
-    for at, (kind, key) in enumerate(zip(state["kinds"].tolist(), state["keys"].tolist(), strict=True)):
-        if kind != TEXT:
+    labels = []
+    for index, (kind, key) in enumerate(_list_keys(state)):
+        if kind == TEXT:
+            labels.append(_decode_text(total["bytes"][index] / total["count"][index], key))
+        else:
             labels.append(format_key(kind, key))
-            continue
-        spelled = np.rint(total["bytes"][at] / total["count"][at]).astype(np.uint8).tobytes()
-        text = spelled.rstrip(b"\0").decode(errors="ignore")
-        labels.append(text if encode_text(text) == (kind, key) else f"{text}... ({key:x})")
 
     kinds = state["kinds"]
     counts = state["counts"]
-    omitted, suppressed, weighted = state["flags"].tolist()
-    order = sorted(range(len(labels)), key=lambda at: (-counts[at], kinds[at], labels[at] if kinds[at] == TEXT else ""))
-    remarks = [*[WEIGHTED] * weighted, *["Values in fewer than min_rows rows are not listed."] * suppressed]
-    remarks += [f"{omitted} further values are not listed; raise max_values."] * bool(omitted)
 
-    return Answer.of([labels[at] for at in order], {"count": counts[order].tolist()}, remarks=remarks)
+    def sort_key(index: int) -> tuple[float, int, str]:
+        # Strings with equal counts are sorted by their text; other values keep their order.
+        text = labels[index] if kinds[index] == TEXT else ""
+        return -counts[index], kinds[index], text
+
+    order = sorted(range(len(labels)), key=sort_key)
+
+    omitted, suppressed, weighted = state["flags"].tolist()
+    remarks = list_weight_remarks(bool(weighted))
+    if suppressed:
+        remarks.append("Values in fewer than min_rows rows are not listed.")
+    if omitted:
+        remarks.append(f"{omitted} further values are not listed; raise max_values.")
+
+    return Answer.of([labels[index] for index in order], {"count": counts[order].tolist()}, remarks=remarks)
+
+
+def _list_keys(state: State) -> list[tuple[int, int]]:
+    """Return the kind and the key of each value in the state."""
+    return list(zip(state["kinds"].tolist(), state["keys"].tolist(), strict=True))
+
+
+def _decode_text(mean_bytes: Array, key: int) -> str:
+    """Return a string from the mean of its rows' bytes. One that does not hash to its key is marked as truncated."""
+    spelled = np.rint(mean_bytes).astype(np.uint8).tobytes()
+    text = spelled.rstrip(b"\0").decode(errors="ignore")
+    return text if encode_text(text) == (TEXT, key) else f"{text}... ({key:x})"

@@ -14,15 +14,16 @@ import numpy as np
 
 from hansa.analytics.query import (
     NOISY,
-    WEIGHTED,
     Answer,
     Query,
     State,
     Sums,
     get_weighted,
     if_weighted,
+    list_weight_remarks,
     require_columns,
     require_finite,
+    require_ranges,
     select_weighted_rows,
 )
 from hansa.analytics.table import Table
@@ -31,7 +32,6 @@ from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
     "A single row that changes cluster is the difference of two rounds' sums, so the server can compute it, although"
@@ -76,8 +76,7 @@ class KMeans(Query):
         require_columns(self, self.columns)
         validation.count("KMeans.clusters", self.clusters, least=2)
         validation.count("KMeans.rounds", self.rounds)
-        if not len(self.columns) == len(self.low) == len(self.high) or not (np.array(self.low) < self.high).all():
-            raise ConfigError("KMeans: low and high need one value per column, with low < high")
+        require_ranges(self, self.columns, self.low, self.high)
 
     def reach(self, state: State) -> float | None:
         """Return the L2 sensitivity of a round's sums to one row."""
@@ -118,16 +117,15 @@ class KMeans(Query):
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        count = total["count"]
         centres = state["centres"]
         round = int(state["round"]) + 1
         middle, half = self._range
 
         # A centroid does not move if its cluster is empty or its count was suppressed.
+        has_rows = np.nan_to_num(total["count"]) > 0.5
         with np.errstate(divide="ignore", invalid="ignore"):
             mean = middle + half * total["sum"] / get_weighted(total)[:, None]
-            updated = np.where((np.nan_to_num(count) > 0.5)[:, None], mean, centres)
-
+        updated = np.where(has_rows[:, None], mean, centres)
         if self.clipped:
             updated = updated.clip(self.low, self.high)
 
@@ -136,18 +134,22 @@ class KMeans(Query):
         if round < self.rounds and not converged:
             return {"centres": updated, "round": np.array(round)}
 
-        remarks = {
-            WEIGHTED: "weight" in total,
-            f"k-means did not converge in {round} rounds; raise rounds.": not converged and NOISY not in total,
-            "Values outside [low, high] are clipped to that range.": self.clipped,
-            "A cluster is empty or a small cell, so its centroid is not the mean of its rows; use fewer clusters, another"
-            " seed, or a range closer to the data.": not (np.nan_to_num(count) > 0.5).all(),
-        }
-        columns = {"count": get_weighted(total).tolist(), **dict(zip(self.columns, updated.T.tolist(), strict=True))}
-        names = [f"cluster {k}" for k in range(1, self.clusters + 1)]
-        notes = {"distance": total["distance"].item() * float(4 * half @ half), "rounds": float(round)}
+        remarks = list_weight_remarks("weight" in total)
+        if not converged and NOISY not in total:
+            remarks.append(f"k-means did not converge in {round} rounds; raise rounds.")
+        if self.clipped:
+            remarks.append("Values outside [low, high] are clipped to that range.")
+        if not has_rows.all():
+            remarks.append(
+                "A cluster is empty or a small cell, so its centroid is not the mean of its rows; use fewer clusters,"
+                " another seed, or a range closer to the data."
+            )
 
-        return Answer.of(names, columns, notes, remarks=list(filter(remarks.get, remarks)))
+        names = [f"cluster {k}" for k in range(1, self.clusters + 1)]
+        columns = {"count": get_weighted(total).tolist()}
+        columns.update(zip(self.columns, updated.T.tolist(), strict=True))
+        notes = {"distance": total["distance"].item() * float(4 * half @ half), "rounds": float(round)}
+        return Answer.of(names, columns, notes, remarks=remarks)
 
     @property
     def _range(self) -> tuple[Array, Array]:

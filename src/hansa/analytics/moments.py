@@ -33,8 +33,10 @@ from hansa.analytics.query import (
     format_date,
     get_weighted,
     if_weighted,
+    list_weight_remarks,
     require_columns,
     require_finite,
+    require_ranges,
     require_rows,
     select_weighted_rows,
 )
@@ -52,6 +54,7 @@ THREAT_MODEL: Final = ThreatModel(
 )
 _DYNAMIC_RANGE: Final = 160
 """Enough for the squares of values from 1e-18 to 1e19."""
+_SECONDS_PER_DAY: Final = 86400
 
 
 @final
@@ -83,10 +86,8 @@ class Statistics(Query):
         coerce_fields(self)
         require_columns(self, self.columns)
         require_finite(self, "low", "high")
-        if (self.low or self.high) and (
-            not len(self.low) == len(self.high) == len(self.columns) or not (np.array(self.low) < self.high).all()
-        ):
-            raise ConfigError("Statistics: low and high need one value per column, with low < high")
+        if self.low or self.high:
+            require_ranges(self, self.columns, self.low, self.high)
 
         validation.count("Statistics.bins", self.bins, least=0)
         if self.bins and not self.low:
@@ -98,8 +99,11 @@ class Statistics(Query):
 
     def reach(self, state: State) -> float | None:
         """Return the L2 sensitivity of a round's sums to one row."""
+        if not self.low:
+            return None
         # A row adds 1 to a column's count and to one of its bins, and at most 1 to its sum and to its squares.
-        return math.sqrt(len(self.columns) * (4 if self.bins else 3)) if self.low else None
+        sums_per_column = 4 if self.bins else 3
+        return math.sqrt(len(self.columns) * sums_per_column)
 
     def first(self) -> State:
         """Return the initial public state."""
@@ -134,67 +138,77 @@ class Statistics(Query):
             return {**counts, "sum": np.nansum(weights * rows, axis=0)}
 
         middle, half = self._range
-        scaled = ((rows.clip(self.low, self.high) if table.noisy else rows) - middle) / half
+        if table.noisy:
+            rows = rows.clip(self.low, self.high)
+        scaled = (rows - middle) / half
 
         sums = {**counts, "sum": np.nansum(weights * scaled, axis=0), "squares": np.nansum(weights * scaled**2, axis=0)}
         if self.bins:
-            edges = np.linspace(self.low, self.high, self.bins + 1)[1:-1].T
-            counted = [
-                count_weighted(table, name, inner.tolist()) for name, inner in zip(self.columns, edges, strict=True)
-            ]
-            sums["bins"], bin_weights = np.stack(counted, axis=1)
-            sums |= if_weighted(table, bin_weights, "bin weights")
-
+            sums |= self._count_bins(table)
         return sums
+
+    def _count_bins(self, table: Table) -> Sums:
+        """Return the rows, and any weights, in each bin of each column."""
+        inner_edges = np.linspace(self.low, self.high, self.bins + 1)[1:-1].T
+        histograms = [
+            count_weighted(table, name, edges.tolist()) for name, edges in zip(self.columns, inner_edges, strict=True)
+        ]
+        bin_counts, bin_weights = np.stack(histograms, axis=1)
+        return {"bins": bin_counts, **if_weighted(table, bin_weights, "bin weights")}
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        remarks = []
+        if state:
+            return self._build_answer(state, total["squares"], total, remarks=[])
+
+        moments = _compute_means(total)
+        if not self.low:
+            return moments  # the second round sums the squares about these means
+
+        # The sums are of values that were rescaled to [-1, 1], and the squares are about the middle of that range.
+        middle, half = self._range
+        with np.errstate(invalid="ignore"):
+            squares = total["squares"] - moments["total"] * moments["mean"] ** 2
+            remarks = self._describe_range(cancelled=squares < 1e-9 * total["squares"], noisy=NOISY in total)
+            moments["mean"] = middle + half * moments["mean"]
+            squares = half**2 * squares
+        return self._build_answer(moments, squares, total, remarks)
+
+    def _build_answer(self, moments: State, squares: Array, total: Sums, remarks: list[str]) -> Answer:
+        """Return the answer, from the result of :func:`_compute_means` and the sums of squares about the means."""
         with np.errstate(divide="ignore", invalid="ignore"):
-            if state:
-                moments = state
-                squares = total["squares"]
-            else:
-                require_rows(np.nanmax(total["count"], initial=0))
-                weight = get_weighted(total)
-                flags = {name: total[name] for name in ("weight", "dates") if name in total}
-                moments = {**flags, "count": total["count"], "total": weight, "mean": total["sum"] / weight}
-                if "weight" in moments:
-                    moments["weight"] = np.ones(())  # all parties see the state, so it holds no suppressed sum
-
-                if not self.low:
-                    return moments
-
-                middle, half = self._range
-                mean = moments["mean"]
-                squares = total["squares"] - weight * mean**2
-                remarks = self._describe_range(squares < 1e-9 * total["squares"], NOISY in total)
-                moments["mean"] = middle + half * mean
-                squares = half**2 * squares
             variance = squares / _count_degrees(moments["total"], moments["count"])
 
         columns = {"count": moments["total"], "mean": moments["mean"], "deviation": np.sqrt(np.maximum(variance, 0))}
-        bins = get_weighted(total, "bins", "bin weights").T if self.bins else ()
-        columns |= {f"{index}/{self.bins}": counts for index, counts in enumerate(bins, 1)}
-        dates = moments.get("dates", np.zeros(len(self.columns)))
+        if self.bins:
+            for number, counts in enumerate(get_weighted(total, "bins", "bin weights").T, start=1):
+                columns[f"{number}/{self.bins}"] = counts
 
-        # Rounded to seconds.
-        means = [
-            format_date(np.rint(mean * 86400) / 86400) if is_date else ""
-            for mean, is_date in zip(moments["mean"], dates, strict=True)
+        dates = moments.get("dates", np.zeros(len(self.columns)))
+        mean_texts = [
+            format_date(np.rint(days * _SECONDS_PER_DAY) / _SECONDS_PER_DAY) if is_date else ""
+            for days, is_date in zip(moments["mean"], dates, strict=True)
         ]
-        remarks += [WEIGHTED] * ("weight" in moments) + ["The deviation of a date is in days."] * bool(dates.any())
+
+        remarks = remarks + list_weight_remarks("weight" in moments)
+        if dates.any():
+            remarks.append("The deviation of a date is in days.")
+
         values = {name: column.tolist() for name, column in columns.items()}
-        return Answer.of(list(self.columns), values, remarks=remarks, texts={"mean": means})
+        return Answer.of(list(self.columns), values, remarks=remarks, texts={"mean": mean_texts})
 
     def _describe_range(self, cancelled: Array, noisy: bool) -> list[str]:
+        """Return the remarks on what the range does to the answer; ``cancelled`` marks the columns that lost digits."""
         if noisy:
             return [
                 "The answer has DP noise. Under record_level_dp, values outside [low, high] are clipped to that range."
             ]
+        if not cancelled.any():
+            return []
+
         names = ", ".join(f"'{name}'" for name in compress(self.columns, cancelled))
         advice = "the values vary little compared with their distance from the middle of [low, high]; omit the range"
-        return [f"The deviation of {names} is inexact: {advice}."] if names else []
+        return [f"The deviation of {names} is inexact: {advice}."]
 
     @property
     def _range(self) -> tuple[Array, Array]:
@@ -202,6 +216,21 @@ class Statistics(Query):
         low = np.array(self.low)
         high = np.array(self.high)
         return (low + high) / 2, (high - low) / 2
+
+
+def _compute_means(total: Sums) -> dict[str, Array]:
+    """Return each column's number of rows, total weight and mean, and whether there are weights and dates."""
+    require_rows(np.nanmax(total["count"], initial=0))
+
+    moments = {}
+    if "weight" in total:
+        moments["weight"] = np.ones(())  # all parties see the state, so it holds no suppressed sum
+    if "dates" in total:
+        moments["dates"] = total["dates"]
+
+    weight = get_weighted(total)
+    with np.errstate(divide="ignore", invalid="ignore"):
+        return {**moments, "count": total["count"], "total": weight, "mean": total["sum"] / weight}
 
 
 def _count_degrees(weight: Array, rows: Array) -> Array:
@@ -266,10 +295,8 @@ class CrossProducts(Query):
 
         varies = _varies(np.diag(total["products"]), state["total"], state["mean"])
         covariance = total["products"] * np.outer(varies, varies) / _count_degrees(state["total"], state["count"])
-
-        return self.answer(covariance, {"rows": state["total"].item()}).with_remarks(
-            *[WEIGHTED] * bool(state["weighted"])
-        )
+        answer = self.answer(covariance, {"rows": state["total"].item()})
+        return answer.with_remarks(WEIGHTED) if state["weighted"] else answer
 
     @abstractmethod
     def answer(self, covariance: Array, notes: dict[str, float]) -> Answer:
@@ -329,13 +356,15 @@ class Correlation(CrossProducts):
         with np.errstate(divide="ignore", invalid="ignore"):
             if not state:
                 return {"mean": total["sum"] / weight}
+
+            # The parties centred each column on its own mean, which differs from its mean over the rows of a pair.
             shift = total["sum"] / weight
             squares = total["squares"] - weight * shift**2
             varies = _varies(squares, weight, state["mean"][:, None]) & (squares > 1e-14 * total["squares"])
             std = np.sqrt(np.where(varies, squares, np.nan))
             correlation = ((total["products"] - weight * shift * shift.T) / (std * std.T)).clip(-1, 1)
 
-        remarks = [WEIGHTED] * ("weight" in total)
+        remarks = list_weight_remarks("weight" in total)
         if NOISY not in total and np.ptp(np.rint(total["count"])) != 0:
             remarks.append(
                 "Each entry uses the rows in which both columns have a value; 'rows' is the smallest number."
@@ -372,15 +401,17 @@ class PrincipalComponents(CrossProducts):
                 raise RunError(f"the columns {', '.join(constant)} are constant", remedy="remove them")
             covariance = covariance / np.outer(std, std)
 
-        values, vectors = (part[..., ::-1] for part in np.linalg.eigh(covariance))
+        # eigh() returns the smallest eigenvalue first.
+        values, vectors = np.linalg.eigh(covariance)
+        values = values[::-1]
+        vectors = vectors[:, ::-1]
 
         # An eigenvector's sign is arbitrary; make its largest loading, or the first of equal ones, positive.
-        vectors = vectors * np.sign(vectors[np.abs(vectors).round(9).argmax(axis=0), np.arange(len(values))])
+        largest = np.abs(vectors).round(9).argmax(axis=0)
+        vectors = vectors * np.sign(vectors[largest, np.arange(len(values))])
         ratios = values / values.sum()
-        columns = {f"component {k}": column.tolist() for k, column in enumerate(vectors.T, 1)}
 
-        return Answer.of(
-            [*self.columns, "(share of variance)"],
-            {name: [*column, ratio] for (name, column), ratio in zip(columns.items(), ratios.tolist(), strict=True)},
-            notes,
-        )
+        columns = {}
+        for index, loadings in enumerate(vectors.T):
+            columns[f"component {index + 1}"] = [*loadings.tolist(), ratios[index]]
+        return Answer.of([*self.columns, "(share of variance)"], columns, notes)

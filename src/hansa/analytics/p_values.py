@@ -26,7 +26,7 @@ def import_scipy_stats() -> ModuleType:
 def run_chi_squared_test(statistic: float, dof: int) -> dict[str, float]:
     """Return a chi-squared test's statistic, degrees of freedom and p-value.
 
-    >>> run_chi_squared_test(3.841, 1)["p_value"].__round__(3)
+    >>> round(run_chi_squared_test(3.841, 1)["p_value"], 3)
     0.05
     """
     p_value = float(import_scipy_stats().chi2.sf(statistic, dof))

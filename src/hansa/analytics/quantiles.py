@@ -7,6 +7,7 @@ for a float64, and 3 more for an integer above 2^53. A last round counts the row
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar, Final, Literal, final
@@ -41,6 +42,8 @@ THREAT_MODEL: Final = ThreatModel(
 )
 _KEY_DIGITS: Final = 16
 _REMAINDER_DIGITS: Final = 3
+_ALL_DIGITS: Final = _KEY_DIGITS + _REMAINDER_DIGITS
+_DIGIT_BITS: Final = 4
 _NOISY_DIGITS: Final = 13
 """The digits found under DP noise, where every round costs privacy. They give 12 significant decimal digits."""
 _NO_REMAINDER: Final = 2048
@@ -82,7 +85,7 @@ class Quantiles(Query):
 
     @property
     def rounds(self) -> int:
-        return _KEY_DIGITS + _REMAINDER_DIGITS + 1
+        return _ALL_DIGITS + 1
 
     @property
     def noisy_rounds(self) -> int:
@@ -91,46 +94,50 @@ class Quantiles(Query):
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""
         # Per column, a row adds to the row count and, for each search, to every threshold's count or to both sides.
-        return math.sqrt(len(self.columns) + state["key"].size * (2 if state["ended"] else _THRESHOLDS))
+        counts_per_search = 2 if state["ended"] else _THRESHOLDS
+        return math.sqrt(len(self.columns) + state["key"].size * counts_per_search)
 
     def first(self) -> State:
         """Return the initial public state."""
-        shape = (len(self.columns), len(self.q) * (2 if self.method == "linear" else 1))
-        start = {"key": np.zeros(shape, np.uint64), "remainder": np.zeros(shape, np.int64)}
-        return {**start, "digits": np.array(0), "ended": np.array(False)}
+        searches_per_level = 2 if self.method == "linear" else 1  # interpolation needs the rows on both sides
+        shape = (len(self.columns), len(self.q) * searches_per_level)
+        return {
+            "key": np.zeros(shape, np.uint64),
+            "remainder": np.zeros(shape, np.int64),
+            "digits": np.array(0),
+            "ended": np.array(False),
+        }
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        size = state["key"].shape
-        return {
-            "rows": size[:1],
-            **({"below": size, "above": size} if state["ended"] else {"up to": (*size, _THRESHOLDS)}),
-        }
+        searches = state["key"].shape
+        per_column = searches[:1]
+        if state["ended"]:
+            return {"rows": per_column, "below": searches, "above": searches}
+        return {"rows": per_column, "up to": (*searches, _THRESHOLDS)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         return dict.fromkeys(("weight", "dates"), (len(self.columns),))
 
     def sums(self, table: Table, state: State) -> Sums:
         keys, remainders = _list_thresholds(state)
-        rows = []
 
-        weight = []
-        up_to = []
-        above = []
+        counts: defaultdict[str, list[Array | int]] = defaultdict(list)  # for each sum, one entry per column
+        weights = []
         for name, key, remainder in zip(self.columns, keys, remainders, strict=True):
             column = _SortedColumn(table, name)
-            rows.append(len(column.keys))
-            weight.append(column.cumulative[-1])
-            positions = column.count_up_to(key, remainder)
-            up_to.append(positions if state["ended"] else column.cumulative[positions])
-            above += [len(column.keys) - column.count_up_to(key, remainder - 1)] * bool(state["ended"])
+            rows = len(column.keys)
+            counts["rows"].append(rows)
+            weights.append(column.cumulative[-1])
 
-        counts = {"below": np.array(up_to), "above": np.array(above)} if state["ended"] else {"up to": np.array(up_to)}
-        return {
-            "rows": np.array(rows),
-            **counts,
-            **if_weighted(table, np.array(weight)),
-            **flag_dates(table, self.columns),
-        }
+            rows_up_to = column.count_up_to(key, remainder)
+            if state["ended"]:
+                counts["below"].append(rows_up_to)
+                counts["above"].append(rows - column.count_up_to(key, remainder - 1))
+            else:
+                counts["up to"].append(column.cumulative[rows_up_to])
+
+        sums = {name: np.array(by_column) for name, by_column in counts.items()}
+        return sums | if_weighted(table, np.array(weights)) | flag_dates(table, self.columns)
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
@@ -139,31 +146,29 @@ class Quantiles(Query):
         if state["ended"]:
             return self._build_answer(state, total, fractions)
 
+        # The next digit is the number of thresholds whose count falls short of the rank.
         counts = total["up to"] if "weight" in total else np.rint(total["up to"])
         digit = (counts < ranks[..., None] * (1 - 1e-12)).sum(axis=-1)
+
         digits = int(state["digits"]) + 1
         key = state["key"]
         remainder = state["remainder"]
-        ended = digits == _KEY_DIGITS + _REMAINDER_DIGITS
-
         if digits > _KEY_DIGITS:
-            remainder = remainder | digit << 4 * (_KEY_DIGITS + _REMAINDER_DIGITS - digits)
+            remainder = remainder | (digit << _DIGIT_BITS * (_ALL_DIGITS - digits))
         else:
-            key = key | digit.astype(np.uint64) << np.uint64(4 * (_KEY_DIGITS - digits))
+            key = key | (digit.astype(np.uint64) << np.uint64(_DIGIT_BITS * (_KEY_DIGITS - digits)))
 
-        if NOISY in total and digits == _NOISY_DIGITS:
-            # Take the roundest value of the interval, whose last bits are zero; those of a negative one are inverted.
-            key = np.where(key >> np.uint64(63), key, key | np.uint64(16 ** (_KEY_DIGITS - digits) - 1))
-            key = key.clip(*to_sort_keys(np.array([np.finfo(np.float64).min, np.finfo(np.float64).max])))
-            ended = True
-            remainder = remainder + _NO_REMAINDER
-        elif (
-            digits == _KEY_DIGITS
-            and not ((np.abs(from_sort_keys(key)) >= 2**53) & (np.abs(from_sort_keys(key)) <= 2**63)).any()
-        ):
-            ended = True
+        stops_for_noise = NOISY in total and digits == _NOISY_DIGITS
+        if stops_for_noise:
+            key = _complete_keys(key, digits)
+
+        skips_remainder = stops_for_noise or (
+            digits == _KEY_DIGITS and not _is_large_integer(from_sort_keys(key)).any()
+        )
+        if skips_remainder:
             remainder = remainder + _NO_REMAINDER
 
+        ended = skips_remainder or digits == _ALL_DIGITS
         return {"key": key, "remainder": remainder, "digits": np.array(digits), "ended": np.array(ended)}
 
     def _compute_ranks(self, total: Sums) -> tuple[Array, Array]:
@@ -190,18 +195,44 @@ class Quantiles(Query):
         with np.errstate(invalid="ignore"):
             values = np.where(fractions > 0, values + fractions * (upper - values), values)
 
+        # Dates, and integers that float64 cannot hold, are given as text.
         texts = np.full(values.shape, "", object)
-        for at in np.ndindex(values.shape):
-            if "dates" in total and total["dates"][at[0]]:
-                texts[at] = format_date(float(values[at]))
-            elif 2**53 <= abs(values[at]) <= 2**63:
-                ends = (at, (at[0], at[1] + len(self.q)) if fractions[at] else at)
-                low, high = (int(located[end]) + int(state["remainder"][end]) - _NO_REMAINDER for end in ends)
-                texts[at] = str(low + round(float(fractions[at]) * (high - low)))
+        for column, level in np.ndindex(values.shape):
+            value = values[column, level]
+            if "dates" in total and total["dates"][column]:
+                texts[column, level] = format_date(float(value))
+            elif _is_large_integer(value):
+                fraction = float(fractions[column, level])
+                upper_level = level + len(self.q) if fraction else level
+                low = _restore_integer(located[column, level], state["remainder"][column, level])
+                high = _restore_integer(located[column, upper_level], state["remainder"][column, upper_level])
+                texts[column, level] = str(low + round(fraction * (high - low)))
 
         names = [f"{share:g}" for share in self.q]
         columns = dict(zip(names, values.T.tolist(), strict=True))
         return Answer.of(list(self.columns), columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
+
+
+def _is_large_integer(values: Array) -> Array:
+    """Return whether values are in the range where an int64 may differ from its nearest float64."""
+    magnitudes = np.abs(values)
+    is_large: Array = (magnitudes >= 2**53) & (magnitudes <= 2**63)
+    return is_large
+
+
+def _restore_integer(nearest: float, remainder_code: int) -> int:
+    return int(nearest) + int(remainder_code) - _NO_REMAINDER
+
+
+def _complete_keys(keys: Array, digits: int) -> Array:
+    """Complete keys of which only the first digits are known, to the roundest finite value of their interval."""
+    # The last bits of the roundest value are zero. Those of a negative one are inverted in its key.
+    is_positive = keys >> np.uint64(63)
+    unknown_bits = np.uint64(16 ** (_KEY_DIGITS - digits) - 1)
+    keys = np.where(is_positive, keys, keys | unknown_bits)
+
+    lowest, highest = to_sort_keys(np.array([np.finfo(np.float64).min, np.finfo(np.float64).max]))
+    return keys.clip(lowest, highest)
 
 
 def _list_thresholds(state: State) -> tuple[Array, Array]:
@@ -213,16 +244,13 @@ def _list_thresholds(state: State) -> tuple[Array, Array]:
         return key, remainder
 
     if digits > _KEY_DIGITS:
-        step = 16 ** (_KEY_DIGITS + _REMAINDER_DIGITS - digits)
+        step = 16 ** (_ALL_DIGITS - digits)
         remainders = remainder[..., None] + step * np.arange(1, _THRESHOLDS + 1) - 1
         return np.broadcast_to(key[..., None], remainders.shape), remainders
 
-    keys = (
-        key[..., None]
-        + np.uint64(16 ** (_KEY_DIGITS - digits)) * np.arange(1, _THRESHOLDS + 1, dtype=np.uint64)
-        - np.uint64(1)
-    )
-    return keys, np.full(keys.shape, 16**_REMAINDER_DIGITS)
+    key_step = np.uint64(16 ** (_KEY_DIGITS - digits))
+    keys = key[..., None] + key_step * np.arange(1, _THRESHOLDS + 1, dtype=np.uint64) - np.uint64(1)
+    return keys, np.full(keys.shape, 16**_REMAINDER_DIGITS)  # above every remainder, so that the key alone decides
 
 
 class _SortedColumn:
@@ -232,8 +260,10 @@ class _SortedColumn:
         column = table.read_column(name)
         (values,) = table.columns([name]).T
         weights = get_weights(table)
+        exact_values = column.values if column.kind == "integer" else values
         kept = np.flatnonzero(~np.isnan(values) & (weights > 0))
-        kept = kept[np.argsort((column.values if column.kind == "integer" else values)[kept])]
+        kept = kept[np.argsort(exact_values[kept])]
+
         self.keys = to_sort_keys(values[kept])
         self.remainders = np.full(len(kept), _NO_REMAINDER)
         if column.kind == "integer":  # modulo 2^64, since the largest int64 rounds to 2^63
@@ -246,9 +276,10 @@ class _SortedColumn:
         """Count the values that are at most each threshold."""
         start = np.searchsorted(self.keys, keys)
         counts = np.searchsorted(self.keys, keys, side="right")
-        for at in zip(*np.nonzero(counts > start), strict=True):
-            counts[at] = start[at] + np.searchsorted(
-                self.remainders[start[at] : counts[at]], remainders[at], side="right"
-            )
+
+        # Among the values whose key equals a threshold's, the remainders decide.
+        for index in zip(*np.nonzero(counts > start), strict=True):
+            tied_remainders = self.remainders[start[index] : counts[index]]
+            counts[index] = start[index] + np.searchsorted(tied_remainders, remainders[index], side="right")
 
         return counts

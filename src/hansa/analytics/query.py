@@ -31,6 +31,11 @@ WEIGHTED: Final = "The rows are weighted as frequencies: a count is a sum of wei
 _EPOCH: Final = datetime(1970, 1, 1)
 
 
+def list_weight_remarks(is_weighted: bool) -> list[str]:
+    """Return the remark that explains weighted counts; none if the rows have no weights."""
+    return [WEIGHTED] if is_weighted else []
+
+
 class Answer(Message, frozen=True, omit_defaults=True):
     """The answer to a query: a table of numbers.
 
@@ -72,8 +77,8 @@ class Answer(Message, frozen=True, omit_defaults=True):
         texts: Mapping[str, Sequence[str]] | None = None,
     ) -> Answer:
         """Build an answer from named columns."""
-        values = [list(map(float, column)) for column in columns.values()]
-        shown = {name: list(column) for name, column in (texts or {}).items() if any(column)}
+        values = [[float(value) for value in column] for column in columns.values()]
+        nonempty_texts = {name: list(column) for name, column in (texts or {}).items() if any(column)}
 
         return Answer(
             rows=list(rows),
@@ -81,7 +86,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
             values=values,
             notes=dict(notes or {}),
             remarks=list(remarks) or UNSET,
-            texts=shown or UNSET,
+            texts=nonempty_texts or UNSET,
         )
 
     @property
@@ -95,7 +100,9 @@ class Answer(Message, frozen=True, omit_defaults=True):
 
     def get_texts(self, column: str) -> list[str]:
         """Return a column's entries in ``texts``; they are empty where the number is the whole value."""
-        return (self.texts or {}).get(column) or [""] * len(self.rows)
+        if self.texts and self.texts.get(column):
+            return self.texts[column]
+        return [""] * len(self.rows)
 
     @property
     def columns(self) -> dict[str, list[float]]:
@@ -110,28 +117,30 @@ class Answer(Message, frozen=True, omit_defaults=True):
 
     def table(self) -> dict[str, Array]:
         """Return the answer as arrays by column, starting with the row labels."""
-        table = {"row": np.array(self.rows), **{name: np.array(column) for name, column in self.columns.items()}}
-        for name, texts in (self.texts or {}).items():
-            table[name] = np.array(
-                [text or value for text, value in zip(texts, self.columns[name], strict=True)], object
-            )
+        columns = self.columns
+        table = {"row": np.array(self.rows)}
+        for name, values in columns.items():
+            table[name] = np.array(values)
 
+        for name, texts in (self.texts or {}).items():
+            cells = [text or value for text, value in zip(texts, columns[name], strict=True)]
+            table[name] = np.array(cells, object)
         return table
 
     def __str__(self) -> str:
-        cell_columns = [["", *self.rows]]
+        labels = ["", *self.rows]
+        label_width = max(map(len, labels))
+        padded_columns = [[label.ljust(label_width) for label in labels]]
+
         for name, heading, values in zip(self.names, to_standard_columns(self.names), self.values, strict=True):
-            cell_columns.append([heading, *map(_format_cell, values, self.get_texts(name))])
+            cells = [heading, *map(_format_cell, values, self.get_texts(name))]
+            width = max(map(len, cells))
+            padded_columns.append([cell.rjust(width) for cell in cells])
 
-        widths = [max(map(len, column)) for column in cell_columns]
-        lines = [
-            "  ".join([cells[0].ljust(widths[0]), *map(str.rjust, cells[1:], widths[1:])]).rstrip()
-            for cells in zip(*cell_columns, strict=True)
-        ]
-
-        return "\n".join(
-            [*lines, *(f"{name}: {_format_cell(value)}" for name, value in self.notes.items()), *self.sentences]
-        )
+        lines = ["  ".join(row).rstrip() for row in zip(*padded_columns, strict=True)]
+        lines += [f"{name}: {_format_cell(value)}" for name, value in self.notes.items()]
+        lines += self.sentences
+        return "\n".join(lines)
 
 
 def format_label(value: float) -> str:
@@ -140,9 +149,16 @@ def format_label(value: float) -> str:
     >>> format_label(2.5), format_label(20240100.0), format_label(1e6)
     ('2.5', '20240100', '1e+06')
     """
-    if float(value).is_integer() and abs(value) < 2**63 and float(f"{value:.2g}") != value:
+    is_integer = float(value).is_integer() and abs(value) < 2**63
+    is_round = float(f"{value:.2g}") == value
+    if is_integer and not is_round:
         return f"{value:.0f}"
-    return next((text for digits in range(6, 18) if float(text := f"{value:.{digits}g}") == value), str(value))
+
+    for digits in range(6, 18):
+        text = f"{value:.{digits}g}"
+        if float(text) == value:
+            return text
+    return str(value)
 
 
 def format_date(days: float) -> str:
@@ -152,6 +168,7 @@ def format_date(days: float) -> str:
     ('1970-01-02', '1970-01-02T12:00:00', '')
     """
     try:
+        # Rounded to 10 microseconds, of which a day has 8,640,000,000.
         moment = _EPOCH + timedelta(microseconds=10 * round(days * 8_640_000_000))
     except (OverflowError, ValueError):
         return ""
@@ -159,10 +176,13 @@ def format_date(days: float) -> str:
 
 
 def _format_cell(value: float, text: str = "") -> str:
-    if text or np.isnan(value):
-        return text or "-"
-    # Six digits would print a count or a timestamp inexactly.
-    return f"{value:.0f}" if 1e5 <= abs(value) < 1e16 else f"{value:.6g}"
+    if text:
+        return text
+    if np.isnan(value):
+        return "-"
+    if 1e5 <= abs(value) < 1e16:  # six digits would print a count or a timestamp inexactly
+        return f"{value:.0f}"
+    return f"{value:.6g}"
 
 
 class Query(ABC):
@@ -278,6 +298,16 @@ def require_finite(query: Query, *settings: str) -> None:
             raise ConfigError(f"{type(query).__name__}: {setting} must be finite numbers")
 
 
+def require_ranges(query: Query, columns: Sequence[str], low: Sequence[float], high: Sequence[float]) -> None:
+    """Check that a query has a non-empty range for each of its columns.
+
+    Raises:
+        ConfigError: it does not.
+    """
+    if not len(columns) == len(low) == len(high) or not (np.array(low) < high).all():
+        raise ConfigError(f"{type(query).__name__}: low and high need one value per column, with low < high")
+
+
 def select_complete_rows(table: Table, names: Sequence[str]) -> Array:
     """Return a party's complete cases: the rows with a finite value in every named column."""
     rows = table.columns(names)
@@ -304,7 +334,9 @@ def select_weighted_rows(table: Table, names: Sequence[str], complete: bool = Fa
             raise DataError(f"the column '{name}' holds an infinite value; correct it, or add it to na_values")
         rows[infinite] = np.nan
 
-    kept = (weights > 0) & ~(complete & np.isnan(rows).any(axis=1))
+    kept = weights > 0
+    if complete:
+        kept &= ~np.isnan(rows).any(axis=1)
     return rows[kept], weights[kept]
 
 

@@ -101,7 +101,7 @@ def test_unexpected_dial_error_is_logged_and_retried(tmp_path: Path, monkeypatch
         )  # fmt: skip
         tries, reconnected = 0, asyncio.Event()
 
-        async def open_stream(*_: object) -> str:
+        async def open_stream(*_: object, **__: object) -> str:
             nonlocal tries
             tries += 1
             if tries < 3:
