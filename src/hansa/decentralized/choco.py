@@ -14,7 +14,7 @@ Communication", ICML 2019, arXiv:1902.00340.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, final
 
@@ -91,7 +91,7 @@ class Choco(Gossip):
     """CHOCO-SGD: D-PSGD in which a peer sends the compressed difference between its model and its public copy.
 
     The peer and its neighbours apply the same difference to that copy, so compression errors do not accumulate. The peer
-    then takes the consensus step ``pace * sum_j W_ij (copy_j - copy_i)`` and adds its local update.
+    then takes the consensus step ``gamma * sum_j W_ij (copy_j - copy_i)`` and adds its local update.
 
     *Guarantees*: without message loss, gossip preserves the mean of all models. With a lossless codec and ``gamma=1`` this
     is D-PSGD. Missed deltas are retransmitted, or the full model if that is smaller.
@@ -103,7 +103,7 @@ class Choco(Gossip):
     Args:
         codec: the compressor, such as :func:`~hansa.aggregation.quantize` or
             :func:`~hansa.aggregation.compression.top_k`.
-        gamma: the consensus step size (the paper's ``gamma``), in (0, 1]. With ``top_k(share)``, keep it at most
+        gamma: the consensus step size, in (0, 1]. With ``top_k(fraction)``, keep it at most
             ``fraction``; otherwise the models may diverge.
     """
 
@@ -154,38 +154,51 @@ async def _run_peer(protocol: Choco, learner: Learner, me: Party) -> Params:
         round = state.round + 1
         params = state.params
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)
+
         previous = state.sent or Broadcast(params)
         sent = previous.advance(protocol.codec, me, params, round)
         for name in neighbourhood.targets:
             await me.send(name, _make_message(name, round, sent, state.copies))
+
         update = await train_locally(protocol, learner, me, params, round)
         received, state = await receive(protocol, me, neighbourhood, state, kind=CodedModel, like={})
 
         copies = dict(state.copies)
-        versions = {**sent.held, **dict.fromkeys(neighbourhood.targets, round)}
         for name, message in received.messages.items():
-            # A neighbour that missed a message cannot apply this round's delta either.
-            if message.has != previous.held.get(name, 0):
-                versions[name] = message.has
             copy = _update_replica(protocol, params, copies.get(name), message)
             if copy is not None:
                 copies[name] = copy
-        versions = {name: version for name, version in versions.items() if version}
+
+        # Only the replicas that are up to date take part in the consensus step.
         current = [name for name in received.messages if name in copies and copies[name].round == round]
         models = {name: copies[name].params.flat for name in current}
-
         public_copy = sent.params.flat
-        flat = params.flat + public_copy.dtype.type(protocol.gamma) * (
-            neighbourhood.mix(public_copy, models) - public_copy
-        )
+        consensus_direction = neighbourhood.mix(public_copy, models) - public_copy
+        flat = params.flat + public_copy.dtype.type(protocol.gamma) * consensus_direction
         if update is not None:
             flat = flat + update.delta.array
-        state = replace(
-            state, round=round, params=params.replaced(flat), sent=replace(sent, held=versions), copies=copies
-        )
+
+        versions = _track_versions(previous.held, neighbourhood.targets, received.messages, round)
+        sent = replace(sent, held=versions)
+        state = replace(state, round=round, params=params.replaced(flat), sent=sent, copies=copies)
         state = await finish_round(protocol, learner, me, state, update, received, mean_distance(params.flat, models))
 
     return get_full_model(learner, state.params, me.data.train)
+
+
+def _track_versions(
+    previous: Mapping[str, int], targets: Sequence[str], messages: Mapping[str, CodedModel], round: int
+) -> dict[str, int]:
+    """Return the round of this peer's public copy that each neighbour holds; those that hold none are omitted.
+
+    A target is assumed to receive this round's message, unless its acknowledgement shows that it missed an earlier one.
+    It then cannot apply this round's delta either.
+    """
+    versions = {**previous, **dict.fromkeys(targets, round)}
+    for name, message in messages.items():
+        if message.has != previous.get(name, 0):
+            versions[name] = message.has
+    return {name: version for name, version in versions.items() if version}
 
 
 def _make_message(name: str, round: int, sent: Broadcast, copies: Mapping[str, Copy]) -> CodedModel:

@@ -125,18 +125,20 @@ async def _run_peer(protocol: DecentralizedSGD, learner: Learner, me: Party) -> 
         round = state.round + 1
         params = state.params
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)
+
+        # Running statistics that the learner keeps local are sent as zeros.
         local_statistics = has_local_statistics(learner, params)
-        await broadcast(
-            me,
-            neighbourhood.targets,
-            PeerModel(round, (_with_statistics(params, 0.0) if local_statistics else params).tensor),
-        )
+        shared = _with_statistics(params, 0.0) if local_statistics else params
+        await broadcast(me, neighbourhood.targets, PeerModel(round, shared.tensor))
+
         update = await train_locally(protocol, learner, me, params, round)
         received, state = await receive(
             protocol, me, neighbourhood, state, kind=PeerModel, like={"model": params.tensor}
         )
+
         models = {name: message.model.array for name, message in received.messages.items()}
         if local_statistics:
+            # With this peer's own statistics in every model, averaging preserves them.
             statistics = params.flat[params.layout.trained :]
             models = {name: _with_statistics(params.replaced(model), statistics).flat for name, model in models.items()}
 
@@ -167,11 +169,11 @@ def _mix(
         return neighbourhood.mix(local, models), mean_distance(local, models)
 
     # Report the median: a Byzantine neighbour could set the mean distance to any value.
-    disagreement = float(np.median([float(np.linalg.norm(model - local)) for model in models.values()] or [0.0]))
+    distances = [float(np.linalg.norm(model - local)) for model in models.values()]
+    disagreement = float(np.median(distances)) if distances else 0.0
     if protocol.clip_radius is None:
         return nearest_mean(local, models, protocol.byzantine, n_trainable), disagreement
 
-    weights = {
-        neighbourhood.names[j]: weight for j, weight in neighbourhood.meeting.weights(neighbourhood.vertex).items()
-    }
+    weights_by_vertex = neighbourhood.meeting.weights(neighbourhood.vertex)
+    weights = {neighbourhood.names[vertex]: weight for vertex, weight in weights_by_vertex.items()}
     return clipped_gossip(local, models, weights, protocol.clip_radius, n_trainable), disagreement

@@ -116,9 +116,8 @@ async def diffuse(protocol: Gossip, learner: Learner, me: Party, *, pace: float)
     state = me.saved
     if not isinstance(state, DiffusionState):
         params = init_shared_model(protocol, learner, me)
-        state = DiffusionState(
-            0, params, places=await assign_vertices(protocol, me), agreement=me.agreement, adapted=Tensor(params.flat)
-        )
+        places = await assign_vertices(protocol, me)
+        state = DiffusionState(0, params, places=places, agreement=me.agreement, adapted=Tensor(params.flat))
         await me.save(state)
 
     state = await rejoin(protocol, me, skip_released_round(learner, me, state))
@@ -126,14 +125,17 @@ async def diffuse(protocol: Gossip, learner: Learner, me: Party, *, pace: float)
         round = state.round + 1
         params = state.params
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)
-        n_trainable = params.layout.trained
-        update = await train_locally(protocol, learner, me, params, round)
 
+        # Adapt.
+        update = await train_locally(protocol, learner, me, params, round)
         adapted = params.flat if update is None else params.flat + update.delta.array
+
+        # Correct. Running statistics need no correction.
+        trainable = slice(params.layout.trained)
         corrected = adapted.copy()
-        corrected[:n_trainable] += (
-            params.flat[:n_trainable] - state.adapted.array[:n_trainable]
-        )  # running statistics need no correction
+        corrected[trainable] += params.flat[trainable] - state.adapted.array[trainable]
+
+        # Combine.
         await broadcast(me, neighbourhood.targets, CorrectedModel(round, Tensor(corrected)))
         received, state = await receive(
             protocol, me, neighbourhood, state, kind=CorrectedModel, like={"model": Tensor(corrected)}

@@ -141,33 +141,20 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
     while state.round < protocol.rounds and len(state.ended) < share_of(len(names), protocol.quorum):
         round = state.round + 1
         update = await train_locally(protocol, learner, me, state.params, round)
+
+        # The mass is (w x, w), so a change of the model x enters it times the weight w.
         mass = state.mass.array.copy()
         if update is not None:
             mass[:-1] += mass[-1] * update.delta.array
-
         state = _with_mass(replace(state, round=round), mass)
-        models = dict[str, Array]()
-        with contextlib.suppress(DeadlineExpired):
-            while True:
-                state, name, model = await _merge_next(protocol, me, state, 0.0)
-                if model is not None:
-                    models[name] = model
 
-        state = replace(state, owed=await receive_acks(me, state.owed))
-
-        # A push still unacknowledged after the deadline may be lost, so its target becomes eligible again.
-        in_flight = {name for name, owed in state.owed.items() if me.now() - owed.time < protocol.deadline}
-        targets = [
-            name for name in get_neighbourhood(protocol, me, round, state.places).targets if name not in in_flight
-        ]
-        if targets and state.mass.array[-1] > _MIN_WEIGHT:
-            target = targets[int(me.rng("target", round).generator().integers(len(targets)))]
-            mass, state = await push_mass(protocol, me, state, mass=state.mass.array, targets=[target], round=round)
-            state = _with_mass(state, mass)
+        state, models = await _merge_arrived(protocol, me, state)
+        state = await _push_to_random_target(protocol, me, state)
 
         if round < protocol.rounds:
             disagreement = mean_distance(state.params.flat, models)
-            state = await finish_round(protocol, learner, me, state, update, Received(models, {}, ""), disagreement)
+            received: Received[Any] = Received(models, late={}, note="")
+            state = await finish_round(protocol, learner, me, state, update, received, disagreement)
         else:
             await me.save(state)
 
@@ -179,6 +166,36 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
         )
 
     return get_full_model(learner, state.params, me.data.train)
+
+
+async def _merge_arrived(protocol: GoSGD, me: Party, state: FreeState) -> tuple[FreeState, dict[str, Array]]:
+    """Merge all messages that have arrived, without waiting; return the new state and the models that they held."""
+    models: dict[str, Array] = {}
+    with contextlib.suppress(DeadlineExpired):
+        while True:
+            state, sender, model = await _merge_next(protocol, me, state, within=0.0)
+            if model is not None:
+                models[sender] = model
+    return state, models
+
+
+async def _push_to_random_target(protocol: GoSGD, me: Party, state: FreeState) -> FreeState:
+    """Push half of the mass to one neighbour that has acknowledged its last push, if enough weight is left."""
+    round = state.round
+    state = replace(state, owed=await receive_acks(me, state.owed))
+
+    # A push still unacknowledged after the deadline may be lost, so its target becomes eligible again.
+    in_flight = {name for name, owed in state.owed.items() if me.now() - owed.time < protocol.deadline}
+    neighbours = get_neighbourhood(protocol, me, round, state.places).targets
+    targets = [name for name in neighbours if name not in in_flight]
+
+    has_spare_weight = state.mass.array[-1] > _MIN_WEIGHT
+    if not targets or not has_spare_weight:
+        return state
+
+    target = targets[int(me.rng("target", round).generator().integers(len(targets)))]
+    mass, state = await push_mass(protocol, me, state, mass=state.mass.array, targets=[target], round=round)
+    return _with_mass(state, mass)
 
 
 async def _merge_next(

@@ -104,14 +104,9 @@ async def _run_peer(protocol: GradientTracking, learner: Learner, me: Party) -> 
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)
         await broadcast(me, neighbourhood.targets, TrackedModel(round, params.tensor, state.tracker))
         update = await train_locally(protocol, learner, me, params, round)
-        received, state = await receive(
-            protocol,
-            me,
-            neighbourhood,
-            state,
-            kind=TrackedModel,
-            like={"model": params.tensor, "tracker": state.tracker},
-        )
+
+        templates = {"model": params.tensor, "tracker": state.tracker}
+        received, state = await receive(protocol, me, neighbourhood, state, kind=TrackedModel, like=templates)
         models = {name: message.model.array for name, message in received.messages.items()}
         trackers = {name: message.tracker.array for name, message in received.messages.items()}
 
@@ -119,8 +114,10 @@ async def _run_peer(protocol: GradientTracking, learner: Learner, me: Party) -> 
         delta = np.zeros_like(params.flat) if update is None else update.delta.array
         step = -delta[: params.layout.trained]
         tracker = neighbourhood.mix(previous.tracker.array, trackers) + step - previous.step.array
+
+        # The peer first takes its local step, then replaces it by the tracker. Running statistics are not tracked.
         flat = neighbourhood.mix(params.flat, models) + delta
-        flat[: params.layout.trained] += step - tracker  # running statistics are not tracked
+        flat[: params.layout.trained] += step - tracker
 
         state = replace(state, round=round, params=params.replaced(flat), tracker=Tensor(tracker), step=Tensor(step))
         state = await finish_round(protocol, learner, me, state, update, received, mean_distance(params.flat, models))

@@ -77,7 +77,7 @@ async def place_by_latency(me: Party, topology: Topology, seconds: float) -> lis
         MessageRefused: the assignment is invalid.
     """
     names = me.roster["peer"]
-    get_period(topology, len(names))
+    get_period(topology, len(names))  # It raises if placement cannot help.
     deadline = me.now() + 2 * seconds
     local_rtts = await _measure_rtts(me, names, seconds)
     if me.name != names[0]:
@@ -115,14 +115,22 @@ async def _measure_rtts(me: Party, names: Sequence[str], seconds: float) -> Arra
     index = names.index(me.name)
     count = len(names)
 
-    # Measure each pair once: a peer probes the half of the roster that follows it cyclically.
-    targets = [(index + step) % count for step in range(1, count // 2 + 1) if 2 * step < count or 2 * index < count]
+    # Measure each pair once: a peer probes the half of the roster that follows it cyclically. Of two peers that are
+    # exactly opposite, only the first one probes.
+    targets = []
+    for step in range(1, count // 2 + 1):
+        is_opposite = 2 * step == count
+        if not is_opposite or 2 * index < count:
+            targets.append((index + step) % count)
+
     probe = PeerProbe(make_payload(me))
     rtts = np.full(count, math.inf)
 
     async def receive_echo(peer: str, sent_at: float) -> None:
-        while (await _receive_echoing(me, PeerProbe, sent_at + seconds / 2 / len(targets)))[0] != peer:
-            pass  # a late echo from another peer
+        deadline = sent_at + seconds / 2 / len(targets)
+        sender = None
+        while sender != peer:  # Any other sender's echo is late.
+            sender, _ = await _receive_echoing(me, PeerProbe, deadline)
 
     for target in targets:
         # Two attempts, because the first may wait until the other peer has started.
@@ -200,7 +208,9 @@ def optimize_placement(topology: Topology, links: Array) -> list[int]:
 
     def cost(order: Array) -> tuple[float, float]:
         seconds = latency[order[senders], order[receivers]]
-        return round(float(np.maximum.reduceat(seconds, round_starts).sum()), 9), round(float(seconds.sum()), 9)
+        period_duration = float(np.maximum.reduceat(seconds, round_starts).sum())
+        total_latency = float(seconds.sum())
+        return round(period_duration, 9), round(total_latency, 9)
 
     best = min(np.arange(peers), _greedy_order(latency), key=cost)
     best_cost = cost(best)

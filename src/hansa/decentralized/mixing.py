@@ -37,9 +37,10 @@ class RoundGraph:
     @cached_property
     def averages(self) -> bool:
         """Whether the weights are doubly stochastic: the graph is undirected, or all in- and out-degrees are equal."""
-        return (
-            self.targets == self.sources or len({len(neighbours) for neighbours in (*self.targets, *self.sources)}) < 2
-        )
+        if self.targets == self.sources:
+            return True
+        degrees = {len(neighbours) for neighbours in (*self.targets, *self.sources)}
+        return len(degrees) < 2
 
     def weights(self, peer: int) -> dict[int, float]:
         """Return row ``peer`` of the mixing matrix: the weight of each in-neighbour, and the self-weight last.
@@ -157,21 +158,21 @@ def consensus_error(topology: Topology, peers: int, *, push: bool = False, pace:
         pace: the consensus step size; the effective mixing matrix is ``(1 - pace) I + pace W``.
     """
     mean = np.full((peers, peers), 1 / peers)
-    matrix = _push_sum_matrix if push else _metropolis_matrix
-    product = np.eye(peers)
-
-    residual = mean
-    round = 0
+    build_matrix = _push_sum_matrix if push else _metropolis_matrix
     horizon = _HORIZON if push or not is_static(topology, peers) else 1
-    while round < horizon:
-        round += 1
-        product = pace * matrix(get_meeting(topology, peers, round)) @ product + (1 - pace) * product
+
+    # `product` maps the initial models to those after the rounds so far.
+    product = np.eye(peers)
+    residual = mean
+    for round in range(1, horizon + 1):
+        matrix = build_matrix(get_meeting(topology, peers, round))
+        product = pace * matrix @ product + (1 - pace) * product
         # Normalizing the rows is push-sum's de-biasing; it leaves a doubly stochastic product unchanged.
         residual = product / product.sum(axis=1, keepdims=True) - mean
         if np.abs(residual).max() < _TOLERANCE:
             return round, 0.0
 
-    return round, float(np.linalg.norm(residual, 2))
+    return horizon, float(np.linalg.norm(residual, 2))
 
 
 def is_static(topology: Topology, peers: int) -> bool:
@@ -204,7 +205,7 @@ def describe_consensus_rate(topology: Topology, peers: int, *, push: bool = Fals
     if peers > _MAX_PEERS:
         meeting = get_meeting(topology, peers, 1)
         if not push:
-            meeting.weights(0)
+            meeting.weights(0)  # It raises if the graph has no doubly stochastic weights.
         return ""
 
     rounds, residual = consensus_error(topology, peers, push=push, pace=pace)
@@ -216,5 +217,7 @@ def describe_consensus_rate(topology: Topology, peers: int, *, push: bool = Fals
     if rate < _TOLERANCE:
         return f"the {peers} peers never agree: the graph is disconnected"
 
-    percentage = f"at least {100 * rate:.2g} %" + (" on average" if rounds > 1 else "")
+    percentage = f"at least {100 * rate:.2g} %"
+    if rounds > 1:
+        percentage += " on average"
     return f"without training, a round removes {percentage} of the disagreement of {peers} peers"

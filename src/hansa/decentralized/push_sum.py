@@ -148,16 +148,12 @@ async def _run_peer(protocol: PushSum, learner: Learner, me: Party) -> Params:
         shares, state = await accept_mass(me, state, {**received.late, **received.messages})
         mass = sum(shares.values(), retained)
 
-        state = replace(
-            state,
-            round=round,
-            params=params.replaced((mass[:-1] / mass[-1]).astype(params.flat.dtype)),
-            mass=Tensor(mass),
-        )
-        models = {name: share[:-1] / share[-1] for name, share in shares.items()}
-        state = await finish_round(
-            protocol, learner, me, state, update, received, mean_distance(state.params.flat, models)
-        )
+        model = (mass[:-1] / mass[-1]).astype(params.flat.dtype)
+        state = replace(state, round=round, params=params.replaced(model), mass=Tensor(mass))
+
+        neighbour_models = {name: share[:-1] / share[-1] for name, share in shares.items()}
+        disagreement = mean_distance(state.params.flat, neighbour_models)
+        state = await finish_round(protocol, learner, me, state, update, received, disagreement)
 
     return get_full_model(learner, state.params, me.data.train)
 
@@ -170,12 +166,15 @@ async def push_mass(
     given = dict(state.given)
     responsive = [name for name in targets if name not in owed or me.now() - owed[name].time < protocol.deadline]
     share = mass / (1 + len(responsive))
+
+    # An unresponsive target gets its unchanged sum again, so that it can still catch up and acknowledge.
     for name in targets:
-        running_sum = given[name].array if name in given else np.zeros_like(mass)
+        running_sum = given[name] if name in given else Tensor(np.zeros_like(mass))
         if name in responsive:
-            given[name] = Tensor(running_sum + share)
+            running_sum = Tensor(running_sum.array + share)
+            given[name] = running_sum
             owed.setdefault(name, Owed(round, me.now()))
-        await me.send(name, RunningSum(round, given.get(name, Tensor(running_sum))))
+        await me.send(name, RunningSum(round, running_sum))
 
     return share, replace(state, given=given, owed=owed)
 
@@ -186,7 +185,8 @@ async def accept_mass(me: Party, state: M, messages: Mapping[str, RunningSum]) -
     shares = dict[str, Array]()
     for name, message in messages.items():
         await me.send(name, SumTaken(message.round))
-        increment = message.total.array - (taken[name].array if name in taken else 0.0)
+        previous_sum = taken[name].array if name in taken else 0.0
+        increment = message.total.array - previous_sum
         if increment[-1] > 0:  # otherwise this is a stale or duplicate sum
             shares[name] = increment
             taken[name] = message.total

@@ -35,7 +35,8 @@ def clipped_gossip(
     for name, model in neighbours.items():
         difference = model - local
         norm = Tensor(difference).norm(n_trainable)
-        difference *= difference.dtype.type(weights[name] * min(1.0, radius / norm if norm else 1.0))
+        clip_factor = min(1.0, radius / norm) if norm else 1.0
+        difference *= difference.dtype.type(weights[name] * clip_factor)
         mixed += difference
 
     return mixed
@@ -55,7 +56,8 @@ def nearest_mean(local: Array, neighbours: Mapping[str, Array], byzantine: int, 
         n_trainable: the number of leading elements that distances cover.
     """
     distances = {name: Tensor(model - local).norm(n_trainable) for name, model in neighbours.items()}
-    nearest = sorted(distances, key=lambda name: distances[name])[: max(0, len(distances) - byzantine)]
+    n_kept = max(0, len(distances) - byzantine)
+    nearest = sorted(distances, key=lambda name: distances[name])[:n_kept]
     total = local.copy()
     for name in neighbours:  # sum in peer order, so that rounding does not depend on the ranking
         if name in nearest:

@@ -64,7 +64,13 @@ class Ahead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class PeerState(Message, frozen=True):
     """A peer's checkpoint after a round.
 
-    With latency-aware placement, ``placement`` holds the roster index of the peer at each vertex of the topology.
+    Args:
+        round, params: the round that it has completed, and its model after that round.
+        ahead: the neighbours' messages for later rounds.
+        silent: the neighbours that timed out in that round.
+        scores: at the first peer, the metrics that have not been reported yet, keyed by ``ROUND/PEER``.
+        agreement: the agreement under which the state was saved, which shows whether messages may have been lost since.
+        places: with latency-aware placement, the roster index of the peer at each vertex of the topology.
     """
 
     tag = "hansa.peer-state/2"
@@ -202,7 +208,7 @@ async def assign_vertices(protocol: Gossip, me: Party) -> list[int]:
 
 
 def get_neighbourhood(protocol: Gossip, me: Party, round: int, places: Sequence[int]) -> Neighbourhood:
-    """Return this peer's neighbourhood in a round; ``placement`` is the assignment from its checkpoint."""
+    """Return this peer's neighbourhood in a round; ``places`` is the assignment from its checkpoint."""
     names = me.roster["peer"]
     if places:
         names = [names[number] for number in places]
@@ -240,7 +246,9 @@ async def rejoin(protocol: Gossip, me: Party, state: S) -> S:
         names = me.roster["peer"]
         # Without timeouts, no peer lags by more rounds than there are peers.
         recent = range(max(0, state.round - len(names)) + 1, state.round + 1)
-        targets = {name for round in recent for name in get_neighbourhood(protocol, me, round, state.places).targets}
+        targets: set[str] = set()
+        for round in recent:
+            targets.update(get_neighbourhood(protocol, me, round, state.places).targets)
         await broadcast(me, sorted({names[0], *targets} - {me.name}), Withdraw(state.round, RESUMED))
         await me.save(state)
 
@@ -253,8 +261,9 @@ def skip_released_round(learner: Learner, me: Party, state: S) -> S:
     An interrupted attempt may already have released the next round's update. DP-SGD accounts for one release per round,
     so with DP-SGD that round is skipped.
     """
-    is_skipped = me.has_lost_messages_since(state.agreement) and uses_dp_sgd(learner)
-    return msgspec.structs.replace(state, round=state.round + 1) if is_skipped else state
+    if me.has_lost_messages_since(state.agreement) and uses_dp_sgd(learner):
+        return msgspec.structs.replace(state, round=state.round + 1)
+    return state
 
 
 async def resume(learner: Learner, me: Party, state: S) -> S:
@@ -307,74 +316,145 @@ async def receive(
         kind: the message class.
         like: a template tensor for each message field. Messages with other shapes or dtypes are ignored.
     """
-    round = state.round + 1
-    expected = set(neighbourhood.sources)
-    received = {
-        entry.sender: _decode_buffered(entry, kind)
-        for entry in state.ahead
-        if entry.round == round and entry.sender in expected and entry.frame.array.size
-    }
-    passed = {entry.sender for entry in state.ahead if entry.round >= round and not entry.frame.array.size}
-    ahead = dict[tuple[str, int], Ahead]()
-    for entry in state.ahead:
-        if entry.round > round:
-            ahead.setdefault((entry.sender, entry.round), entry)
-
-    late = dict[str, L]()
-    scores = dict(state.scores)
-    silent = set(state.silent) - {sender for sender, _ in ahead}
-    if expected <= silent:
-        silent = set()  # wait again, or an isolated peer would race through all remaining rounds alone
-
+    inbox = _Inbox(protocol, me, neighbourhood, state, kind, like)
     deadline = me.now() + protocol.deadline
-    absent = set[str]()
     while True:
-        waiting = expected - received.keys() - silent - passed - (set() if expected <= absent else absent)
+        # Once no neighbour is missing, only drain the messages that have already arrived.
+        within = deadline - me.now() if inbox.is_waiting() else 0.0
         try:
-            # Once no neighbour is missing, only drain the messages that have already arrived.
-            within = deadline - me.now() if waiting else 0.0
             sender, message = await me.recv((kind, PeerScores, Withdraw), within=within)
         except DeadlineExpired:
             break
 
         if isinstance(message, Withdraw):
-            if message.round >= round and message.reason == RESUMED:
-                passed.add(sender)
-                ahead.setdefault((sender, message.round), _mark_passed(sender, message.round))
-            elif message.round >= round:
-                absent.add(sender)
-                scores = waive_scores(protocol, me, scores, sender, round)
-            continue
+            inbox.add_withdrawal(sender, message)
+        elif isinstance(message, PeerScores):
+            inbox.add_scores(sender, message)
+        else:
+            inbox.add_model(sender, message)
 
-        if isinstance(message, PeerScores):
-            if round <= message.round <= protocol.rounds and me.name == me.roster["peer"][0]:
-                scores[f"{message.round}/{sender}"] = message
-            continue
+    return inbox.get_received(), inbox.update_state(state)
 
-        silent.discard(sender)
-        if not _matches_template(message, like):
-            continue
 
-        if message.round == round and sender in expected:
-            received.setdefault(sender, message)
-        elif round < message.round <= protocol.rounds and sender in neighbourhood.names:
+class _Inbox(Generic[L]):
+    """Sorts the messages that a peer receives in the round after ``state``; the arguments are those of :func:`receive`."""
+
+    def __init__(
+        self,
+        protocol: Gossip,
+        me: Party,
+        neighbourhood: Neighbourhood,
+        state: PeerState,
+        kind: type[L],
+        like: Mapping[str, Tensor],
+    ) -> None:
+        self._protocol = protocol
+        self._me = me
+        self._neighbourhood = neighbourhood
+        self._like = like
+        self._round = state.round + 1
+        self._expected = set(neighbourhood.sources)
+        self._scores = dict(state.scores)
+
+        # The messages for this round, for later ones by sender and round, and each sender's newest for an earlier one.
+        self._current: dict[str, L] = {}
+        self._ahead: dict[tuple[str, int], Ahead] = {}
+        self._late: dict[str, L] = {}
+
+        # The peers that have resumed after this round, and those that the runtime reports as absent.
+        self._passed: set[str] = set()
+        self._absent: set[str] = set()
+
+        for entry in state.ahead:
+            is_message = entry.frame.array.size > 0
+            if is_message and entry.round == self._round and entry.sender in self._expected:
+                self._current[entry.sender] = _decode_buffered(entry, kind)
+            if not is_message and entry.round >= self._round:
+                self._passed.add(entry.sender)
+            if entry.round > self._round:
+                self._ahead.setdefault((entry.sender, entry.round), entry)
+
+        # The neighbours that timed out before and have not been heard from since.
+        self._silent = set(state.silent) - {sender for sender, _ in self._ahead}
+        if self._expected <= self._silent:
+            self._silent = set()  # wait again, or an isolated peer would race through all remaining rounds alone
+
+    def is_waiting(self) -> bool:
+        """Return whether a neighbour's message is missing and worth waiting for."""
+        missing = self._expected - self._current.keys() - self._silent - self._passed
+        are_all_absent = self._expected <= self._absent
+        if not are_all_absent:
+            missing -= self._absent
+        return bool(missing)
+
+    def add_withdrawal(self, sender: str, message: Withdraw) -> None:
+        """Record that a peer sends nothing in this round; a withdrawal from an earlier round is ignored."""
+        if message.round < self._round:
+            return
+
+        if message.reason == RESUMED:
+            self._passed.add(sender)
+            self._ahead.setdefault((sender, message.round), _mark_passed(sender, message.round))
+        else:
+            self._absent.add(sender)
+            self._scores = waive_scores(self._protocol, self._me, self._scores, sender, self._round)
+
+    def add_scores(self, sender: str, message: PeerScores) -> None:
+        """Keep a peer's metrics for the report of their round, if this is the first peer."""
+        if self._round <= message.round <= self._protocol.rounds and self._me.name == self._me.roster["peer"][0]:
+            self._scores[f"{message.round}/{sender}"] = message
+
+    def add_model(self, sender: str, message: L) -> None:
+        """File one of the method's own messages under this round, a later one or an earlier one."""
+        self._silent.discard(sender)
+        if not _matches_template(message, self._like):
+            return
+
+        if message.round == self._round and sender in self._expected:
+            self._current.setdefault(sender, message)
+        elif self._round < message.round <= self._protocol.rounds and sender in self._neighbourhood.names:
             frame = Tensor(np.frombuffer(encode(message), np.uint8))
-            ahead.setdefault((sender, message.round), Ahead(sender, message.round, frame))
-        elif message.round < round and sender in neighbourhood.names:
-            late[sender] = max(message, late.get(sender, message), key=lambda entry: entry.round)
+            self._ahead.setdefault((sender, message.round), Ahead(sender, message.round, frame))
+        elif message.round < self._round and sender in self._neighbourhood.names:
+            newest = self._late.get(sender)
+            if newest is None or message.round >= newest.round:
+                self._late[sender] = message
 
-    late = {name: late[name] for name in neighbourhood.names if name in late and _is_finite(late[name])} if late else {}
-    invalid = [name for name in neighbourhood.sources if name in received and not _is_finite(received[name])]
-    missing = [name for name in neighbourhood.sources if name not in received]
-    notes = [f"no model from {', '.join(missing)}"] * bool(missing)
-    notes += [f"a model with NaN, infinity or enormous values from {', '.join(invalid)}"] * bool(invalid)
-    valid = {name: received[name] for name in neighbourhood.sources if name in received and name not in invalid}
-    for name in sorted(passed):
-        scores = waive_scores(protocol, me, scores, name, round)
+    def get_received(self) -> Received[L]:
+        """Return the finite messages in peer order, with a note on the neighbours that have none."""
+        late = {}
+        if self._late:  # This spares a pass over all peers in the usual case.
+            for name in self._neighbourhood.names:
+                if name in self._late and _is_finite(self._late[name]):
+                    late[name] = self._late[name]
 
-    timed_out = [name for name in missing if name not in passed]
-    state = msgspec.structs.replace(state, ahead=list(ahead.values()), scores=scores, silent=timed_out)
-    return Received(valid, late, "; ".join(notes)), state
+        valid = {}
+        missing = []
+        invalid = []
+        for name in self._neighbourhood.sources:
+            if name not in self._current:
+                missing.append(name)
+            elif _is_finite(self._current[name]):
+                valid[name] = self._current[name]
+            else:
+                invalid.append(name)
+
+        notes = []
+        if missing:
+            notes.append(f"no model from {', '.join(missing)}")
+        if invalid:
+            notes.append(f"a model with NaN, infinity or enormous values from {', '.join(invalid)}")
+        return Received(valid, late, "; ".join(notes))
+
+    def update_state(self, state: S) -> S:
+        """Return ``state`` with what later rounds need: early messages, metrics, and the neighbours that timed out."""
+        scores = self._scores
+        for name in sorted(self._passed):
+            scores = waive_scores(self._protocol, self._me, scores, name, self._round)
+
+        sources = self._neighbourhood.sources
+        timed_out = [name for name in sources if name not in self._current and name not in self._passed]
+        return msgspec.structs.replace(state, ahead=list(self._ahead.values()), scores=scores, silent=timed_out)
 
 
 def waive_scores(
@@ -397,8 +477,11 @@ def is_usable(message: Message, like: Mapping[str, Tensor]) -> bool:
 
 
 def _matches_template(message: Message, like: Mapping[str, Tensor]) -> bool:
-    pairs = ((getattr(message, name), template) for name, template in like.items())
-    return all(tensor.shape == template.shape and tensor.dtype == template.dtype for tensor, template in pairs)
+    for name, template in like.items():
+        tensor = getattr(message, name)
+        if tensor.shape != template.shape or tensor.dtype != template.dtype:
+            return False
+    return True
 
 
 def _decode_buffered(ahead: Ahead, kind: type[L]) -> L:
@@ -412,7 +495,10 @@ def _is_finite(message: Message) -> bool:
 
 def mean_distance(local: Array, neighbours: Mapping[str, Array]) -> float:
     """Return the mean L2 distance from the local model to the neighbours' models; 0 without neighbours."""
-    return float(np.mean([float(np.linalg.norm(model - local)) for model in neighbours.values()] or [0.0]))
+    if not neighbours:
+        return 0.0
+    distances = [float(np.linalg.norm(model - local)) for model in neighbours.values()]
+    return float(np.mean(distances))
 
 
 async def finish_round(
@@ -447,13 +533,13 @@ async def finish_round(
     if disagreement is not None:
         metrics |= {"disagreement": disagreement, "neighbours": float(len(received.messages))}
 
-    notes = [received.note] * bool(received.note)
+    notes = [received.note]
     if state.round == 1 and me.name == me.roster["peer"][0]:
-        notes += filter(None, [get_learner_note(learner, state.params, me.data.train)])
+        notes.append(get_learner_note(learner, state.params, me.data.train))
         if 0 < len(state.places) <= MAX_LISTED_PARTIES:
             notes.append("places by measured links: " + ", ".join(me.roster["peer"][i] for i in state.places))
 
-    state = await _report(protocol, learner, me, state, metrics, "; ".join(notes))
+    state = await _report(protocol, learner, me, state, metrics, "; ".join(note for note in notes if note))
     await me.save(state)
     return state
 
@@ -466,7 +552,8 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
     local_scores = PeerScores(round, {}, 0)
     if due and me.data.test.total:
         result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(round))
-        local_scores = PeerScores(round, *split_count(add_total_weight(result, me.data.test), me.data.test))
+        test_metrics, examples = split_count(add_total_weight(result, me.data.test), me.data.test)
+        local_scores = PeerScores(round, test_metrics, examples)
 
     if me.name != names[0]:
         if due:
@@ -476,15 +563,14 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
     parties: dict[str, dict[str, float]] = {}
     if due:
         state, peer_scores = await _gather_scores(protocol, me, names, state)
-        parties = {
-            name: {**scores.metrics, "examples": float(scores.examples)}
-            for name, scores in {me.name: local_scores, **peer_scores}.items()
-            if scores.examples > 0
-        }
+        for name, scores in {me.name: local_scores, **peer_scores}.items():
+            if scores.examples > 0:
+                parties[name] = {**scores.metrics, "examples": float(scores.examples)}
 
     per_party = {name: values(result) for name, result in parties.items()}
     metrics |= distribution(parties, own_metrics(learner))
-    await me.send(OBSERVER, attach_counts(Progress(round, metrics, per_party, note), pool_counts(parties.values())))
+    progress = Progress(round, metrics, per_party, note)
+    await me.send(OBSERVER, attach_counts(progress, pool_counts(parties.values())))
     return state
 
 
@@ -492,7 +578,11 @@ async def _gather_scores(
     protocol: Gossip, me: Party, names: Sequence[str], state: S
 ) -> tuple[S, dict[str, PeerScores]]:
     """Gather the other peers' metrics for this round; return them with a state that buffers only later ones."""
-    gathered = {name.partition("/")[2]: scores for name, scores in state.scores.items() if scores.round == state.round}
+    gathered = {}
+    for key, scores in state.scores.items():
+        if scores.round == state.round:
+            _, _, peer = key.partition("/")
+            gathered[peer] = scores
     waiting = set(names) - gathered.keys() - {me.name}
 
     deadline = me.now() + protocol.deadline
@@ -503,8 +593,10 @@ async def _gather_scores(
             sender, message = await me.recv((PeerScores, Withdraw), within=deadline - me.now())
         except DeadlineExpired:
             break
+
         if isinstance(message, Withdraw):
-            waiting -= {sender} if message.round >= state.round else set()
+            if message.round >= state.round:
+                waiting.discard(sender)
             if message.reason == RESUMED:
                 ahead.append(_mark_passed(sender, message.round))
         elif state.round < message.round <= protocol.rounds:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, final
 
@@ -57,9 +57,7 @@ class Ring(Topology):
         _check_at_least("Ring.neighbors_per_side", self.neighbors_per_side, 1)
 
     def graph(self, peers: int, round: int) -> Graph:
-        return _make_undirected(
-            peers, ((i, (i + k) % peers) for i in range(peers) for k in range(1, self.neighbors_per_side + 1))
-        )
+        return _make_undirected(peers, _ring_edges(peers, range(1, self.neighbors_per_side + 1)))
 
 
 @final
@@ -140,11 +138,12 @@ class Exponential(Topology):
     one_peer: bool = False
 
     def graph(self, peers: int, round: int) -> Graph:
-        distances = [1 << k for k in range(max(0, (peers - 1).bit_length()))]
+        n_distances = (peers - 1).bit_length()  # the powers of two below the number of peers
+        distances = [2**k for k in range(n_distances)]
         if self.one_peer and distances:
             distance = distances[(round - 1) % len(distances)]
             return tuple(((i + distance) % peers,) for i in range(peers))
-        return _make_undirected(peers, ((i, (i + distance) % peers) for i in range(peers) for distance in distances))
+        return _make_undirected(peers, _ring_edges(peers, distances))
 
 
 @final
@@ -162,7 +161,7 @@ class Hypercube(Topology):
     """
 
     def graph(self, peers: int, round: int) -> Graph:
-        if peers & (peers - 1):
+        if peers.bit_count() > 1:
             raise ConfigError(f"Hypercube: {peers} peers is not a power of 2; use MixedRadix")
         return MixedRadix().graph(peers, round)
 
@@ -187,13 +186,18 @@ class MixedRadix(Topology):
         if not factors:
             return _make_undirected(peers, ())
 
-        digit = (round - 1) % len(factors)
-        stride = math.prod(factors[:digit])
-        group = range(0, stride * factors[digit], stride)
+        position = (round - 1) % len(factors)
+        radix = factors[position]
+        stride = math.prod(factors[:position])
 
-        # Within a group, this round's digit takes every value and the other digits are fixed.
-        group_starts = [i - i // stride % factors[digit] * stride for i in range(peers)]
-        return tuple(tuple(start + j for j in group if start + j != i) for i, start in enumerate(group_starts))
+        # Within a group, the digit at this round's position takes every value and the other digits are fixed.
+        graph = []
+        for peer in range(peers):
+            digit = peer // stride % radix
+            first = peer - digit * stride
+            group = range(first, first + radix * stride, stride)
+            graph.append(tuple(member for member in group if member != peer))
+        return tuple(graph)
 
 
 @final
@@ -240,8 +244,14 @@ class RandomTargets(Topology):
     def graph(self, peers: int, round: int) -> Graph:
         generator = Key.root(self.seed).child("random-targets", peers, round).generator()
         count = min(self.count, peers - 1)
-        samples = (generator.choice(peers - 1, count, replace=False).tolist() for _ in range(peers))
-        return tuple(tuple(sorted(j + (j >= i) for j in targets)) for i, targets in enumerate(samples))
+
+        graph = []
+        for peer in range(peers):
+            # Sample among the other peers, whose indices skip this peer's own.
+            sample = generator.choice(peers - 1, count, replace=False).tolist()
+            targets = [index if index < peer else index + 1 for index in sample]
+            graph.append(tuple(sorted(targets)))
+        return tuple(graph)
 
 
 @final
@@ -270,12 +280,12 @@ class ErdosRenyi(Topology):
 
     def graph(self, peers: int, round: int) -> Graph:
         key = Key.root(self.seed).child("erdos-renyi", peers)
-        first, second = np.triu_indices(peers, 1)
-        for attempt in range(1 if self.redraw else _MAX_ATTEMPTS):
-            draws = key.child("edges", round if self.redraw else attempt).generator().random(len(first))
-            chosen = draws < self.probability
-            graph = _make_undirected(peers, zip(first[chosen].tolist(), second[chosen].tolist(), strict=True))
-            if self.redraw or connected(graph):
+        if self.redraw:
+            return self._sample(peers, key.child("edges", round))
+
+        for attempt in range(_MAX_ATTEMPTS):
+            graph = self._sample(peers, key.child("edges", attempt))
+            if connected(graph):
                 return graph
 
         suggested = min(1.0, 1.5 * math.log(max(2, peers)) / peers)
@@ -283,6 +293,11 @@ class ErdosRenyi(Topology):
             f"ErdosRenyi: {_MAX_ATTEMPTS} graphs of {peers} peers with probability {self.probability:g} are all disconnected;"
             f" raise probability to {suggested:.2g} or more"
         )
+
+    def _sample(self, peers: int, key: Key) -> Graph:
+        first, second = np.triu_indices(peers, 1)
+        is_edge = key.generator().random(len(first)) < self.probability
+        return _make_undirected(peers, zip(first[is_edge].tolist(), second[is_edge].tolist(), strict=True))
 
 
 @final
@@ -324,10 +339,9 @@ class SmallWorld(Topology):
         )
 
     def _edges(self, peers: int, generator: np.random.Generator) -> Iterable[tuple[int, int]]:
-        edges = {
-            tuple(sorted((i, (i + k) % peers))) for i in range(peers) for k in range(1, self.neighbors_per_side + 1)
-        }
-        for i, j in sorted(edge for edge in edges if edge[0] != edge[1]):
+        ring = _ring_edges(peers, range(1, self.neighbors_per_side + 1))
+        edges = {(min(i, j), max(i, j)) for i, j in ring if i != j}
+        for i, j in sorted(edges):
             if generator.random() < self.rewire:
                 end = int(generator.integers(peers))
                 rewired = (min(i, end), max(i, end))
@@ -335,7 +349,7 @@ class SmallWorld(Topology):
                     edges.discard((i, j))
                     edges.add(rewired)
 
-        return [(i, j) for i, j in edges]
+        return edges
 
 
 def connected(graph: Graph) -> bool:
@@ -348,6 +362,13 @@ def connected(graph: Graph) -> bool:
         seen.update(frontier)
 
     return len(seen) >= len(graph)
+
+
+def _ring_edges(peers: int, distances: Sequence[int]) -> Iterable[tuple[int, int]]:
+    """Yield an edge from each peer to the peers that are ``distances`` ahead of it on a ring."""
+    for peer in range(peers):
+        for distance in distances:
+            yield peer, (peer + distance) % peers
 
 
 def _make_undirected(peers: int, edges: Iterable[tuple[int, int]]) -> Graph:
@@ -370,7 +391,9 @@ def _prime_factors(number: int) -> list[int]:
             number //= factor
         factor += 1
 
-    return factors + [number] * (number > 1)
+    if number > 1:
+        factors.append(number)
+    return factors
 
 
 def _lattice(peers: int, *, periodic: bool) -> Iterable[tuple[int, int]]:
