@@ -295,7 +295,9 @@ def _encode_lightgbm_tree(trees: Trees, tree: Tree, recipe: Mapping[str, Any]) -
     inner = tree.column >= 0
     splits = np.flatnonzero(inner)
     leaves = np.flatnonzero(~inner)
-    node_ids = np.where(inner, np.cumsum(inner) - 1, -np.cumsum(~inner))
+    split_numbers = np.cumsum(inner) - 1
+    leaf_numbers = np.cumsum(~inner, dtype=np.int64) - 1
+    node_ids = np.where(inner, split_numbers, -leaf_numbers - 1)
     edges = [
         _raw_threshold(trees.bins.edges[tree.column[node]], tree.left[node], tree.column[node], recipe)
         for node in splits

@@ -37,39 +37,52 @@ def evaluate_parties(
 
     layers = network.layers(params.flat[None])
     all_rows = np.concatenate(pool.rows)
-    starts = range(0, len(all_rows), _EVAL_BATCH_SIZE)
     scores: list[Array] | None = [] if metrics else None
+    batches = []
     with np.errstate(over="ignore", invalid="ignore"):
-        blocks = [
-            _measure(name, network, layers, pool, all_rows[s : s + _EVAL_BATCH_SIZE], params.flat.dtype, scores)
-            for s in starts
-        ]
+        for start in range(0, len(all_rows), _EVAL_BATCH_SIZE):
+            batch_rows = all_rows[start : start + _EVAL_BATCH_SIZE]
+            batches.append(_measure(name, network, layers, pool, batch_rows, params.flat.dtype, scores))
 
-    columns = np.concatenate(blocks, axis=1)
+    # The first row holds each example's loss, and the second its default metric.
+    per_example = np.concatenate(batches, axis=1)
     if pool.weights is not None:
-        shares = [data.normalized_weights() for data in datas]
-        sample_weights = [
-            np.ones(len(rows)) if share is None else share for rows, share in zip(pool.rows, shares, strict=True)
-        ]
-        columns *= np.stack([np.concatenate(pool.weights), np.concatenate(sample_weights)])
+        # Class weights apply only to the loss, whereas sample weights apply to both rows.
+        per_example *= np.stack([np.concatenate(pool.weights), _concatenate_sample_weights(datas)])
 
     sizes = np.array([len(rows) for rows in pool.rows])
-    means = np.add.reduceat(columns, np.cumsum(sizes) - sizes, axis=1) / sizes
+    ends = np.cumsum(sizes)
+    means = np.add.reduceat(per_example, ends - sizes, axis=1) / sizes
     if not np.isfinite(means).all():
         inputs.check_finite(name, pool)
 
     is_regression = network.loss == "mse"
-    if metrics is not None:
-        parts = np.split(np.concatenate(scores), np.cumsum(sizes)[:-1]) if scores else [np.zeros(0)] * len(sizes)
-        party_metrics = [
-            _compute_metrics(metrics, pool.y[rows], part, is_regression)
-            for rows, part in zip(pool.rows, parts, strict=True)
-        ]
-        return [{"loss": loss, **results} for loss, results in zip(means[0].tolist(), party_metrics, strict=True)]
+    if metrics is None:
+        if is_regression:
+            return [{"loss": loss, "mse": loss, "mae": mae} for loss, mae in means.T.tolist()]
+        return [{"loss": loss, "accuracy": accuracy} for loss, accuracy in means.T.tolist()]
 
-    if is_regression:
-        return [{"loss": loss, "mse": loss, "mae": mae} for loss, mae in means.T.tolist()]
-    return [{"loss": loss, "accuracy": accuracy} for loss, accuracy in means.T.tolist()]
+    if scores:
+        scores_by_party = np.split(np.concatenate(scores), ends[:-1])
+    else:
+        scores_by_party = [np.zeros(0)] * len(sizes)
+
+    results = []
+    for loss, rows, party_scores in zip(means[0].tolist(), pool.rows, scores_by_party, strict=True):
+        party_metrics = _compute_metrics(metrics, pool.y[rows], party_scores, is_regression)
+        results.append({"loss": loss, **party_metrics})
+
+    return results
+
+
+def _concatenate_sample_weights(datas: Sequence[Examples]) -> Array:
+    """Return the normalized sample weights of all parties' examples; a party without weights has ones."""
+    parts = []
+    for data in datas:
+        weights = data.normalized_weights()
+        parts.append(np.ones(len(data)) if weights is None else weights)
+
+    return np.concatenate(parts)
 
 
 def _compute_metrics(
@@ -97,11 +110,16 @@ def _measure(
 
     output = forward(network, layers, x[None])[-1]
     target = pool.y[rows]
-    regression = network.loss == "mse"
+    is_regression = network.loss == "mse"
     if scores is not None:
-        scores.append(output[0].astype(np.float64) if regression else probabilities(output[0]))
+        scores.append(output[0].astype(np.float64) if is_regression else probabilities(output[0]))
 
-    default_metric = np.abs(output[0] - target).mean(axis=1) if regression else output[0].argmax(axis=1) == target
+    if is_regression:
+        default_metric = np.abs(output[0] - target).mean(axis=1)
+    else:
+        default_metric = output[0].argmax(axis=1) == target
+
+    # The loss comes last, because computing it overwrites the output.
     losses, _ = loss_and_grad(network.loss, output, target[None])
     return np.stack([losses[0].astype(np.float64), default_metric.astype(np.float64)])
 
@@ -115,7 +133,7 @@ def outputs(name: str, network: Network, params: Params, x: Array) -> list[Array
 
 def backpropagate(name: str, network: Network, params: Params, x: Array, grad_output: Array) -> tuple[Array, Array]:
     """Backpropagate an output gradient; return the gradients with respect to the parameters and ``x``."""
-    *values, output = outputs(name, network, params, x)
+    *layer_inputs, output = outputs(name, network, params, x)
     if grad_output.shape != output.shape:
         raise ConfigError(
             f"{name}: the output gradient has shape {grad_output.shape}, but the output has shape {output.shape}"
@@ -123,7 +141,7 @@ def backpropagate(name: str, network: Network, params: Params, x: Array, grad_ou
 
     layers = network.layers(params.flat[None])
     grad = np.empty_like(params.flat)
-    activations = [value[None] for value in values]
+    activations = [value[None] for value in layer_inputs]
     first_layer_grad = backward(
         network, layers, network.layers(grad[None]), activations, grad_output[None].astype(grad.dtype, copy=False)
     )
@@ -133,18 +151,20 @@ def backpropagate(name: str, network: Network, params: Params, x: Array, grad_ou
 
 def backpropagate_features(name: str, network: Network, params: Params, x: Array, grad_features: Array) -> Array:
     """Backpropagate a gradient from the last layer's input; return the gradient with respect to the parameters."""
-    *values, last, _ = outputs(name, network, params, x)
-    layers = network.layers(params.flat[None])[:-1]
+    *layer_inputs, features, _ = outputs(name, network, params, x)
+    if network.activation == "relu":
+        grad_preactivation = grad_features * (features > 0)
+    else:
+        grad_preactivation = grad_features * (1.0 - np.square(features))
+
+    # The last layer is left out, so its gradient stays zero.
     grad = np.zeros_like(params.flat)
-    grad_features = grad_features * ((last > 0) if network.activation == "relu" else (1.0 - np.square(last)))
-    unregularized = replace(network, l2=0.0)
-    activations = [value[None] for value in values]
     backward(
-        unregularized,
-        layers,
-        network.layers(grad[None])[:-1],
-        activations,
-        grad_features[None].astype(grad.dtype, copy=False),
+        replace(network, l2=0.0),
+        layers=network.layers(params.flat[None])[:-1],
+        grads=network.layers(grad[None])[:-1],
+        activations=[value[None] for value in layer_inputs],
+        grad_output=grad_preactivation[None].astype(grad.dtype, copy=False),
     )
 
     return grad

@@ -26,14 +26,16 @@ def init_params(name: str, network: Network, dtype: str, rng: Key, example: Exam
 
     layout = network.layout(dtype)
     params = Params(np.zeros(layout.size, dtype), layout)
-    if len(network.widths) == 2:
+    has_hidden_layers = len(network.widths) > 2
+    if not has_hidden_layers:
         return params
 
     generator = rng.generator()
-    for fan_in, fan_out, weight in zip(
-        network.widths[:-1], network.widths[1:], list(params.tensors().values())[0::2], strict=True
-    ):
-        limit = (6.0 / (fan_in if network.activation == "relu" else fan_in + fan_out)) ** 0.5
+    weights = list(params.tensors().values())[0::2]  # weights and biases alternate
+    for weight in weights:
+        fan_out, fan_in = weight.shape
+        fan = fan_in if network.activation == "relu" else fan_in + fan_out
+        limit = (6.0 / fan) ** 0.5
         weight[...] = generator.uniform(-limit, limit, weight.shape)
 
     return params

@@ -17,6 +17,8 @@ from hansa.learners.numpy.training import Pool
 
 _CHECK_BATCH_SIZE: Final = 4096
 """The number of examples checked at once, which bounds the temporary copy."""
+_NUMERIC_KINDS: Final = "biuf"
+"""NumPy's dtype kinds for booleans, signed and unsigned integers, and floats."""
 
 
 def pool(name: str, network: Network, datas: Sequence[Examples]) -> Pool:
@@ -27,24 +29,27 @@ def pool(name: str, network: Network, datas: Sequence[Examples]) -> Pool:
     Raises:
         DataError: the number of features or outputs is wrong, or a label is not a valid class index.
     """
-    first = datas[0].base
-    if all(data.base[0] is first[0] and data.base[1] is first[1] for data in datas):
-        x, y = first
+    x, y = datas[0].base
+    if all(data.base[0] is x and data.base[1] is y for data in datas):
         rows = [np.arange(len(y)) if data.rows is None else np.asarray(data.rows, np.int64) for data in datas]
         labels = targets(name, network, y, np.concatenate(rows))
         return Pool(features(name, network, x), labels, rows, _loss_weights(network, datas, labels, rows))
 
-    xs = [features(name, network, data.x) for data in datas]
-    ys = [targets(name, network, data.y, None) for data in datas]
-    ends = np.cumsum([0, *map(len, ys)])
-    rows = [np.arange(start, end) for start, end in pairwise(ends.tolist())]
-    y = np.concatenate(ys)
-    factors = _loss_weights(network, datas, y, rows)
+    party_features = [features(name, network, data.x) for data in datas]
+    party_labels = [targets(name, network, data.y, None) for data in datas]
+    offsets = np.cumsum([0, *map(len, party_labels)])
+    rows = [np.arange(start, end) for start, end in pairwise(offsets.tolist())]
 
-    return Pool(np.concatenate([x.reshape(len(x), network.widths[0]) for x in xs]), y, rows, factors)
+    labels = np.concatenate(party_labels)
+    loss_weights = _loss_weights(network, datas, labels, rows)
+
+    # A party without examples may have any width, so the reshape gives it the network's.
+    x = np.concatenate([part.reshape(len(part), network.widths[0]) for part in party_features])
+    return Pool(x, labels, rows, loss_weights)
 
 
 def _loss_weights(network: Network, datas: Sequence[Examples], y: Array, rows: Sequence[Array]) -> list[Array] | None:
+    """Return each party's per-example loss weights, or None if there are neither sample nor class weights."""
     sample_weights = [data.normalized_weights() for data in datas]
     if network.class_weights is None and all(weights is None for weights in sample_weights):
         return None
@@ -79,21 +84,24 @@ def targets(name: str, network: Network, y: Array, used: Array | None) -> Array:
 
     # Only the rows in use are validated as class indices, so only they are converted to integers.
     indices = np.zeros(len(labels), np.int64)
-    indices[slice(None) if used is None else used] = used_labels.astype(np.int64)
+    if used is None:
+        indices[:] = used_labels.astype(np.int64)
+    else:
+        indices[used] = used_labels.astype(np.int64)
     return indices
 
 
 def values(name: str, outputs: int, y: Array) -> Array:
     """Return the targets of a regression as (n, outputs)."""
     shaped = y[:, None] if y.ndim == 1 else y.reshape(len(y), math.prod(y.shape[1:]))
-    if shaped.shape[1] != outputs or shaped.dtype.kind not in "biuf":
+    if shaped.shape[1] != outputs or shaped.dtype.kind not in _NUMERIC_KINDS:
         raise DataError(f"{name} needs numeric targets of shape (n, {outputs}), got {y.dtype} of shape {y.shape}")
     return shaped
 
 
 def check_labels(name: str, labels: Array, classes: int | None) -> None:
     """Check that ``labels`` are class indices in [0, ``classes``); None sets no upper bound."""
-    if labels.ndim != 1 or labels.dtype.kind not in "biuf":
+    if labels.ndim != 1 or labels.dtype.kind not in _NUMERIC_KINDS:
         raise DataError(
             f"{name} needs class indices of shape (n,) as targets, got {labels.dtype} of shape {labels.shape};"
             f" encode the classes as integers from 0"
@@ -101,9 +109,11 @@ def check_labels(name: str, labels: Array, classes: int | None) -> None:
     if labels.size == 0:
         return
 
-    with np.errstate(invalid="ignore"):
-        if labels.dtype.kind == "f" and not np.all(labels == np.floor(labels)):
-            invalid = labels[~(labels == np.floor(labels))][0]
+    if labels.dtype.kind == "f":
+        with np.errstate(invalid="ignore"):
+            is_integer = labels == np.floor(labels)
+        if not is_integer.all():
+            invalid = labels[~is_integer][0]
             raise DataError(f"{name} got the non-integer label {invalid}; encode the classes as integers from 0")
 
     low = labels.min()
@@ -121,21 +131,26 @@ def check_finite(name: str, data: Pool) -> None:
     for kind, array in (("feature", data.x), ("target", data.y)):
         if array.dtype.kind != "f":
             continue
+
         for rows in data.rows:
             for start in range(0, len(rows), _CHECK_BATCH_SIZE):
-                finite = np.isfinite(array[rows[start : start + _CHECK_BATCH_SIZE]])
-                if not finite.all():
-                    index = np.argwhere(~finite)[0].tolist()
-                    raise DataError(
-                        f"{name} found a NaN or an infinite value in {kind} {index[-1] if len(index) > 1 else 0}"
-                        f" of example {start + index[0]}; impute it or drop the example before training"
-                    )
+                is_finite = np.isfinite(array[rows[start : start + _CHECK_BATCH_SIZE]])
+                if is_finite.all():
+                    continue
+
+                position = np.argwhere(~is_finite)[0].tolist()
+                example = start + position[0]
+                column = position[-1] if len(position) > 1 else 0
+                raise DataError(
+                    f"{name} found a NaN or an infinite value in {kind} {column}"
+                    f" of example {example}; impute it or drop the example before training"
+                )
 
 
 def features(name: str, network: Network, x: Array) -> Array:
     """Return features as (n, features)."""
     flat = x if x.ndim == 2 else x.reshape(len(x), -1)
-    if flat.dtype.kind not in "biuf":
+    if flat.dtype.kind not in _NUMERIC_KINDS:
         raise DataError(f"{name} needs numeric features, got {flat.dtype}; encode them first")
     if len(flat) and flat.shape[1] != network.widths[0]:
         raise DataError(

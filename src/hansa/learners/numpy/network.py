@@ -45,20 +45,26 @@ class Network:
 
     def layout(self, dtype: str) -> Layout:
         """Return the parameters' layout; a single layer has the tensor names of PyTorch's ``Linear``."""
-        prefixes = [f"layers.{i}." for i in range(len(self.widths) - 1)] if len(self.widths) > 2 else [""]
-        names = tuple(f"{prefix}{part}" for prefix in prefixes for part in ("weight", "bias"))
-        pairs = zip(self.widths[1:], self.widths[:-1], strict=True)
-        shapes = tuple(shape for fan_out, fan_in in pairs for shape in ((fan_out, fan_in), (fan_out,)))
-        return Layout(names, shapes, dtype)
+        layer_count = len(self.widths) - 1
+        names: list[str] = []
+        shapes: list[tuple[int, ...]] = []
+        for index in range(layer_count):
+            prefix = f"layers.{index}." if layer_count > 1 else ""
+            fan_in, fan_out = self.widths[index : index + 2]
+            names += [f"{prefix}weight", f"{prefix}bias"]
+            shapes += [(fan_out, fan_in), (fan_out,)]
+
+        return Layout(tuple(names), tuple(shapes), dtype)
 
     def layers(self, flat: Array) -> list[Layer]:
         """Return views into ``flat``, shape (parties, size)."""
         layers = []
         start = 0
         for fan_out, fan_in in zip(self.widths[1:], self.widths[:-1], strict=True):
-            middle = start + fan_out * fan_in
-            end = start + fan_out * fan_in + fan_out
-            layers.append(Layer(flat[:, start:middle].reshape(-1, fan_out, fan_in), flat[:, middle:end]))
+            bias_start = start + fan_out * fan_in
+            end = bias_start + fan_out
+            weight = flat[:, start:bias_start].reshape(-1, fan_out, fan_in)
+            layers.append(Layer(weight, flat[:, bias_start:end]))
             start = end
 
         return layers
@@ -90,19 +96,22 @@ def loss_and_grad(loss: Loss, output: Array, target: Array) -> tuple[Array, Arra
     if loss == "mse":
         output -= target
         grad_output = output * (2.0 / output.shape[-1])
-        squares: Array = np.einsum("pno,pno->pn", output, output) / output.shape[-1]
-        return squares, grad_output
+        mean_squares: Array = np.einsum("pno,pno->pn", output, output) / output.shape[-1]
+        return mean_squares, grad_output
 
+    # Subtracting each row's maximum changes no probability, and keeps the exponentials from overflowing.
     rows = output.reshape(-1, output.shape[-1])
-    target_index = np.arange(len(rows)), target.ravel()
     rows -= rows.max(axis=1, keepdims=True)
+    target_index = np.arange(len(rows)), target.ravel()
     target_logits = rows[target_index]
-    np.exp(rows, out=rows)
-    total = rows @ np.ones(rows.shape[1], rows.dtype)
-    rows /= total[:, None]
-    rows[target_index] -= 1.0
-    losses: Array = (np.log(total) - target_logits).reshape(target.shape)
 
+    # The gradient, softmax(logits) - one_hot(target), replaces the logits in place.
+    np.exp(rows, out=rows)
+    exp_sums = rows @ np.ones(rows.shape[1], rows.dtype)
+    rows /= exp_sums[:, None]
+    rows[target_index] -= 1.0
+
+    losses: Array = (np.log(exp_sums) - target_logits).reshape(target.shape)
     return losses, output
 
 
@@ -146,7 +155,10 @@ def backward(
         if network.l2:
             grads[index].weight[...] += network.l2 * layer.weight
 
-        if index:
+        if index > 0:
             grad_output = grad_output @ layer.weight
-            grad_output *= (activation > 0) if network.activation == "relu" else (1.0 - np.square(activation))
+            if network.activation == "relu":
+                grad_output *= activation > 0
+            else:
+                grad_output *= 1.0 - np.square(activation)
     return grad_output

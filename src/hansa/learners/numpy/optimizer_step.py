@@ -48,6 +48,7 @@ def step(optimizer: Optimizer, weights: Array, gradient: Array, state: State, ra
         weights -= rate * optimizer.weight_decay * weights
     elif optimizer.weight_decay:
         gradient += optimizer.weight_decay * weights
+
     if isinstance(optimizer, SGD):
         direction = _momentum(optimizer, gradient, state)
         weights -= np.multiply(rate, direction, out=gradient)
@@ -56,6 +57,7 @@ def step(optimizer: Optimizer, weights: Array, gradient: Array, state: State, ra
 
 
 def _momentum(optimizer: SGD, gradient: Array, state: State) -> Array:
+    """Update the momentum buffer, and return SGD's direction of descent."""
     if not optimizer.momentum:
         return gradient
 
@@ -70,15 +72,18 @@ def _momentum(optimizer: SGD, gradient: Array, state: State) -> Array:
 
 
 def _adam_direction(optimizer: Adam | AdamW, gradient: Array, state: State, index: int) -> Array:
-    m, v = state
+    """Update Adam's moments, and return the bias-corrected ``m / (sqrt(v) + eps)`` (Kingma and Ba, 2015)."""
+    first_moment, second_moment = state
     beta_1, beta_2 = optimizer.betas
-    m *= beta_1
-    m += (1.0 - beta_1) * gradient
-    v *= beta_2
-    v += (1.0 - beta_2) * np.square(gradient)
-    denominator = np.sqrt(v)
+    first_moment *= beta_1
+    first_moment += (1.0 - beta_1) * gradient
+    second_moment *= beta_2
+    second_moment += (1.0 - beta_2) * np.square(gradient)
+
+    # Both bias corrections are applied to the denominator, which can be changed in place.
+    denominator = np.sqrt(second_moment)
     denominator /= (1.0 - beta_2 ** (index + 1)) ** 0.5
     denominator += optimizer.eps
     denominator *= 1.0 - beta_1 ** (index + 1)
 
-    return m / denominator
+    return first_moment / denominator

@@ -37,19 +37,20 @@ def train(
     if n == 0:
         return np.zeros_like(start), 0.0, 0
 
-    batch = n if work.full_batch else config.batch_size
-    per_epoch = -(-n // batch)
+    batch_size = n if work.full_batch else config.batch_size
+    steps_per_epoch = math.ceil(n / batch_size)
     epochs = config.epochs if work.epochs is None else work.epochs
-    steps = per_epoch * epochs if work.steps is None else work.steps
-    flat = start.copy()
+    steps = steps_per_epoch * epochs if work.steps is None else work.steps
 
+    flat = start.copy()
     state = optimizer_step.start(config.optimizer, flat[None])
-    total = 0.0
+    loss_sum = 0.0
     examples_seen = 0
     for index in range(steps):
-        epoch, batch_index = divmod(index, per_epoch)
-        indices = rng.permutation(n, epoch)[batch_index * batch : (batch_index + 1) * batch]
+        epoch, batch_index = divmod(index, steps_per_epoch)
+        indices = rng.permutation(n, epoch)[batch_index * batch_size : (batch_index + 1) * batch_size]
         factors = None if weights is None else weights[indices]
+
         losses, grad = value_and_gradient(config.network, params.replaced(flat), x[indices], y[indices], factors)
         grad = grad + work.proximal * (flat - start)
         if work.gradient_correction is not None:
@@ -60,10 +61,10 @@ def train(
         if frozen is not None:
             flat[frozen] = start[frozen]
 
-        total = total + float(losses.sum())
-        examples_seen = examples_seen + len(indices)
+        loss_sum += float(losses.sum())
+        examples_seen += len(indices)
 
-    return flat - start, total / max(examples_seen, 1), steps
+    return flat - start, loss_sum / max(examples_seen, 1), steps
 
 
 def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Array | None, bound: float) -> Array:
@@ -73,7 +74,8 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
     params = Params(flat, network.layout(flat.dtype.name))
     for index in range(len(x)):
         row = slice(index, index + 1)
-        _, gradient = value_and_gradient(network, params, x[row], y[row], None if factors is None else factors[row])
+        row_factors = None if factors is None else factors[row]
+        _, gradient = value_and_gradient(network, params, x[row], y[row], row_factors)
         norm = float(np.linalg.norm(gradient))
         if math.isfinite(norm):
             total += gradient * min(1.0, bound / max(norm, 1e-30))
@@ -90,8 +92,8 @@ def value_and_gradient(
     """
     tensors = list(params.tensors().values())
     weights = tensors[0::2]
-
     biases = tensors[1::2]
+
     inputs: list[Array] = []
     z = x.astype(params.flat.dtype)
     for weight, bias in zip(weights, biases, strict=True):
@@ -105,11 +107,14 @@ def value_and_gradient(
         losses = losses * factors
         grad = (grad * factors[:, None]).astype(grad.dtype)
 
+    # The layers are visited from last to first, so each one's gradients are put in front.
     grad = grad / len(x)
     parts: list[Array] = []
     for index in reversed(range(len(weights))):
-        parts = [(grad.T @ inputs[index] + network.l2 * weights[index]).ravel(), grad.sum(axis=0), *parts]
-        if index:
+        weight_grad = grad.T @ inputs[index] + network.l2 * weights[index]
+        bias_grad = grad.sum(axis=0)
+        parts = [weight_grad.ravel(), bias_grad, *parts]
+        if index > 0:
             derivative = (inputs[index] > 0) if network.activation == "relu" else 1 - inputs[index] ** 2
             grad = (grad @ weights[index]) * derivative
 
@@ -117,6 +122,7 @@ def value_and_gradient(
 
 
 def _loss(network: Network, z: Array, y: Array) -> tuple[Array, Array]:
+    """Return the per-example losses, and their gradients with respect to the outputs ``z``."""
     if network.loss == "mse":
         error = z - y
         return np.mean(error**2, axis=1), 2 * error / z.shape[1]

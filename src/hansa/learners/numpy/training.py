@@ -1,4 +1,9 @@
-"""The batched NumPy engine, which trains many parties in lockstep."""
+"""The batched NumPy engine, which trains many parties in lockstep.
+
+For small models, the cost of a training step is mostly the overhead of NumPy's calls. This engine therefore keeps all
+parties' parameters in one matrix, with a row per party, and takes the same step of all parties with one set of calls.
+:mod:`hansa.learners.numpy.reference` computes the same result one party at a time.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +22,9 @@ from hansa.learners.numpy.network import Network, gradient
 from hansa.learners.optimizers import Optimizer, learning_rate
 
 Ints = npt.NDArray[np.int64]
-_MAX_ACTIVATIONS = 1 << 22
+_MAX_ACTIVATIONS = 2**22
 """The target number of activations of the widest layer per pass."""
-_CACHE_PARAMS = 3 << 16
+_CACHE_PARAMS = 3 * 2**16
 """The number of parameters per optimizer call, sized to stay in the CPU cache."""
 
 
@@ -71,69 +76,90 @@ class TrainResult:
 def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWork], rngs: Sequence[Key]) -> TrainResult:
     """Train each party from ``flat``: shared, shape (size,), or per party, shape (parties, size).
 
-    If a work has a ``start``, training begins there and ``flat`` is only the centre of the proximal term.
+    If a work has ``initial_params``, training begins there and ``flat`` is only the centre of the proximal term.
 
     Parties are sorted by descending step count, so the active ones are always the leading rows and parameters need no
     mask. Padding in short batches gets a loss weight of 0.
     """
     parties = len(works)
+    optimizer = config.optimizer
+
+    # Plan each party's steps.
     sizes = np.array([len(rows) for rows in pool.rows])
-    batch = np.array([n if w.full_batch else config.batch_size for n, w in zip(sizes, works, strict=True)])
-    per_epoch = -(-sizes // np.maximum(batch, 1))
-    steps = np.array([_steps(config, w, int(s)) for w, s in zip(works, per_epoch, strict=True)], np.int64)
+    batch_sizes = np.array(
+        [size if work.full_batch else config.batch_size for size, work in zip(sizes, works, strict=True)]
+    )
+    steps_per_epoch = -(-sizes // np.maximum(batch_sizes, 1))  # rounded up
+    steps = np.array(
+        [_steps(config, work, int(count)) for work, count in zip(works, steps_per_epoch, strict=True)], np.int64
+    )
+
+    # Sort the parties: ``order`` gives the party of each row, and ``row_of_party`` is its inverse.
     order = np.lexsort((-sizes, -steps))
-    rank = np.empty(parties, np.int64)
-    rank[order] = np.arange(parties)
-    ordered = [works[i] for i in order]
+    row_of_party = np.empty(parties, np.int64)
+    row_of_party[order] = np.arange(parties)
+    is_already_sorted = (order == np.arange(parties)).all()
+    sorted_works = [works[party] for party in order]
     batches = _Batches(
         pool=pool,
-        rngs=[rngs[i] for i in order],
+        rngs=[rngs[party] for party in order],
         order=order,
         sizes=sizes[order],
-        batch=batch[order],
-        per_epoch=per_epoch[order],
+        batch_sizes=batch_sizes[order],
+        steps_per_epoch=steps_per_epoch[order],
     )
+
     centre = np.broadcast_to(flat, (parties, flat.shape[-1]))
-    if flat.ndim > 1 and (np.diff(order) < 0).any():
+    if flat.ndim > 1 and not is_already_sorted:
         centre = centre[order]
 
-    start = _starts(centre, ordered)
+    start = _starts(centre, sorted_works)
     weights = start.copy()
     grads = np.empty_like(weights)
-    state = optimizer_step.start(config.optimizer, weights)
-    terms = _Terms(ordered, centre)
-    is_plain_sgd = optimizer_step.is_plain(config.optimizer)
-    frozen = _frozen_mask(ordered, config.network, flat.dtype.name)
-    total = np.zeros(parties)
-    by_round = config.optimizer.schedule.over == "rounds"
-    first = np.zeros(parties, np.int64)
+    state = optimizer_step.start(optimizer, weights)
+    terms = _Terms(sorted_works, centre)
+    is_plain_sgd = optimizer_step.is_plain(optimizer)
+    frozen = _frozen_mask(sorted_works, config.network, flat.dtype.name)
+    loss_sums = np.zeros(parties)
 
-    round_rate = _rates(config.optimizer, ordered, first, 0, flat.dtype) if by_round else None
+    # A schedule over rounds does not change during local training, so a rate that all parties share is computed once.
+    round_rate = None
+    if optimizer.schedule.over == "rounds":
+        round_rate = _rates(optimizer, sorted_works, np.zeros(parties, np.int64), 0, flat.dtype)
+
     with np.errstate(over="ignore", invalid="ignore", divide="ignore", under="ignore"):
-        for index in range(int(steps.max(initial=0))):
-            active = int(np.count_nonzero(steps > index))
-            w = weights[:active]
-            g = grads[:active]
-            x, y, valid, count, factors = batches.read(index, active, flat.dtype)
-            example_weights = valid / count[:, None]
-            example_weights = (example_weights if factors is None else example_weights * factors).astype(flat.dtype)
+        for step in range(int(steps.max(initial=0))):
+            active = int(np.count_nonzero(steps > step))
+            active_weights = weights[:active]
+            active_grads = grads[:active]
+
+            # Compute the gradient of each active party's mean loss on its next batch.
+            x, y, is_example, example_counts, loss_weights = batches.read(step, active, flat.dtype)
+            example_weights = is_example / example_counts[:, None]
+            if loss_weights is not None:
+                example_weights = example_weights * loss_weights
+
             losses = gradient(
                 config.network,
-                layers=config.network.layers(w),
-                grads=config.network.layers(g),
+                layers=config.network.layers(active_weights),
+                grads=config.network.layers(active_grads),
                 x=x,
                 target=y,
-                example_weights=example_weights,
+                example_weights=example_weights.astype(flat.dtype),
             )
-            losses = losses if factors is None else losses * factors
-            total[:active] += np.where(valid, losses, 0.0).sum(axis=1, dtype=np.float64)
-            rate = round_rate
-            if not isinstance(rate, float):  # else one rate holds for all parties and steps
-                rate = _rates(config.optimizer, ordered[:active], index // per_epoch[order[:active]], index, flat.dtype)
+            if loss_weights is not None:
+                losses = losses * loss_weights
+            loss_sums[:active] += np.where(is_example, losses, 0.0).sum(axis=1, dtype=np.float64)
 
+            rate = round_rate
+            if not isinstance(rate, float):
+                epochs = step // steps_per_epoch[order[:active]]
+                rate = _rates(optimizer, sorted_works[:active], epochs, step, flat.dtype)
+
+            # Add the algorithm's terms and take the optimizer's step, a few parties at a time.
             for rows in _cache_blocks(active, flat.shape[-1]):
-                block = w[rows]
-                block_grad = g[rows]
+                block = active_weights[rows]
+                block_grad = active_grads[rows]
                 block_rate = rate if isinstance(rate, float) else rate[rows]
                 if is_plain_sgd and terms.shared_proximal and isinstance(block_rate, float):
                     # The loss gradient is already computed, so moving the weights first is equivalent and cheaper.
@@ -141,19 +167,19 @@ def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWor
                 else:
                     terms.add(block, block_grad, rows)
 
-                optimizer_step.step(
-                    config.optimizer, block, block_grad, tuple(s[rows] for s in state), block_rate, index
-                )
+                block_state = tuple(buffer[rows] for buffer in state)
+                optimizer_step.step(optimizer, block, block_grad, block_state, block_rate, step)
                 if frozen is not None:
                     np.copyto(block, start[rows], where=frozen[rows])
-        weights -= start
 
-    examples_seen = np.maximum(batches.examples_seen, 1)
+        delta = np.subtract(weights, start, out=weights)
 
-    # Reuse the gradient buffer: an allocation of this size costs as much as a step.
-    sorted_already = (rank == np.arange(parties)).all()
-    delta = weights if sorted_already else np.take(weights, rank, axis=0, out=grads, mode="clip")
-    return TrainResult(delta, (total / examples_seen)[rank], steps)
+    if not is_already_sorted:
+        # Reuse the gradient buffer: an allocation of this size costs as much as a step.
+        delta = np.take(delta, row_of_party, axis=0, out=grads, mode="clip")
+
+    mean_losses = loss_sums / np.maximum(batches.examples_seen, 1)
+    return TrainResult(delta, mean_losses[row_of_party], steps)
 
 
 def gradients(network: Network, flat: Array, pool: Pool) -> Array:
@@ -163,35 +189,35 @@ def gradients(network: Network, flat: Array, pool: Pool) -> Array:
     """
     sizes = np.array([len(rows) for rows in pool.rows])
     grads = np.zeros((len(sizes), len(flat)), flat.dtype)
-    order = np.argsort(-sizes, kind="stable")[: np.count_nonzero(sizes)]
     layers = network.layers(flat[None])
-    while len(order):
-        width = sizes[order[0]]
-        group, order = np.split(order, [max(1, _MAX_ACTIVATIONS // (width * max(network.widths)))])
-        valid = np.arange(width) < sizes[group, None]
-        indices = np.zeros((len(group), width), np.int64)
-        indices[valid] = np.concatenate([pool.rows[party] for party in group])
-        factors = valid / sizes[group, None]
+
+    # The largest parties come first. Those without examples are left out, and keep a gradient of zero.
+    remaining = np.argsort(-sizes, kind="stable")[: np.count_nonzero(sizes)]
+    while len(remaining):
+        padded_size = sizes[remaining[0]]
+        group_size = max(1, _MAX_ACTIVATIONS // (padded_size * max(network.widths)))
+        group, remaining = np.split(remaining, [group_size])
+
+        is_example = np.arange(padded_size) < sizes[group, None]
+        rows = np.zeros((len(group), padded_size), np.int64)
+        rows[is_example] = np.concatenate([pool.rows[party] for party in group])
+
+        example_weights = is_example / sizes[group, None]
         if pool.weights is not None:
-            factors[valid] *= np.concatenate([pool.weights[party] for party in group])
+            example_weights[is_example] *= np.concatenate([pool.weights[party] for party in group])
+        example_weights = example_weights.astype(flat.dtype)
 
-        example_weights = factors.astype(flat.dtype)
-        x = np.take(pool.x, indices, axis=0).astype(flat.dtype, copy=False)
-        x[~valid] = 0
+        x = np.take(pool.x, rows, axis=0).astype(flat.dtype, copy=False)
+        x[~is_example] = 0
+        y = np.take(pool.y, rows, axis=0)
 
-        y = np.take(pool.y, indices, axis=0)
-        part = grads[group]
+        group_grads = grads[group]
         with np.errstate(over="ignore", invalid="ignore", under="ignore"):
-            gradient(
-                network,
-                layers,
-                grads=network.layers(part),
-                x=x,
-                target=y if y.dtype.kind == "i" else y.astype(flat.dtype),
-                example_weights=example_weights,
-            )
+            if y.dtype.kind != "i":
+                y = y.astype(flat.dtype)
+            gradient(network, layers, grads=network.layers(group_grads), x=x, target=y, example_weights=example_weights)
 
-        grads[group] = part
+        grads[group] = group_grads
 
     return grads
 
@@ -203,16 +229,19 @@ def _cache_blocks(parties: int, size: int) -> Iterator[slice]:
         yield slice(first, min(first + block, parties))
 
 
-def _steps(config: TrainConfig, work: LocalWork, per_epoch: int) -> int:
-    if per_epoch == 0:
+def _steps(config: TrainConfig, work: LocalWork, steps_per_epoch: int) -> int:
+    """Return a party's number of local steps, which is 0 if it has no examples."""
+    if steps_per_epoch == 0:
         return 0
     if work.steps is not None:
         return work.steps
-    return per_epoch * (config.epochs if work.epochs is None else work.epochs)
+
+    epochs = config.epochs if work.epochs is None else work.epochs
+    return steps_per_epoch * epochs
 
 
 def _starts(centre: Array, works: Sequence[LocalWork]) -> Array:
-    """Return each party's starting point, shape (parties, size): its work's ``start``, or else its centre."""
+    """Return each party's starting point, shape (parties, size): its work's ``initial_params``, or else its centre."""
     if all(work.initial_params is None for work in works):
         return centre
     rows = [
@@ -230,15 +259,16 @@ class _Terms:
         centre: the received models, shape (parties, size).
 
     Attributes:
-        common: the proximal coefficient if all parties share it and the centre, and none has a linear term; else 0.
+        shared_proximal: the proximal coefficient if all parties share it and the centre, and none has a linear term;
+            else 0.
     """
 
     def __init__(self, works: Sequence[LocalWork], centre: Array) -> None:
         self.centre = centre
         proximal = np.array([[work.proximal] for work in works], centre.dtype)
         self.proximal = proximal if proximal.any() else None
-        self.linear: Array | None = None
 
+        self.linear: Array | None = None
         if any(work.gradient_correction is not None for work in works):
             self.linear = np.zeros(centre.shape, centre.dtype)
             for row, work in zip(self.linear, works, strict=True):
@@ -246,12 +276,12 @@ class _Terms:
                     row += work.gradient_correction
 
         self.scratch = np.empty((0, 0), centre.dtype)
-        factors = {work.proximal for work in works}
 
-        # A row stride of 0 means that one centre is broadcast to all parties.
-        self.shared_proximal = (
-            factors.pop() if len(factors) == 1 and self.linear is None and not centre.strides[0] else 0.0
-        )
+        coefficients = {work.proximal for work in works}
+        has_shared_centre = centre.strides[0] == 0  # one row is broadcast to all parties
+        self.shared_proximal = 0.0
+        if len(coefficients) == 1 and has_shared_centre and self.linear is None:
+            self.shared_proximal = coefficients.pop()
 
     def add(self, weights: Array, grad: Array, rows: slice) -> None:
         """Add the terms' gradient at ``weights`` to ``grad`` in place, for the parties ``rows``."""
@@ -292,47 +322,71 @@ def _rates(
 
 
 class _Batches:
-    """The minibatches of parties in training order; each party's key shuffles its epochs."""
+    """The minibatches of parties in training order; each party's key shuffles its epochs.
 
-    def __init__(self, pool: Pool, rngs: Sequence[Key], order: Ints, sizes: Ints, batch: Ints, per_epoch: Ints) -> None:
+    Attributes:
+        rows: each party's row numbers in the pool, in the order of its current epoch and padded to a common length.
+        loss_weights: the loss weights of ``rows``; None if the pool has none.
+        epoch: the epoch for which each party's rows were last shuffled; -1 before the first.
+    """
+
+    def __init__(
+        self, pool: Pool, rngs: Sequence[Key], order: Ints, sizes: Ints, batch_sizes: Ints, steps_per_epoch: Ints
+    ) -> None:
         self.pool = pool
         self.rngs = rngs
         self.sizes = sizes
-        self.batch = batch
-        self.per_epoch = np.maximum(per_epoch, 1)
-        self.rows = np.zeros((len(order), int((self.per_epoch * batch).max(initial=0))), np.int64)
-        self.unshuffled_rows = [pool.rows[i] for i in order]
-        self.factors = None if pool.weights is None else np.zeros(self.rows.shape)
-        self.unshuffled_factors = [] if pool.weights is None else [pool.weights[i] for i in order]
+        self.batch_sizes = batch_sizes
+        self.steps_per_epoch = np.maximum(steps_per_epoch, 1)
         self.epoch = np.full(len(order), -1, np.int64)
         self.examples_seen = np.zeros(len(order), np.int64)
 
+        padded_size = int((self.steps_per_epoch * batch_sizes).max(initial=0))
+        self.rows = np.zeros((len(order), padded_size), np.int64)
+        self.unshuffled_rows = [pool.rows[party] for party in order]
+        self.loss_weights = None if pool.weights is None else np.zeros(self.rows.shape)
+        self.unshuffled_weights = [] if pool.weights is None else [pool.weights[party] for party in order]
+
     def read(
-        self, index: int, active: int, dtype: np.dtype[np.generic]
+        self, step: int, active: int, dtype: np.dtype[np.generic]
     ) -> tuple[Array, Array, npt.NDArray[np.bool_], Ints, Array | None]:
-        """Return features, targets, padding mask, batch sizes and loss weights for the first ``active`` parties."""
-        epoch, batch_index = np.divmod(index, self.per_epoch[:active])
+        """Return the batches of the first ``active`` parties at a step, padded to the largest of them.
+
+        Returns:
+            The features, the targets, a mask that is False for padding, each party's number of examples, and the
+            loss weights.
+        """
+        epoch, batch_index = np.divmod(step, self.steps_per_epoch[:active])
 
         # A full batch needs no reshuffling.
-        full_batch = (self.epoch[:active] >= 0) & (self.per_epoch[:active] == 1)
-        stale = np.flatnonzero((self.epoch[:active] != epoch) & ~full_batch)
-        if len(stale):
-            self._shuffle(stale, epoch[stale])
+        repeats_full_batch = (self.epoch[:active] >= 0) & (self.steps_per_epoch[:active] == 1)
+        to_shuffle = np.flatnonzero((self.epoch[:active] != epoch) & ~repeats_full_batch)
+        if len(to_shuffle):
+            self._shuffle(to_shuffle, epoch[to_shuffle])
 
-        start = batch_index * self.batch[:active]
-        count = np.minimum(self.batch[:active], self.sizes[:active] - start)
-        self.examples_seen[:active] += count
-        columns = np.arange(int(count.max()))
-        valid = columns < count[:, None]
-        positions = np.where(valid, start[:, None] + columns, 0)
+        start = batch_index * self.batch_sizes[:active]
+        example_counts = np.minimum(self.batch_sizes[:active], self.sizes[:active] - start)
+        self.examples_seen[:active] += example_counts
+
+        # Padding reads the party's first row, and its features are then set to zero.
+        offsets = np.arange(int(example_counts.max()))
+        is_example = offsets < example_counts[:, None]
+        positions = np.where(is_example, start[:, None] + offsets, 0)
         rows = np.take_along_axis(self.rows[:active], positions, axis=1)
-        x = np.take(self.pool.x, rows, axis=0).astype(dtype, copy=False)
-        y = np.take(self.pool.y, rows, axis=0)
-        if not valid.all():
-            x[~valid] = 0
 
-        factors = None if self.factors is None else np.take_along_axis(self.factors[:active], positions, axis=1)
-        return x, y if y.dtype.kind == "i" else y.astype(dtype, copy=False), valid, count, factors
+        x = np.take(self.pool.x, rows, axis=0).astype(dtype, copy=False)
+        if not is_example.all():
+            x[~is_example] = 0
+
+        y = np.take(self.pool.y, rows, axis=0)
+        if y.dtype.kind != "i":
+            y = y.astype(dtype, copy=False)
+
+        loss_weights = None
+        if self.loss_weights is not None:
+            loss_weights = np.take_along_axis(self.loss_weights[:active], positions, axis=1)
+
+        return x, y, is_example, example_counts, loss_weights
 
     def _shuffle(self, parties: Ints, epochs: Ints) -> None:
         """Draw new orders for ``parties``; those with equal (size, epoch) are drawn together."""
@@ -342,10 +396,10 @@ class _Batches:
 
         for (size, epoch), members in groups.items():
             orders = permutations([self.rngs[party] for party in members], size, epoch)
-            plain = np.stack([self.unshuffled_rows[party] for party in members])
-            self.rows[members, :size] = np.take_along_axis(plain, orders, axis=1)
-            if self.factors is not None:
-                factors = np.stack([self.unshuffled_factors[party] for party in members])
-                self.factors[members, :size] = np.take_along_axis(factors, orders, axis=1)
+            rows = np.stack([self.unshuffled_rows[party] for party in members])
+            self.rows[members, :size] = np.take_along_axis(rows, orders, axis=1)
+            if self.loss_weights is not None:
+                weights = np.stack([self.unshuffled_weights[party] for party in members])
+                self.loss_weights[members, :size] = np.take_along_axis(weights, orders, axis=1)
 
         self.epoch[parties] = epochs

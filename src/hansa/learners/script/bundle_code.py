@@ -94,8 +94,9 @@ def require_provided(code: Code, setting: str, reference: str) -> None:
     """
     if code.bundle is not None and not code.bundle.provides(reference):
         scripts = [path for path in code.bundle.files if path.endswith(".py")]
+        listed = ", ".join(scripts[:20]) or "none"
         raise ConfigError(
-            f"{setting} names {reference!r}, which is not in the code bundle; its Python files are {', '.join(scripts[:20]) or 'none'}"
+            f"{setting} names {reference!r}, which is not in the code bundle; its Python files are {listed}"
         )
 
 
@@ -110,13 +111,8 @@ def importing(code: Code | None) -> Iterator[None]:
         yield
         return
 
-    names = {path.partition("/")[0].removesuffix(".py") for path in bundle.files if path.endswith(".py")}
-    names -= {*sys.stdlib_module_names, "__main__"}
-
-    def swap(modules: Mapping[str, ModuleType]) -> dict[str, ModuleType]:
-        removed = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in names}
-        sys.modules.update(modules)
-        return removed
+    packages = {path.partition("/")[0].removesuffix(".py") for path in bundle.files if path.endswith(".py")}
+    packages -= {*sys.stdlib_module_names, "__main__"}
 
     with _IMPORT_LOCK:
         if bundle.digest not in _UNPACKED:
@@ -125,12 +121,23 @@ def importing(code: Code | None) -> Iterator[None]:
             bundle.unpack(scratch / "code")
             _UNPACKED[bundle.digest] = scratch / "code", {}
 
-        folder, modules = _UNPACKED[bundle.digest]
-        others = swap(modules)
+        folder, bundle_modules = _UNPACKED[bundle.digest]
+        displaced_modules = _swap_modules(packages, bundle_modules)
         sys.path.insert(0, str(folder))
-
         try:
             yield
         finally:
             sys.path.remove(str(folder))
-            modules.update(swap(others))
+            # What the block imported is kept, so that the next block sees the same classes.
+            bundle_modules.update(_swap_modules(packages, displaced_modules))
+
+
+def _swap_modules(packages: set[str], modules: Mapping[str, ModuleType]) -> dict[str, ModuleType]:
+    """Replace the imported modules of these top-level packages by ``modules``, and return those that were removed."""
+    removed = {}
+    for name in list(sys.modules):
+        if name.partition(".")[0] in packages:
+            removed[name] = sys.modules.pop(name)
+
+    sys.modules.update(modules)
+    return removed

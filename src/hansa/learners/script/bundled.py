@@ -261,9 +261,11 @@ def serve(table: Mapping[str, Any]) -> None:
     session = get_session()
     assert session.folder is not None
     folder = session.folder / "code"
-    paths = (path.relative_to(folder).as_posix() for path in folder.rglob("*.py"))
+    paths = [path.relative_to(folder).as_posix() for path in folder.rglob("*.py")]
 
-    learner = _build_learner(table, Bundle(dict.fromkeys(paths, "")).provides)
+    # Only the file names are needed to tell which settings refer to the bundle.
+    listing = Bundle(dict.fromkeys(paths, ""))
+    learner = _build_learner(table, listing.provides)
     while (task := session.fetch(advance=True)) is not None:
         params = Params(task.tensors["flat"], _parse_layout(task.header["layout"]))
         data = Examples(task.tensors["x"], task.tensors.get("y"), weights=task.tensors.get("weights"))
@@ -297,6 +299,7 @@ def _parse_layout(table: Mapping[str, Any]) -> Layout:
 
 
 def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) -> Learner:
+    """Build the learner of a table. ``provides`` tells whether a setting's value refers to the bundle."""
     errors: list[str] = []
     learner: Any = schema.read(Learner, table, "learner", lambda place, text: errors.append(f"[{place}] {text}"))
     if errors:
@@ -310,8 +313,11 @@ def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) ->
         raise ConfigError("a code bundle supports neither trees nor tensors that stay local; use the learner script")
 
     # Learners cache models by their factory. Two bundles may use the same name for it, but never the same object.
-    names = {key: value for key, value in _list_settings(learner).items() if isinstance(value, str) and provides(value)}
-    objects = {key: _import_object(name) for key, name in names.items() if ":" in name}
+    objects = {}
+    for key, value in _list_settings(learner).items():
+        if isinstance(value, str) and provides(value) and ":" in value:
+            objects[key] = _import_object(value)
+
     built: Learner = replace(learner, **objects) if objects else learner
     return built
 
@@ -331,8 +337,12 @@ def _import_object(reference: str) -> Any:
 
 
 def _list_strings(value: Any) -> Iterator[str]:
+    """Yield every string among the values of nested tables and lists."""
     if isinstance(value, str):
         yield value
-    elif isinstance(value, Mapping | list):
-        for item in value.values() if isinstance(value, Mapping) else value:
+    elif isinstance(value, Mapping):
+        for item in value.values():
+            yield from _list_strings(item)
+    elif isinstance(value, list):
+        for item in value:
             yield from _list_strings(item)

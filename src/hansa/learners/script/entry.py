@@ -20,6 +20,7 @@ def main() -> None:
     start = Path(__file__).absolute().parent
     exchange = start.parent
     launch = json.loads((start / "launch.json").read_text(encoding="utf-8"))
+
     paths = [str(exchange / "code"), str(exchange / "lib")]
     inherited = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path and path not in paths]
 
@@ -28,6 +29,7 @@ def main() -> None:
     sys.dont_write_bytecode = True
     sys.path[:] = paths + [path for path in sys.path if path not in (*paths, str(start))]
     os.chdir(exchange / "work")
+
     if launch["runner"]:
         importlib.import_module(launch["runner"]).serve(launch["target"])
         return

@@ -17,7 +17,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,6 +29,9 @@ _TERM_GRACE: Final = 3.0
 _CANCEL_TIMEOUT: Final = 60.0
 _POLL_INTERVAL: Final = 0.02
 _PR_SET_CHILD_SUBREAPER: Final = 36
+_STATUS_CANNOT_LAUNCH: Final = 127
+_STATUS_SIGNAL_BASE: Final = 128
+"""A shell reports a process that a signal ended as this number plus the signal's."""
 
 
 def list_descendants(root: int) -> list[int]:
@@ -37,6 +40,7 @@ def list_descendants(root: int) -> list[int]:
     for pid, parent in _read_parents().items():
         children.setdefault(parent, []).append(pid)
 
+    # The list grows while it is read, which makes this a breadth-first search.
     tree = [root]
     for pid in tree:
         tree += children.get(pid, [])
@@ -45,15 +49,19 @@ def list_descendants(root: int) -> list[int]:
 
 
 def _read_parents() -> dict[int, int]:
+    """Return the parent's ID of every process on this machine, by process ID."""
     if sys.platform != "linux":
         with subprocess.Popen(["/bin/ps", "-axo", "pid=,ppid="], stdout=subprocess.PIPE) as ps:
-            rows = map(bytes.split, ps.communicate()[0].splitlines())
+            output, _ = ps.communicate()
+        rows = [line.split() for line in output.splitlines()]
         return {int(pid): int(parent) for pid, parent in rows if int(pid) != ps.pid}
 
     parents = {}
     for pid in filter(str.isdecimal, os.listdir("/proc")):
-        with contextlib.suppress(OSError, IndexError):
-            parents[int(pid)] = int(Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()[1])
+        with contextlib.suppress(OSError, IndexError):  # the process may have ended meanwhile
+            # The file reads "pid (name) state ppid ...", and the name may contain spaces and parentheses.
+            _, _, after_name = Path("/proc", pid, "stat").read_bytes().rpartition(b")")
+            parents[int(pid)] = int(after_name.split()[1])
 
     return parents
 
@@ -78,25 +86,35 @@ def _remove_tree(folder: Path) -> None:
 def _reap(script: subprocess.Popen[bytes]) -> None:
     """Collect exited children, adopted ones included, and record the script's status."""
     with contextlib.suppress(ChildProcessError):
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            if ended[0] == script.pid:
-                script.returncode = os.waitstatus_to_exitcode(ended[1])
+        while True:
+            pid, wait_status = os.waitpid(-1, os.WNOHANG)
+            if pid == 0:  # all remaining children are running
+                return
+            if pid == script.pid:
+                script.returncode = os.waitstatus_to_exitcode(wait_status)
+
+
+def _send_signal(pids: Iterable[int], signal_number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            os.kill(pid, signal_number)
 
 
 def _terminate(script: subprocess.Popen[bytes]) -> None:
     """Send SIGTERM, which srun and docker forward to their jobs, and then SIGKILL until no descendant is left."""
     deadline = time.monotonic() + _TERM_GRACE
-    warned = set[int]()
+    already_signalled = set[int]()
     while pids := list_descendants(os.getpid()):
-        is_overdue = time.monotonic() > deadline
-        for pid in pids if is_overdue else set(pids) - warned:
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL if is_overdue else signal.SIGTERM)
+        if time.monotonic() > deadline:
+            _send_signal(pids, signal.SIGKILL)
+        else:
+            _send_signal(set(pids) - already_signalled, signal.SIGTERM)
 
-        if time.monotonic() > deadline + _CANCEL_TIMEOUT:  # another user's process, as under sudo, or stuck in I/O
+        # What survives this long is another user's process, as under sudo, or is stuck in I/O.
+        if time.monotonic() > deadline + _CANCEL_TIMEOUT:
             return
 
-        warned.update(pids)
+        already_signalled.update(pids)
         time.sleep(_POLL_INTERVAL)
         _reap(script)
 
@@ -108,19 +126,24 @@ def _terminate(script: subprocess.Popen[bytes]) -> None:
 def _supervise(script: subprocess.Popen[bytes], spec: Mapping[str, Any], signals: list[int]) -> None:
     """Write heartbeats until the script exits or must be stopped."""
     folder = Path(spec["exchange"])
-    beat = 0
+    last_heartbeat = 0
+    is_stopping = False
     deadline = float("inf")
     while script.returncode is None and time.monotonic() < deadline:
-        with contextlib.suppress(OSError):
-            if beat != int(time.monotonic()):
-                beat = int(time.monotonic())
-                (folder / spec["heartbeat"]).write_text(str(beat))
+        second = int(time.monotonic())
+        if second != last_heartbeat:
+            last_heartbeat = second
+            with contextlib.suppress(OSError):
+                (folder / spec["heartbeat"]).write_text(str(second))
 
-        if deadline == float("inf") and (signals or os.getppid() != spec["parent"]):
+        if not is_stopping and (signals or os.getppid() != spec["parent"]):
+            is_stopping = True
             deadline = time.monotonic()
             with contextlib.suppress(OSError):
                 (folder / spec["stop"]).touch()
-                deadline += 0.0 if (folder / BUSY).exists() else EXIT_GRACE
+                # Only an idle script is given time to finish.
+                if not (folder / BUSY).exists():
+                    deadline += EXIT_GRACE
 
         time.sleep(_POLL_INTERVAL)
         _reap(script)
@@ -133,7 +156,7 @@ def _run(spec: Mapping[str, Any], signals: list[int]) -> int:
         script = subprocess.Popen(spec["command"], start_new_session=True, **options)  # noqa: S603 - the owner's
     except (OSError, ValueError) as error:
         sys.stderr.write(f"hansa: cannot launch {spec['command'][0]}: {error}\n")
-        return 127
+        return _STATUS_CANNOT_LAUNCH
 
     _supervise(script, spec, signals)
     status = script.returncode
@@ -144,9 +167,12 @@ def _run(spec: Mapping[str, Any], signals: list[int]) -> int:
             sys.stderr.write(f"hansa: the cancel command failed: {error}\n")
 
     _terminate(script)
-    if status is None:
-        return 128 + signal.SIGTERM
-    return status if status >= 0 else 128 - status
+
+    if status is None:  # it was still running, and has just been stopped
+        return _STATUS_SIGNAL_BASE + signal.SIGTERM
+    if status < 0:  # Python reports an end by a signal as the signal's negated number
+        return _STATUS_SIGNAL_BASE - status
+    return status
 
 
 def main() -> int:

@@ -36,7 +36,7 @@ from hansa.learners.global_rng import forked
 from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 
-_UNSENT: Final = ("frozen", "constant", "counter")
+_UNSENT_ROLES: Final = ("frozen", "constant", "counter")
 _SCRIPT_PATH: Final = re.compile(r"[\w/-]+\.py")
 
 
@@ -84,7 +84,9 @@ class Script:
     def __post_init__(self) -> None:
         coerce_fields(self, "program")
         check_roles("Script.roles", self.roles)
-        if not (self.program.replace("-", "_").isidentifier() or _SCRIPT_PATH.fullmatch(self.program)):
+
+        is_name = self.program.replace("-", "_").isidentifier()
+        if not is_name and not _SCRIPT_PATH.fullmatch(self.program):
             raise ConfigError(
                 f"Script.program must be a name such as 'train', not {self.program!r}; a plan never names a command."
                 " Define it in [programs.NAME] of node.toml, or in the simulation's programs"
@@ -103,7 +105,10 @@ class Script:
                 f"Script.program is the file {self.program!r}, but the plan has no code bundle; name its folder with"
                 ' --code or code = "FOLDER", or name a [programs.NAME] table of the nodes'
             )
-        return self if code is None and self.code is None else attach_code(self, code)
+
+        if code is None and self.code is None:
+            return self
+        return attach_code(self, code)
 
     @property
     def entry(self) -> str:
@@ -126,7 +131,8 @@ class Script:
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the model of ``initial``; without it an empty one, which :meth:`adopt` replaces."""
-        if self.initial is None or (self.code is not None and self.code.bundle is None):
+        lacks_bundle_files = self.code is not None and self.code.bundle is None
+        if self.initial is None or lacks_bundle_files:
             return Params.of({})
 
         with importing(self.code):
@@ -141,7 +147,7 @@ class Script:
 
     def request_initial_model(self, data: Examples) -> Params:
         """Return the model that a party's script builds."""
-        process, header, _ = self._prepare_task("initialize", data, 0, 0)
+        process, header, _ = self._prepare_task("initialize", data, round=0, seed=0)
         with process.request(header, {}, None) as answer:
             tensors = {name: answer.file.get_tensor(name) for name in answer.header["names"]}
             return self._build_params(tensors, answer.header["statistics"])
@@ -152,17 +158,20 @@ class Script:
         Raises:
             ProgramFailed: the script failed, or its answer is invalid.
         """
-        params = params if work.initial_params is None else params.replaced(work.initial_params)
+        if work.initial_params is not None:
+            params = params.replaced(work.initial_params)
         require_plain(replace(work, initial_params=None, proximal=0.0), "a script", "TorchLoop or Torch")
         if work.epochs is not None:
             raise ConfigError("the algorithm sets the local epochs, which a script does not support; use Torch")
 
-        process, header, site = self._prepare_task("train", data, work.round, int(rng.generator().integers(2**31)))
+        seed = int(rng.generator().integers(2**31))
+        process, header, site = self._prepare_task("train", data, round=work.round, seed=seed)
         header["proximal_mu"] = work.proximal
         if process.last_round and process.last_round >= work.round:
             process.stop()  # a replayed round must start from the committed state, not from the script's memory
 
-        with process.request(header, params.tensors(), site.find_state(before=work.round or None)) as answer:
+        state = site.find_state(before=work.round or None)
+        with process.request(header, params.tensors(), state) as answer:
             weight, metrics = read_metrics(answer)
             if work.proximal and weight and not answer.header["uses_proximal"]:
                 raise Fault(
@@ -170,11 +179,13 @@ class Script:
                     "call hansa.client.patch(optimizer), or add task.proximal_mu / 2 * ||w - w0||^2 to the loss",
                 )
 
-            update = Update(Tensor(self._compute_delta(params, answer, work.returns_model)), weight, metrics)
+            delta = self._compute_delta(params, answer, work.returns_model)
+            update = Update(Tensor(delta), weight, metrics)
             with site.write_state(work.round) as folder:
                 shutil.copytree(answer.state, folder, dirs_exist_ok=True)
 
             process.evaluates = answer.header["evaluates"]
+            # Training outside any round counts as later than all rounds, so the next training restarts the script.
             process.last_round = work.round or math.inf
 
         return update
@@ -186,14 +197,15 @@ class Script:
             ProgramFailed: the script failed, or its answer is invalid.
         """
         round = None if data.site is None else data.site.round
-        process, header, site = self._prepare_task("evaluate", data, round or 0, 0)
+        process, header, site = self._prepare_task("evaluate", data, round=round or 0, seed=0)
         if not process.evaluates:
             return {"examples": 0.0}
 
         state = site.find_state(before=None if round is None else round + 1)
         with process.request(header, params.tensors(), state) as answer:
             examples, metrics = read_metrics(answer)
-            if not answer.header["evaluates"]:  # it took the task for training
+            if not answer.header["evaluates"]:
+                # The script took the task for training, so it is restarted from its committed state before it trains.
                 process.evaluates = False
                 process.last_round = math.inf
                 return {"examples": 0.0}
@@ -203,6 +215,7 @@ class Script:
     def _prepare_task(
         self, kind: str, data: Examples, round: int, seed: int
     ) -> tuple[ScriptProcess, dict[str, Any], Site]:
+        """Return the party's script process, the header of a task for it, and the party's site."""
         site = data.site
         if not isinstance(data, LocalData) or site is None:
             raise ConfigError(
@@ -213,11 +226,11 @@ class Script:
             raise ConfigError(f"{site.name} has no program {self.program!r}; define [programs.{self.program}] there")
 
         if site.folder not in self._processes:
-            program, launch = (
-                (read_program(self.program, site.run.programs[self.program]), None)
-                if self.code is None
-                else find_launcher(self.code, site, self.entry)
-            )
+            if self.code is None:
+                program = read_program(self.program, site.run.programs[self.program])
+                launch = None
+            else:
+                program, launch = find_launcher(self.code, site, self.entry)
             self._processes[site.folder] = ScriptProcess(self.program, program, site, data.options, launch)
 
         header = {
@@ -232,18 +245,29 @@ class Script:
         return self._processes[site.folder], header, site
 
     def _build_params(self, tensors: Mapping[str, Array], statistics: Collection[str]) -> Params:
+        """Return the tensors that are exchanged, by their roles. ``statistics`` names those that are not trained."""
         specs = []
         for name, tensor in tensors.items():
-            role: TensorRole = "statistic" if name in statistics else "trainable"
-            specs.append(
-                TensorSpec(name, tensor.shape, tensor.dtype.name, role if tensor.dtype.kind == "f" else "counter")
-            )
+            role: TensorRole
+            if tensor.dtype.kind != "f":
+                role = "counter"
+            elif name in statistics:
+                role = "statistic"
+            else:
+                role = "trainable"
+            specs.append(TensorSpec(name, tensor.shape, tensor.dtype.name, role))
 
-        # The initial model may already lack the tensors that are never sent.
-        patterns = {p: role for p, role in self.roles.items() if role not in _UNSENT or fnmatch.filter(tensors, p)}
+        # The initial model may already lack the tensors that are never sent, so their patterns need not match.
+        patterns = {
+            pattern: role
+            for pattern, role in self.roles.items()
+            if role not in _UNSENT_ROLES or fnmatch.filter(tensors, pattern)
+        }
         layout = make_layout(override_roles(specs, patterns))
+
         shared = {name: tensors[name] for name in layout.names}
-        dtype = "float64" if any(tensor.dtype == np.float64 for tensor in shared.values()) else "float32"
+        has_float64 = any(tensor.dtype == np.float64 for tensor in shared.values())
+        dtype = "float64" if has_float64 else "float32"
         params = Params.of(shared, list(layout.buffers), dtype)
         if not np.isfinite(params.flat).all():
             raise ConfigError("Script: the initial model has NaN or infinite values")
@@ -254,16 +278,9 @@ class Script:
         """Return the change of the script's model, or with ``returns_model`` the model itself: shape (size,)."""
         dtypes: dict[str, str] = answer.header["dtypes"]
         start = params.tensors()
+        self._check_tensor_names(dtypes, start)
+
         delta = params.flat.copy() if returns_model else np.zeros_like(params.flat)
-        missing = [name for name in start if name not in dtypes]
-        if missing:
-            raise Fault("sent wrong tensor names", f"{missing[0]!r} is missing; it sent {list(dtypes)[:5]}")
-
-        for name, dtype in dtypes.items():
-            if name not in start and "float" in dtype and match_role(name, self.roles) not in _UNSENT:
-                detail = f"the run's model has no {name!r}; if it is frozen or constant, say so in the learner's roles"
-                raise Fault("sent wrong tensor names", detail)
-
         for name, view in params.layout.views(delta).items():
             trained = answer.file.get_tensor(name)
             if trained.shape != view.shape:
@@ -281,6 +298,17 @@ class Script:
                 raise Fault("sent NaN or infinity", f"in {name!r}")
 
         return delta
+
+    def _check_tensor_names(self, dtypes: Mapping[str, str], expected: Collection[str]) -> None:
+        """Check that the script sent all expected tensors, and no other floating-point tensor that should be shared."""
+        missing = [name for name in expected if name not in dtypes]
+        if missing:
+            raise Fault("sent wrong tensor names", f"{missing[0]!r} is missing; it sent {list(dtypes)[:5]}")
+
+        for name, dtype in dtypes.items():
+            if name not in expected and "float" in dtype and match_role(name, self.roles) not in _UNSENT_ROLES:
+                detail = f"the run's model has no {name!r}; if it is frozen or constant, say so in the learner's roles"
+                raise Fault("sent wrong tensor names", detail)
 
 
 def _round_to(array: Array, dtype: str) -> Array:

@@ -1,4 +1,8 @@
-"""One party's script: launching it, exchanging tasks with it, and stopping it."""
+"""One party's script: launching it, exchanging tasks with it, and stopping it.
+
+The script runs under a :mod:`~hansa.learners.script.guardian`. Tasks and answers are numbered files in a private
+folder, which :mod:`hansa.client.exchange` describes.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,7 @@ from hansa.learners.script import guardian
 from hansa.learners.script.bundle_code import Launch
 
 _PLACEHOLDER: Final = re.compile(r"(?<!\$)\{(\w+)\}")
+"""Matches ``{name}``, but not a shell's ``${name}``."""
 _LOG_TAIL_BYTES: Final = 1500
 
 
@@ -117,7 +122,8 @@ class ScriptProcess:
         if process is None:
             return
 
-        if process.wait() < 0:
+        guardian_was_killed = process.wait() < 0
+        if guardian_was_killed:
             guardian.kill_marked(exchange.FOLDER_VARIABLE, str(self._folder))
 
         remove_tree(self._folder)
@@ -135,7 +141,9 @@ class ScriptProcess:
             if status is None:
                 return
 
-            if not was_running or self._get_path("taken").exists():  # a script may end between two tasks
+            # A script may end between two tasks, which does not count as a failure of this one.
+            ended_between_tasks = was_running and not self._get_path("taken").exists()
+            if not ended_between_tasks:
                 if not retries:
                     raise Fault("ended before it answered", f"exit status {status}")
                 retries -= 1
@@ -144,12 +152,13 @@ class ScriptProcess:
             self.stop()
 
     def _launch(self) -> None:
+        """Create a new exchange folder, and start the script in it under a guardian."""
         program = self._program
         job = f"hansa-{secrets.token_hex(6)}"
         self._folder = Path(program.exchange or self._site.run.exchange or self._site.folder).resolve() / job
         self._number = 0
-        builtins = {"party": self._site.name, "python": sys.executable, "exchange": self._folder, "job": job}
 
+        builtins = {"party": self._site.name, "python": sys.executable, "exchange": self._folder, "job": job}
         values = {**self._options, **builtins}
         try:
             self._site.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -175,26 +184,32 @@ class ScriptProcess:
 
         try:
             (self._folder / exchange.HEARTBEAT).touch()
-
-            # A namespace package, so that a complete Hansa in the script's environment stays importable.
-            client = self._folder / "lib" / "hansa" / "client"
-            shutil.copytree(Path(exchange.__file__).parent, client, ignore=shutil.ignore_patterns("__pycache__"))
-            client.chmod(0o755)  # the source may be read-only, and the copy must be removable
-
-            with self._site.log.open("ab") as log:
-                self._guardian = subprocess.Popen(  # noqa: S603
-                    [sys.executable, "-I", "-S", guardian.__file__],
-                    stdin=subprocess.PIPE,
-                    stdout=log,
-                    stderr=log,
-                    start_new_session=True,
-                )
-
-            assert self._guardian.stdin is not None
-            with self._guardian.stdin as pipe:
-                pipe.write(json.dumps(spec).encode())
+            self._copy_client()
+            self._start_guardian(spec)
         except OSError as error:
             raise Fault("cannot be launched", str(error)) from None
+
+    def _copy_client(self) -> None:
+        """Copy ``hansa.client`` into the exchange folder, so that the script's environment does not need Hansa."""
+        # A namespace package, so that a complete Hansa in the script's environment stays importable.
+        client = self._folder / "lib" / "hansa" / "client"
+        shutil.copytree(Path(exchange.__file__).parent, client, ignore=shutil.ignore_patterns("__pycache__"))
+        client.chmod(0o755)  # the source may be read-only, and the copy must be removable
+
+    def _start_guardian(self, spec: Mapping[str, Any]) -> None:
+        """Start the guardian with its output in the party's log, and tell it what to run."""
+        with self._site.log.open("ab") as log:
+            self._guardian = subprocess.Popen(  # noqa: S603
+                [sys.executable, "-I", "-S", guardian.__file__],
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+        assert self._guardian.stdin is not None
+        with self._guardian.stdin as pipe:
+            pipe.write(json.dumps(spec).encode())
 
     def _build_environment(self, values: Mapping[str, Any]) -> dict[str, str]:
         # If Hansa itself runs as a rank of some job, the script must not take that rank for its own.
@@ -204,19 +219,27 @@ class ScriptProcess:
         environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment.get("PATH", os.defpath)])
         environment["PYTHONUNBUFFERED"] = "1"
         environment |= {name: _substitute(value, values) for name, value in self._program.environment.items()}
-        paths = filter(None, [str(self._folder / "lib"), environment.get("PYTHONPATH")])
 
-        return environment | {"PYTHONPATH": os.pathsep.join(paths)} | self._describe_site()
+        python_path = [str(self._folder / "lib")]
+        if environment.get("PYTHONPATH"):
+            python_path.append(environment["PYTHONPATH"])
+        environment["PYTHONPATH"] = os.pathsep.join(python_path)
+
+        return environment | self._describe_site()
 
     def _describe_site(self) -> dict[str, str]:
-        return {
-            **({"HANSA_DATA": str(self._options["path"])} if "path" in self._options else {}),
-            "HANSA_PARTY": self._site.name,
-            "HANSA_RUN": self._site.run.id,
-            exchange.FOLDER_VARIABLE: str(self._folder),
-        }
+        """Return the environment variables that tell the script its data, party, run and exchange folder."""
+        variables = {}
+        if "path" in self._options:
+            variables["HANSA_DATA"] = str(self._options["path"])
+
+        variables["HANSA_PARTY"] = self._site.name
+        variables["HANSA_RUN"] = self._site.run.id
+        variables[exchange.FOLDER_VARIABLE] = str(self._folder)
+        return variables
 
     def _post(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> None:
+        """Write the next task and a copy of the state to the exchange folder."""
         self._number += 1
         self._log(f"{header['kind']}, round {header['round']}")
 
@@ -237,7 +260,7 @@ class ScriptProcess:
         assert self._guardian is not None
         timeout = self._program.timeout or self._site.run.deadline
 
-        start_timeout = self._program.start_timeout
+        # Until a new script takes its first task, the start timeout applies instead.
         has_started = was_running
         since = time.monotonic()
         while True:
@@ -251,7 +274,12 @@ class ScriptProcess:
                 has_started = True
                 since = time.monotonic()
 
-            limit, setting = (timeout, "timeout") if has_started else (start_timeout, "start_timeout")
+            if has_started:
+                setting = "timeout"
+                limit = timeout
+            else:
+                setting = "start_timeout"
+                limit = self._program.start_timeout
             if limit and time.monotonic() - since > limit:
                 table = f"programs.{self._name}" if self._bundle is None else "bundles.launcher"
                 raise Fault("timed out", f"no answer within {limit:g} s; see [{table}] {setting}")
@@ -259,6 +287,7 @@ class ScriptProcess:
             time.sleep(exchange.POLL_INTERVAL)
 
     def _finish(self, kind: str) -> None:
+        """Clean up after an answered task of this kind."""
         (self._folder / guardian.BUSY).unlink(missing_ok=True)
         if self._program.lifetime == "round":
             self.stop()
@@ -284,25 +313,35 @@ class ScriptProcess:
             log.write(f"hansa: {time.strftime('%Y-%m-%d %H:%M:%S')} {line}\n")
 
     def _report(self, fault: Fault) -> ProgramFailed:
-        what = f"the program {self._name!r} {fault.summary}"
+        """Log a fault, and return the error to raise. Only a simulation's error has the detail and the script's output."""
+        summary = f"the program {self._name!r} {fault.summary}"
+        self._log(f"{summary}: {fault.detail}")
+
         path = self._site.log
-        self._log(f"{what}: {fault.detail}")
         if not self._site.run.is_simulated:
-            return ProgramFailed(
-                what, remedy=f"its owner finds the cause in {Path(*path.parts[-3:])} in the node's home"
-            )
+            path_in_home = Path(*path.parts[-3:])
+            return ProgramFailed(summary, remedy=f"its owner finds the cause in {path_in_home} in the node's home")
 
-        with path.open("rb") as log:
-            log.seek(max(0, path.stat().st_size - _LOG_TAIL_BYTES))
-            lines = log.read().decode(errors="replace").rpartition("launching hansa-")[2].splitlines()[1:]
-
-        output = [line for line in lines if not line.startswith("hansa: 2")]
+        output = self._read_last_output()
         last_line = f"; its last output: {output[-1].strip()}" if output else ""
         remedy = f"see {path}" if self._site.run.keeps_logs else "a run with a folder keeps the whole log"
-        error = ProgramFailed(f"{what} ({fault.detail}){last_line}", remedy=remedy)
+        error = ProgramFailed(f"{summary} ({fault.detail}){last_line}", remedy=remedy)
         error.add_note("\n".join(output))
-
         return error
+
+    def _read_last_output(self) -> list[str]:
+        """Return the last lines that the script has written to the log since its latest launch."""
+        path = self._site.log
+        with path.open("rb") as log:
+            log.seek(max(0, path.stat().st_size - _LOG_TAIL_BYTES))
+            tail = log.read().decode(errors="replace")
+
+        # The first line is the rest of the launch line, or else a line that the seek may have cut.
+        _, _, since_launch = tail.rpartition("launching hansa-")
+        lines = since_launch.splitlines()[1:]
+
+        # The lines that _log writes continue with the year.
+        return [line for line in lines if not line.startswith("hansa: 2")]
 
 
 def stop_processes(processes: dict[Any, ScriptProcess]) -> None:
@@ -310,7 +349,8 @@ def stop_processes(processes: dict[Any, ScriptProcess]) -> None:
     for process in processes.values():
         process.signal_stop()
     while processes:
-        processes.popitem()[1].stop()
+        _, process = processes.popitem()
+        process.stop()
 
 
 def read_metrics(answer: Answer) -> tuple[float, dict[str, float]]:

@@ -32,9 +32,10 @@ def choose_batch_size(config: TrainConfig, cached: CachedModule, shape: tuple[in
         size = config.evaluation_batch_size
         return min(size, config.batch_size) if backward else size
 
-    sizes, convolves = cached.steps.get(("activations", shape), lambda: _measure_activations(cached, shape))
-    rows = choose_evaluation_batch_size(config.batch_size, math.prod(shape), sum(sizes) if backward else max(sizes))
-    if convolves and cached.device.type == "cpu":
+    sizes, has_convolution = cached.steps.get(("activations", shape), lambda: _measure_activations(cached, shape))
+    held_activations = sum(sizes) if backward else max(sizes)
+    rows = choose_evaluation_batch_size(config.batch_size, math.prod(shape), held_activations)
+    if has_convolution and cached.device.type == "cpu":
         return min(rows, _MAX_CONV_ROWS)
     return rows
 
@@ -44,11 +45,14 @@ def _measure_activations(cached: CachedModule, shape: tuple[int, ...]) -> tuple[
     sizes = [math.prod(cached.output_shape(shape))]
 
     def record(_: nn.Module, __: Any, output: Any) -> None:
-        sizes.append(sum(part.numel() for part in tree_leaves(output) if torch.is_tensor(part)) // _TRIAL_ROWS)
+        elements = sum(part.numel() for part in tree_leaves(output) if torch.is_tensor(part))
+        sizes.append(elements // _TRIAL_ROWS)
 
     x = cached.features(np.zeros((_TRIAL_ROWS, *shape), np.int64))
     layers = [layer for layer in cached.module.modules() if not isinstance(layer, torch.jit.ScriptModule)]
     hooks = [layer.register_forward_hook(record) for layer in layers if not list(layer.children())]
+
+    # The trial pass must leave the model as it was.
     start = cached.flat.clone()
     was_training = cached.module.training
     cached.set_training(False)

@@ -34,21 +34,17 @@ def evaluate_parties(
     """Return each party's loss and metrics on its local examples; no party may be empty."""
     size = choose_batch_size(config, cached, datas[0].shape)
     cached.set_training(False)
+
+    # A loss or metric without a per-example form (``each``) is computed from all of a party's outputs at once.
     needs_all_outputs = loss.each is None or any(metric.each is None for metric in metrics)
     if needs_all_outputs and not can_hold_outputs(cached, datas):
         if len(datas) == 1:
             return [_evaluate_by_batch(config, cached, loss, metrics, datas[0], size)]
-        start = cached.flat.clone()
-        separate = []
-        for data in datas:
-            cached.load(start)
-            separate += evaluate_parties(config, cached, loss, metrics, [data])
-        return separate
+        return _evaluate_separately(config, cached, loss, metrics, datas)
 
-    per_example = {"loss": loss.each} | {metric.name: metric.each for metric in metrics}
-    columns: dict[str, list[torch.Tensor]] = {
-        name: [] for name, function in per_example.items() if function is not None
-    }
+    functions = {"loss": loss.each} | {metric.name: metric.each for metric in metrics}
+    per_example_functions = {name: function for name, function in functions.items() if function is not None}
+    columns: dict[str, list[torch.Tensor]] = {name: [] for name in per_example_functions}
 
     outputs: list[torch.Tensor] = []
     targets: list[torch.Tensor] = []
@@ -58,29 +54,36 @@ def evaluate_parties(
             with config.make_autocast():
                 output = cached.module(x).to(cached.loss_dtype)
 
-            for name, function in per_example.items():
-                if function is not None:
-                    columns[name].append(function(output, y))
+            for name, function in per_example_functions.items():
+                columns[name].append(function(output, y))
 
             label_fractions.append(labelled_fraction(loss, y))
             if needs_all_outputs:
                 outputs.append(output)
                 targets.append(y)
 
-        starts = np.cumsum([0, *(len(data) for data in datas)])
-        means = _means(columns, label_fractions, starts)
-
+        offsets = np.cumsum([0, *(len(data) for data in datas)])
+        means = _means(columns, label_fractions, offsets)
         results = [{name: values[party] for name, values in means.items()} for party in range(len(datas))]
-        if needs_all_outputs:
-            output = torch.cat(outputs)
-            target = torch.cat(targets)
-            for values, first, last in zip(results, starts, starts[1:], strict=False):
-                if loss.each is None:
-                    values["loss"] = float(loss.mean(output[first:last], target[first:last]))
-                values |= compute_dataset_metrics(metrics, loss, output[first:last], target[first:last])
 
-    order = ["loss", *(metric.name for metric in metrics)]
-    return [{name: values[name] for name in (*order, *(values.keys() - order))} for values in results]
+        if needs_all_outputs:
+            all_outputs = torch.cat(outputs)
+            all_targets = torch.cat(targets)
+            for result, start, end in zip(results, offsets[:-1], offsets[1:], strict=True):
+                party_outputs = all_outputs[start:end]
+                party_targets = all_targets[start:end]
+                if loss.each is None:
+                    result["loss"] = float(loss.mean(party_outputs, party_targets))
+                result |= compute_dataset_metrics(metrics, loss, party_outputs, party_targets)
+
+    # The loss and the declared metrics come first, in their order, and then any other values.
+    declared = ["loss", *(metric.name for metric in metrics)]
+    ordered_results: list[Metrics] = []
+    for result in results:
+        names = [*declared, *(result.keys() - declared)]
+        ordered_results.append({name: result[name] for name in names})
+
+    return ordered_results
 
 
 def can_hold_outputs(cached: CachedModule, datas: Sequence[Examples]) -> bool:
@@ -88,9 +91,23 @@ def can_hold_outputs(cached: CachedModule, datas: Sequence[Examples]) -> bool:
     return sum(map(len, datas)) * math.prod(cached.output_shape(datas[0].shape)) <= _MAX_HELD_ELEMENTS
 
 
+def _evaluate_separately(
+    config: TrainConfig, cached: CachedModule, loss: Loss, metrics: tuple[Metric, ...], datas: Sequence[Examples]
+) -> list[Metrics]:
+    """Evaluate one party at a time, each from the same model, so that only one party's outputs are held."""
+    start = cached.flat.clone()
+    results = []
+    for data in datas:
+        cached.load(start)
+        results += evaluate_parties(config, cached, loss, metrics, [data])
+
+    return results
+
+
 def _evaluate_by_batch(
     config: TrainConfig, cached: CachedModule, loss: Loss, metrics: tuple[Metric, ...], data: Examples, size: int
 ) -> Metrics:
+    """Evaluate a party whose outputs are too large to hold, by accumulating the loss and metrics over batches."""
     running = RunningMetrics(loss, metrics)
     with torch.no_grad(), forked(cached.device, user_code=True) as seed:
         for x, y in iter_batches(cached, loss, [data], size, seed):
@@ -112,8 +129,9 @@ def predict_outputs(config: TrainConfig, cached: CachedModule, x: Array) -> Arra
     with torch.no_grad(), config.make_autocast(), forked(cached.device, cached.runs_user_code) as seed:
         seed(0)
         for first in range(0, len(x), size):
-            output = array_of(cached.module(cached.features(x[first : first + size])).to(cached.loss_dtype))
-            if not first:
+            x_batch = cached.features(x[first : first + size])
+            output = array_of(cached.module(x_batch).to(cached.loss_dtype))
+            if first == 0:
                 outputs = np.empty((len(x), *output.shape[1:]), output.dtype)
             outputs[first : first + size] = output
 
@@ -129,40 +147,44 @@ def iter_batches(
     """
     seed(0)
     base_x, base_y = datas[0].base
-    separate = len(datas) > 1 and mixes_rows(cached, datas[0])
-    shared = not separate and all(d.rows is not None and d.base[0] is base_x and d.base[1] is base_y for d in datas)
-    if shared:
-        rows = np.concatenate([d.rows for d in datas if d.rows is not None])
+    needs_isolation = len(datas) > 1 and mixes_rows(cached, datas[0])
+    can_gather = not needs_isolation and all(
+        data.rows is not None and data.base[0] is base_x and data.base[1] is base_y for data in datas
+    )
+    if can_gather:
+        rows = np.concatenate([data.rows for data in datas if data.rows is not None])
         for first in range(0, len(rows), limit):
-            x = cached.features(np.take(base_x, rows[first : first + limit], axis=0))
-            yield x, cached.targets(loss, tuple(x.shape[1:]), np.take(base_y, rows[first : first + limit], axis=0))
+            batch_rows = rows[first : first + limit]
+            x = cached.features(np.take(base_x, batch_rows, axis=0))
+            yield x, cached.targets(loss, tuple(x.shape[1:]), np.take(base_y, batch_rows, axis=0))
         return
 
-    start = cached.flat.clone() if separate else None
+    start = cached.flat.clone() if needs_isolation else None
     for data in datas:
         if start is not None:
             cached.load(start)
             seed(0)
+
+        party_x, party_y = data.base
         for first in range(0, len(data), limit):
-            part = slice(first, first + limit)
-            x_base, y_base = data.base
-            pick = part if data.rows is None else data.rows[part]
-            x = cached.features(x_base[pick])
-            yield x, cached.targets(loss, tuple(x.shape[1:]), y_base[pick])
+            batch = slice(first, first + limit)
+            selection = batch if data.rows is None else data.rows[batch]
+            x = cached.features(party_x[selection])
+            yield x, cached.targets(loss, tuple(x.shape[1:]), party_y[selection])
 
 
 def _means(
-    columns: Mapping[str, list[torch.Tensor]], label_fractions: list[torch.Tensor], starts: npt.NDArray[np.int64]
+    columns: Mapping[str, list[torch.Tensor]], label_fractions: list[torch.Tensor], offsets: npt.NDArray[np.int64]
 ) -> dict[str, list[float]]:
     """Return each column's mean per party, weighting each example by its fraction of labelled positions."""
     if not columns:
         return {}
 
-    weights = np.add.reduceat(torch.cat(label_fractions).cpu().double().numpy(), starts[:-1])
+    weights = np.add.reduceat(torch.cat(label_fractions).cpu().double().numpy(), offsets[:-1])
     if not weights.all():
         raise DataError("the evaluation examples have no labels; exclude parties without labels")
 
     return {
-        name: (np.add.reduceat(torch.cat(parts).cpu().double().numpy(), starts[:-1]) / weights).tolist()
+        name: (np.add.reduceat(torch.cat(parts).cpu().double().numpy(), offsets[:-1]) / weights).tolist()
         for name, parts in columns.items()
     }

@@ -97,6 +97,10 @@ def _acquire_lock(path: Path) -> int:
     """Lock a database against other processes, and return the descriptor that holds the lock."""
     try:
         descriptor = _open_private(path.with_suffix(".lock"))
+    except OSError as error:
+        raise StoreError(f"{path} cannot be opened: {reason(error)}") from None
+
+    try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         os.close(descriptor)
