@@ -200,7 +200,7 @@ workers = -1
         r"line 11: \[learner.batch_size\] expected 'int'",
         r"line 12: \[learner.epoch\].*did you mean 'epochs'",
         r"line 13: \[learner.optimizer.name\].*'sdg'.*did you mean 'sgd'",
-        r"line 15: \[aggregation\[0\]\] clip: bound must be at least 1e-30, not -1",
+        r"line 15: \[aggregation\[0\]\] clip: clip_norm must be at least 1e-30, not -1",
         r"line 20: \[aggregation\[1\].name\].*'maen'.*did you mean 'mean'",
         r"line 23: \[data.source\] expected 'str'",
         r"line 2[45]: \[data",

@@ -87,5 +87,5 @@ def test_stages_needing_full_bound_reject_running_statistics(aggregation: Any) -
 
 @pytest.mark.parametrize("bound", [0.0, 8e-46, math.inf, math.nan])
 def test_clip_norm_below_float32_range_is_rejected(bound: float) -> None:
-    with pytest.raises(ConfigError, match="clip: bound must be at least 1e-30"):
+    with pytest.raises(ConfigError, match="clip: clip_norm must be at least 1e-30"):
         hs.clip(bound)

@@ -192,7 +192,7 @@ NON_FINITE: Any = [
         (lambda: Contingency("a", "b", (1.0, 1.0), (0.0, 1.0)), "row_values must be at least two different numbers"),
         *((make, "must be finite numbers") for make in NON_FINITE),
         *((make, "columns must name at least 1, not 0") for make in EMPTY),
-        (lambda: Quantiles(("age",), (0.0,)), "shares must be above 0"),
+        (lambda: Quantiles(("age",), (0.0,)), "q must be above 0"),
         (lambda: plan(Statistics(("age",)), min_rows=0), "min_rows must be an integer"),
     ],
 )
@@ -206,8 +206,8 @@ def test_invalid_queries_are_rejected(make: Any, error_text: str) -> None:
     [
         (Survival("time", GRID, event="ward"), SECURE, "'ward' must be an event indicator"),
         (Cox(("age",), "time", GRID, event="ward"), SECURE, "'ward' must be an event indicator"),
-        (Statistics(("dose",)), hs.clip(10.0) | hs.mean(), "clip norm of 10; raise its bound"),
-        (Statistics(("dose",)), SECURE, "the plan allows less than 100000; raise 'largest'"),
+        (Statistics(("dose",)), hs.clip(10.0) | hs.mean(), "clip norm of 10; raise clip_norm"),
+        (Statistics(("dose",)), SECURE, "the plan allows less than 100000; raise 'max_abs_sum'"),
     ],
 )
 def test_client_failure_reason_is_reported_locally(query: Query, aggregation: Any, reason: str) -> None:

@@ -105,7 +105,7 @@ def test_suppression_counts_rows_and_not_weights():
 
 
 def test_weights_are_rejected_where_they_cannot_apply(monkeypatch):
-    with pytest.raises(ConfigError, match="weight=, but row_noise"):
+    with pytest.raises(ConfigError, match="weight=, but record_level_dp"):
         ask(Histogram("x", (0,)), options={"weight": "w"}, row_noise=RecordLevelDP(1.0))
     monkeypatch.setattr(Histogram, "supports_weights", False)
     with pytest.raises(ConfigError, match="weight=, but the query Histogram"):

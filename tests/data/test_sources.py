@@ -122,7 +122,7 @@ def test_codebook_gives_parties_the_same_encoding(tmp_path: Path) -> None:
         ({"city": {"categories": ["ghent"]}}, "holds 'oslo' (1.csv, line 2), which is not among the codebook's"),
         ({"y": {"categories": ["1"]}}, "column 'y' holds '0' (1.csv, line 2)"),
         ({"city": {"categoris": []}}, "did you mean 'categories'?"),
-        ({"dose": {"deviation": 0.0}}, "deviation positive"),
+        ({"dose": {"deviation": 0.0}}, "std positive"),
         ({"dosis": {"fill": 0.0}}, "no column 'dosis' for codebook: did you mean 'dose'?"),
         (f"{tmp_path}/none.toml", "cannot read codebook"),
     ):
@@ -169,7 +169,7 @@ def test_codebook_gives_parties_the_same_encoding(tmp_path: Path) -> None:
         ),
         ("patient_id,y\n" + "".join(f"{i},0\n" for i in range(21)), "?target=y", "drop=patient_id"),
         ("a,y\nGent,0\nGENT,0\n", "?target=y", "holds 'GENT' and 'Gent', which differ only in case"),
-        ("a,y\n1,Ill\n2,ill\n", "?target=y", "use one spelling, or set task=classes"),
+        ("a,y\n1,Ill\n2,ill\n", "?target=y", "use one spelling, or set task=classification"),
         ("kg,y\n" + "".join(f"{i} kg,0\n" for i in range(21)) + "3 lb,0\n", "?target=y", "'3 lb'"),
         ("a,y\n" + "".join(f"1,t{i}\n" for i in range(21)), "?target=y", "choose another target"),
         ("a,y\n1,0\n3a,0\n5,0\n", "?target=y", "'3a' (table.csv, line 3) is not numeric"),

@@ -427,7 +427,7 @@ def test_choco_consensus_rate_follows_step_size() -> None:
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: choco(rounds=1, pace=0.0), "pace"),
+        (lambda: choco(rounds=1, pace=0.0), "gamma"),
         (lambda: GoSGD(rounds=1, evaluate_every=1), "different rounds"),
         (lambda: D2(rounds=1, topology=Ring()).forecast(6), "is -0.33, and must be above -1/3"),
         (lambda: D2(rounds=1, topology=RandomTargets()).forecast(6), "undirected"),

@@ -244,7 +244,7 @@ def check(row, tables, folder):
         except (ConfigError, DataError) as error:
             return str(error)
         if (
-            "raise its bound" in run.cause
+            "raise clip_norm" in run.cause
         ):  # boosting sends sums, which cannot be clipped; it reports a bound that binds
             return run.cause
         if isinstance(run.error, ConfigError) and not any(record.round for record in run.history):

@@ -229,7 +229,7 @@ def test_unsupported_configuration_is_rejected() -> None:
     for own_steps in (hs.FedSAM, hs.MOON, hs.PerFedAvg, hs.PFedMe):
         with pytest.raises(PlanError, match="needs SGD without weight decay"):
             own_steps(**settings()).algorithm(decayed)
-    with pytest.raises(ConfigError, match=r"FedExP\.most must be at least 1"):
+    with pytest.raises(ConfigError, match=r"FedExP\.max_server_learning_rate must be at least 1"):
         hs.FedExP(**settings(most=0.5))
 
 

@@ -179,5 +179,5 @@ def test_pfedme_matches_closed_form() -> None:
     np.testing.assert_allclose(personalized.flat, theta, atol=1e-9)
     global_losses = [learner.evaluate(outcome.params, DATA.shard(index).test)["loss"] for index in range(len(DATA))]
     assert outcome.metrics["party_loss_mean"] < np.mean(global_losses), "parties evaluate their personal models"
-    with pytest.raises(PlanError, match=r"diverges with pull 15 and learning rate 0\.2"):
+    with pytest.raises(PlanError, match=r"diverges with lam 15 and learning rate 0\.2"):
         hs.PFedMe(rounds=1, cohort=1).algorithm(learner)

@@ -147,7 +147,7 @@ def test_unsupported_configuration_is_rejected() -> None:
     with pytest.raises(PlanError, match="Ditto trains personal models, which Softmax does not support"):
         hs.Ditto(**SETTINGS).algorithm(hs.learners.Softmax(private=hs.learners.DPSGDConfig(1.0, bound=1.0)))
     for diverging, pattern in [
-        (hs.Ditto(**SETTINGS, pull=30), r"Ditto diverges with pull 30 and learning rate 0\.1"),
+        (hs.Ditto(**SETTINGS, pull=30), r"Ditto diverges with lam 30 and learning rate 0\.1"),
         (hs.FedProx(**SETTINGS, mu=30), r"FedProx diverges with mu 30 and learning rate 0\.1"),
     ]:
         with pytest.raises(PlanError, match=pattern):

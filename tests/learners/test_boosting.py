@@ -172,7 +172,7 @@ def test_feature_importance_ranks_informative_features_first() -> None:
         ({"categorical": (2,)}, np.zeros((4, 2)), np.arange(4) % 2, "names a column that is not among the 2"),
         ({"bins": 257}, None, None, "between 3 and 256"),
         ({"top": 0.7, "other": 0.5}, None, None, "together they must be in"),
-        ({"held_out": 1.0}, None, None, "held_out must be in"),
+        ({"held_out": 1.0}, None, None, "validation_fraction must be in"),
         ({"loss": "log"}, None, None, "loss 'log' is unknown"),
     ],
 )

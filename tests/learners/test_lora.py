@@ -62,7 +62,7 @@ def make_learner(base: Path, **settings: Any) -> Torch:
         ({"rank": 0}, "rank must be an integer of at least 1"),
         ({"alpha": 0}, "alpha must be an integer of at least 1"),
         ({"classes": 1}, "at least 2, not 1"),
-        ({"targets": "query"}, "LoRA.targets must be"),
+        ({"targets": "query"}, "LoRA.target_modules must be"),
     ],
 )
 def test_invalid_settings_are_rejected(settings: dict[str, Any], message: str) -> None:
@@ -71,11 +71,11 @@ def test_invalid_settings_are_rejected(settings: dict[str, Any], message: str) -
 
 
 def test_base_must_be_listed_in_policy() -> None:
-    with importing_only(["hf:distilgpt2"]), pytest.raises(ConfigError, match="code does not allow 'hf:/etc'"):
+    with importing_only(["hf:distilgpt2"]), pytest.raises(ConfigError, match="allowed_models does not allow 'hf:/etc'"):
         LoRA(base="hf:/etc")()
     with (
         importing_only(["hf:distilgpt2"]),
-        pytest.raises(ConfigError, match="code does not allow 'hf:distilgpt2@refs/pr/1'"),
+        pytest.raises(ConfigError, match="allowed_models does not allow 'hf:distilgpt2@refs/pr/1'"),
     ):
         LoRA(base="hf:distilgpt2@refs/pr/1")()  # anyone can open a pull request
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=LoRA(base="hf:/etc")))
@@ -163,7 +163,7 @@ def test_invalid_base_raises_one_line_error(bases: Path, tmp_path: Path) -> None
     for model, message in (
         (make_learner(tmp_path), "cannot be loaded"),
         (make_learner(bases / "bert"), "is bidirectional"),
-        (make_learner(bases / "llama", targets=("nothing",)), "LoRA.targets do not match"),
+        (make_learner(bases / "llama", targets=("nothing",)), "LoRA.target_modules do not match"),
     ):
         with pytest.raises(ConfigError, match=message) as raised:
             model.init(KEY, NEXT)

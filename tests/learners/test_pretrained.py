@@ -154,7 +154,7 @@ def test_invalid_settings_and_data_are_rejected(tmp_path: Path) -> None:
     assert hs.Plan.load(tmp_path / "plan.toml").learner == listed
     with (
         importing_only(["hf:other/model"]),
-        pytest.raises(ConfigError, match="code does not allow 'hf:unlisted/model'"),
+        pytest.raises(ConfigError, match="allowed_models does not allow 'hf:unlisted/model'"),
     ):
         listed.init(KEY, DATA)
 

@@ -137,7 +137,7 @@ def test_mlflow_logs_values_and_final_status(mlflow_uri: str, status: Status, ml
     assert math.isnan(run.data.metrics["test_loss"])
     assert (run.data.tags["hansa.cause"], run.data.tags["hansa.digest"]) == ("because", "abc")
     path = Path(client.download_artifacts(run.info.run_id, "plan.toml"))
-    assert path.read_text() == PLAN
+    assert path.read_text() == PLAN.replace("bound = ", "clip_norm = ")
 
 
 @pytest.mark.parametrize(

@@ -190,7 +190,7 @@ def test_underflow_does_not_defeat_clipping() -> None:
     weights, x = np.array([1e-41, 0.0], np.float32), np.array([[1e18]], np.float32)
     total = clipped_sum(Network((1, 1), "relu", "mse"), weights, x, np.zeros((1, 1)), None, 1e-6)
     assert np.linalg.norm(total) == pytest.approx(1e-6, rel=1e-3)
-    with pytest.raises(ConfigError, match="bound must be at least 1e-10"):
+    with pytest.raises(ConfigError, match="max_grad_norm must be at least 1e-10"):
         DPSGDConfig(1.0, bound=1e-25)
 
 

@@ -66,7 +66,7 @@ def test_regression_rejects_label_encoded_targets(protocol: Any) -> None:
     x, ids = np.arange(60.0)[:, None], np.arange(60)
     table = hs.data.arrays(x, ids % 3, ids=ids, classes=("5", "7", "9"))
     if isinstance(protocol, hs.FedAvg):
-        with pytest.raises(ConfigError, match=r"read as the classes 5, 7, 9, .* add task=real"):
+        with pytest.raises(ConfigError, match=r"read as the classes 5, 7, 9, .* add task=regression"):
             hs.simulate(hs.Plan(protocol, hs.learners.Linear()), table.partition(hs.data.IID(), parties=2))
         return
     named = hs.data.arrays(x, ids % 3, ids=ids, classes=("low", "medium", "high"))  # integers are decoded

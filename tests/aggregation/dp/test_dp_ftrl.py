@@ -48,7 +48,7 @@ def test_model_noise_has_prefix_sum_variance(noise: Any, variance: float | None,
 
 @pytest.mark.parametrize("settings", [{"sampling": Poisson()}, {"sampling": Fixed(("a",))}, {"over_selection": 1.5}])
 def test_sampling_without_min_separation_is_rejected(settings: dict[str, Any]) -> None:
-    with pytest.raises((ConfigError, PlanError), match="sampling = 'turns'"):
+    with pytest.raises((ConfigError, PlanError), match="sampling = 'round_robin'"):
         plan(hs.correlated_gaussian(1.0, BLT(3)), **settings)
 
 

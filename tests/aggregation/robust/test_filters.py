@@ -185,9 +185,9 @@ def test_filter_conformance_and_state() -> None:
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (lambda: hs.screen(longest=1.0), "longest must be above 1"),
+        (lambda: hs.screen(longest=1.0), "max_norm_ratio must be above 1"),
         (lambda: hs.quarantine(strikes=11.0), "strikes must be above 1 and below 10"),
-        (lambda: hs.quarantine(far=0.5), "far must be above 1"),
+        (lambda: hs.quarantine(far=0.5), "outlier_threshold must be above 1"),
         (lambda: plan(hs.nnm(1) | hs.screen() | hs.median()), "before the mixing stages"),
         (lambda: plan(hs.random_k(0.5) | hs.screen() | hs.median()), "Screen .* projection"),
     ],

@@ -226,8 +226,8 @@ def test_loss_of_any_magnitude_is_exact(secure, scale):
 @pytest.mark.parametrize(
     ("bound", "settings", "remedy"),
     [
-        (1e9, {}, "lower the clip bound"),
-        (10.0, {"weights": "examples", "most_examples": 1e9}, "lower most_examples"),
+        (1e9, {}, "lower clip_norm"),
+        (10.0, {"weights": "examples", "most_examples": 1e9}, "lower max_weight"),
         (1000.0, {"bits": 16}, "set bits = 32"),
         (10.0, {}, None),
     ],

@@ -334,11 +334,11 @@ def test_corrupt_client_aborts_round_with_reason(change: Any, error_text: str) -
 @pytest.mark.parametrize(
     ("settings", "error_text"),
     [
-        ({"corrupt": 0.5, "dropped": 0.3}, r"corrupt \+ 2 \* dropped must be below 1"),
-        ({"corrupt": -0.1}, "corrupt must be at least 0"),
+        ({"corrupt": 0.5, "dropped": 0.3}, r"max_colluding_fraction \+ 2 \* dropout_rate must be below 1"),
+        ({"corrupt": -0.1}, "max_colluding_fraction must be at least 0"),
         ({"bits": 20}, "bits must be 16, 24 or 32"),
-        ({"weights": "examples"}, "needs most_examples"),
-        ({"most_examples": 10}, "needs most_examples"),
+        ({"weights": "examples"}, "needs max_weight"),
+        ({"most_examples": 10}, "needs max_weight"),
         ({"weights": "examples", "most_examples": 0}, "must be a positive number"),
     ],
 )

@@ -58,9 +58,13 @@ def test_hub_imports_no_unlisted_code(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, policy=OPEN, start=[]) as fed:
             for plan in PLUGIN_PLANS.values():
-                with pytest.raises(ConfigError, match=r"\[policy\] code does not allow 'a_spy:Spy' on this machine"):
+                with pytest.raises(
+                    ConfigError, match=r"\[policy\] allowed_imports does not allow 'a_spy:Spy' on this machine"
+                ):
                     await fed.submit(plan)
-            with pytest.raises(ConfigError, match=r"\[policy\] code does not allow 'a_spy:net' at the hub: let a node"):
+            with pytest.raises(
+                ConfigError, match=r"\[policy\] allowed_imports does not allow 'a_spy:net' at the hub: let a node"
+            ):
                 await fed.submit(TORCH)
             assert "a_spy" not in sys.modules
             assert not fed.hub.runs.table.all()
@@ -83,7 +87,7 @@ def test_listed_learner_runs_until_removed_from_allowlist(tmp_path: Path) -> Non
             await fed.start_hub(replace(fed.hub_settings, policy=HubPolicy()))
             await fed.start_node("node-0")
             view = await fed.end(run)
-            assert view.status == "failed" and "[policy] code does not allow 'a_spy:Spy'" in view.cause
+            assert view.status == "failed" and "[policy] allowed_imports does not allow 'a_spy:Spy'" in view.cause
 
     drive(scenario())
 
@@ -93,7 +97,9 @@ def test_hub_config_parses_code_allowlist(tmp_path: Path) -> None:
     assert parse(HubSettings, "", file).policy.code == ()
     policy = parse(HubSettings, '[policy]\ncode = ["hospital.models:Net"]\n', file).policy
     policy.require_listed(["hospital.models:Net"])
-    with pytest.raises(ConfigError, match=r"^hub.toml line 2: \[policy\] code does not allow 'os:abort' at the hub"):
+    with pytest.raises(
+        ConfigError, match=r"^hub.toml line 2: \[policy\] allowed_imports does not allow 'os:abort' at the hub"
+    ):
         policy.require_listed(["hospital.models:Net", "os:abort"])
     with pytest.raises(ConfigError, match=r"write package\.module:Name"):
         parse(HubSettings, '[policy]\ncode = ["os"]\n', file)

@@ -25,7 +25,9 @@ def test_quota_is_per_submitter(tmp_path: Path) -> None:
             fed.person("bob", "submitter") as bob,
         ):
             runs = [await fed.submit(FEDAVG, by=ada) for _ in range(3)]
-            with pytest.raises(ConfigError, match=r"submitter 'ada' has 3 unfinished runs.*hansa stop RUN.* runs_each"):
+            with pytest.raises(
+                ConfigError, match=r"submitter 'ada' has 3 unfinished runs.*hansa stop RUN.* max_runs_per_submitter"
+            ):
                 await fed.submit(FEDAVG, by=ada)
             assert len(fed.hub.runs.table.all()) == 3
             await fed.submit(FEDAVG, by=bob)
@@ -34,7 +36,7 @@ def test_quota_is_per_submitter(tmp_path: Path) -> None:
             with pytest.raises(ConfigError):
                 await ada.ask(api.StopRun(runs[0]), api.Done)
             await fed.submit(FEDAVG, by=ada)
-            with pytest.raises(ConfigError, match="runs_each"):
+            with pytest.raises(ConfigError, match="max_runs_per_submitter"):
                 await fed.submit(FEDAVG, by=ada)
 
     drive(scenario())
@@ -91,7 +93,7 @@ def test_plan_over_quota_is_not_parsed(tmp_path: Path) -> None:
                 raise AssertionError("the plan was parsed")
 
             fed.workers["hub"].describe = describe  # type: ignore[assignment,method-assign]
-            with pytest.raises(ConfigError, match="runs_each"):
+            with pytest.raises(ConfigError, match="max_runs_per_submitter"):
                 await fed.submit(FEDAVG)
 
     drive(scenario())
@@ -104,7 +106,7 @@ def test_quota_survives_hub_crash(tmp_path: Path) -> None:
                 await fed.submit(FEDAVG)
             await fed.stop_hub(crash=True)
             await fed.start_hub()
-            with pytest.raises(ConfigError, match="runs_each"):
+            with pytest.raises(ConfigError, match="max_runs_per_submitter"):
                 await fed.submit(FEDAVG)
 
     drive(scenario())

@@ -43,7 +43,7 @@ def test_result_fits_or_run_is_refused_before_training(tmp_path):
             for name, remedy in (("make_large", "train fewer parameters"), ("make_half_as_large", "keep_best")):
                 run = await fed.submit(make_plan(name))
                 view = await fed.end(run)
-                assert view.status == "failed" and "[limits] message" in view.cause and remedy in view.cause
+                assert view.status == "failed" and "[limits] max_message_size" in view.cause and remedy in view.cause
                 assert not await fed.events(run, "round")
             await fed.run(make_plan("make_half_as_large", "keep_best = false"))
 

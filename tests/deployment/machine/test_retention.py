@@ -287,7 +287,7 @@ def test_sweep_deletes_expired_runs(tmp_path: Path) -> None:
             assert fed.hub.runs.table.get(first) is None
             assert (await fed.view(active_run)).status == "running"
             (entry,) = deletion_records(fed)
-            assert entry["run"] == first and entry["by"].startswith("the hub, as [limits] keep is")
+            assert entry["run"] == first and entry["by"].startswith("the hub, as [limits] retention is")
             await fed.caller.ask(api.StopRun(active_run), api.Done)
             await fed.stop_hub()
             now[0] += 3601.0

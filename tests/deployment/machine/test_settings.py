@@ -111,7 +111,7 @@ def test_timeouts_are_finite() -> None:
                 )
                 for text in ("inf", "-1", "nan", *(() if is_retention else ("0",))):
                     assert any(
-                        field.name in line
+                        renames_of(kind).standard(field.name) in line
                         for line in parse_errors(settings_type, f"[{table}]\n{field.name} = {text}\n")
                     )
 
@@ -139,7 +139,10 @@ def test_full_node_config() -> None:
     assert node.listen == Address("0.0.0.0", 7402) and node.health == Address("127.0.0.1", 0)
     assert node.limits == NodeLimits(memory=8 * 10**9, gpus=(0, 2), run=43200.0)
     assert node.policy.require == (Required("clip"), Required("clip", most={"bound": 1.0}))
-    assert node.data["hearts"].party == 2 and str(node.data["hearts"].partition) == "Dirichlet(alpha=0.3, least=1)"
+    assert (
+        node.data["hearts"].party == 2
+        and str(node.data["hearts"].partition) == "Dirichlet(alpha=0.3, min_partition_size=1)"
+    )
 
 
 def test_bare_numbers_are_bytes_and_seconds() -> None:
@@ -162,7 +165,7 @@ def test_reports_all_errors_with_line_numbers() -> None:
         ("7", "limits.thread"),
         ("8", "limits.threads"),
         ("11", "policy.protocols"),
-        ("12", "policy.require"),
+        ("12", "policy.require_stages"),
         ("13", "policy.approval"),
         ("14", "policy.submitters"),
         ("16", "data.Hearts"),
@@ -171,7 +174,7 @@ def test_reports_all_errors_with_line_numbers() -> None:
         ("21", "data.lungs.sorce"),
     ]
     text = "\n".join(errors)
-    for suggestion in ("'health'", "'threads'", "'fedavg'", "'clip'", "'source'"):
+    for suggestion in ("'metrics_listen'", "'threads'", "'fedavg'", "'clip'", "'source'"):
         assert f"did you mean {suggestion}" in text
 
 
@@ -196,7 +199,7 @@ def test_range_errors_have_line_numbers() -> None:
         (HubSettings, '[listen]\nhost = "127.0.0.1"\nport = 1', "expected a string"),
         (HubSettings, 'log = "xml"', "invalid value 'xml'; known: json, text"),
         (NodeSettings, '[policy]\napproval = "manul"', "did you mean 'manual'"),
-        (NodeSettings, '[policy]\nrequire = [{ stage = "clip", most = { bnd = 10.0 } }]', "did you mean 'bound'"),
+        (NodeSettings, '[policy]\nrequire = [{ stage = "clip", most = { bnd = 10.0 } }]', "did you mean 'clip_norm'"),
         (NodeSettings, '[policy]\nrequire = [{ stage = "mean", least = { bound = 1.0 } }]', "has no setting 'bound'"),
         (HubSettings, '[certificates]\nperson = "3651d"', "must not outlive"),
         (HubSettings, '[certificates]\nnode = "0s"', "at least 60"),

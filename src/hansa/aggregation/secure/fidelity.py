@@ -97,7 +97,7 @@ def note_coarse_rounding(
     remedies = []
     if mean_weight < 0.1:
         remedies.append("lower max_weight to the largest party's number of examples")
-    remedies.append(f"lower the clip bound from {bound:g} towards the norm of an update")
+    remedies.append(f"lower clip_norm from {bound:g} towards the norm of an update")
     if bits < 32:
         remedies.append("set bits = 32")
     return {

@@ -219,5 +219,5 @@ def _require_unclipped(vector: Array, bound: float) -> None:
     norm = float(np.linalg.norm(vector))
     if norm > bound * (1 + 1e-9):
         raise DataError(
-            f"this party's sums have norm {norm:.3g}, above the plan's clip norm of {bound:g}; raise its bound"
+            f"this party's sums have norm {norm:.3g}, above the plan's clip norm of {bound:g}; raise clip_norm"
         )

@@ -51,7 +51,7 @@ def test_opposed_and_zero_updates_give_zero_step() -> None:
     np.testing.assert_allclose(aggregate(hs.fed_mgda(), np.array([step, -2 * step])), 0, atol=1e-12)
     np.testing.assert_allclose(aggregate(hs.fed_mgda(), np.array([step, 0 * step])), step, atol=1e-12)
     assert not aggregate(hs.fed_mgda(), np.zeros((3, 6))).any()
-    with pytest.raises(ConfigError, match="spread"):
+    with pytest.raises(ConfigError, match="epsilon"):
         hs.fed_mgda(1.5)
 
 
