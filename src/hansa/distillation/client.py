@@ -88,7 +88,7 @@ class Method:
         clients_distil: whether clients distil from the average logits.
         server_distils: whether the server's model does.
         learners: per-client overrides of the plan's learner.
-        pretrain_epochs: the epochs of a client's first local training; None for the learner's setting.
+        first_epochs: the epochs of a client's first local training; None for the learner's setting.
     """
 
     distillation: Distillation
@@ -138,8 +138,9 @@ async def _handle_task(
             f"public dataset mismatch between '{me.name}' and the server; use the same data and read options on all machines"
         )
 
+    # Under DP, an error must not show, so a failure within these blocks leaves the neutral answer in place.
     if task.round > method.rounds:
-        examined = Examined(task.round, {}, 0)
+        examined = Examined(task.round, metrics={}, examples=0)
         with conceal_failure(aggregation, me):
             examined = await _evaluate_final_model(method, local_learner, me, saved, task, x)
         await me.send(server, examined)
@@ -166,7 +167,10 @@ async def _evaluate_final_model(
         params, _ = await _train_round(method, learner, me, saved, task, x)
 
     await me.save(OwnModel(task.round, params, me.agreement))
-    metrics = dict(await me.compute(learner.evaluate, params, me.data.test)) if me.data.test.total else {}
+
+    metrics: dict[str, float] = {}
+    if me.data.test.total:
+        metrics = dict(await me.compute(learner.evaluate, params, me.data.test))
     return Examined(task.round, add_total_weight(metrics, me.data.test), len(me.data.test))
 
 
@@ -183,8 +187,8 @@ async def _compute_contribution(
             f"{task.classes}; set the number of classes on each learner"
         )
 
-    vector = _pack_contribution(update.delta.array if method.has_global_model else logits[:0, 0], logits)
-    return Update(Tensor(vector), update.weight, update.scalars)
+    delta = update.delta.array if method.has_global_model else np.zeros(0, logits.dtype)
+    return Update(Tensor(_pack_contribution(delta, logits)), update.weight, update.scalars)
 
 
 async def _train_round(
@@ -230,13 +234,20 @@ _LOGITS_TENSOR: Final = "scores for the public examples"
 def make_round_context(me: Party, learner: Learner, task: Lesson, rows: int) -> RoundContext:
     """Build the round context for both sides of the aggregation, with the logits appended as one more model tensor."""
     logits = np.zeros((rows, task.classes), np.float32) if task.scores is None else task.scores.array
-    global_tensors: Mapping[str, Array] = {} if task.params is None else task.params.tensors()
-    dtype = "float32" if task.params is None else task.params.layout.dtype
-    hints = {**task.told, "public": Tensor(np.frombuffer(task.public, np.uint8))}
-    scalars = () if uses_dp_sgd(learner) else ("loss",)
-    params = Params.of({**global_tensors, _LOGITS_TENSOR: logits}, dtype=dtype)
+    if task.params is None:
+        params = Params.of({_LOGITS_TENSOR: logits}, dtype="float32")
+    else:
+        params = Params.of({**task.params.tensors(), _LOGITS_TENSOR: logits}, dtype=task.params.layout.dtype)
 
-    return RoundContext(task.round, me.agreement, params, task.seconds, task.quorum, scalars, hints)
+    return RoundContext(
+        round=task.round,
+        agreement=me.agreement,
+        params=params,
+        seconds=task.seconds,
+        quorum=task.quorum,
+        scalars=() if uses_dp_sgd(learner) else ("loss",),
+        told={**task.told, "public": Tensor(np.frombuffer(task.public, np.uint8))},
+    )
 
 
 def _pack_contribution(delta: Array, logits: Array) -> Array:
@@ -250,6 +261,6 @@ def _pack_contribution(delta: Array, logits: Array) -> Array:
 
 def unpack_contribution(vector: Array, rows: int, classes: int) -> tuple[Array, Array]:
     """Split a contribution into the global model's update and the logits; the inverse of :func:`_pack_contribution`."""
-    size = rows * classes
-    logits = vector[vector.size - size :].reshape(rows, classes) * math.sqrt(rows)
-    return vector[: vector.size - size], logits.astype(np.float32)
+    model_size = vector.size - rows * classes
+    logits = vector[model_size:].reshape(rows, classes) * math.sqrt(rows)
+    return vector[:model_size], logits.astype(np.float32)

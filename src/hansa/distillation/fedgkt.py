@@ -153,7 +153,7 @@ class FedGKT(Protocol):
         validation.in_unit("FedGKT.quorum", self.quorum, zero=False)
 
     def terms(self) -> Terms:
-        return Terms(self.rounds, self.deadline, 1, self.quorum)
+        return Terms(self.rounds, self.deadline, cohort=1, quorum=self.quorum)
 
     reads_rows: ClassVar[str] = "sends features and logits of individual examples"
 
@@ -187,18 +187,23 @@ class FedGKT(Protocol):
 
 def _get_personal_model(global_model: Any, state: Any) -> Params:
     """Return a client's body and head as one model."""
-    parts = {"body": state.body, "head": state.head}
-    return Params.of(
-        {f"{name}.{tensor}": value for name, part in parts.items() for tensor, value in part.tensors().items()}
-    )
+    tensors = {}
+    for part_name, part in (("body", state.body), ("head", state.head)):
+        for name, tensor in part.tensors().items():
+            tensors[f"{part_name}.{name}"] = tensor
+    return Params.of(tensors)
+
+
+def _make_feature_template(examples: Examples, width: int) -> Examples:
+    """Return zero features with the labels of the whole dataset, from which a classifier gets its shape."""
+    _, labels = examples.base
+    return Examples(np.zeros((len(labels), width), np.float32), labels)
 
 
 async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
     """Run the server's program."""
-    parties = me.roster["client"]
+    template = _make_feature_template(me.data.test, protocol.width)
     state = me.saved
-    labels = me.data.test.base[1]  # for the number of classes
-    template = Examples(np.zeros((len(labels), protocol.width), np.float32), labels)
     if not isinstance(state, LargeHead):
         state = LargeHead(0, get_initial_model(me, learner, me.rng("init"), template))
         await me.save(state)
@@ -206,37 +211,52 @@ async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
     classes = compute_logits(learner, state.params, template.x[:1]).shape[1]
     while state.round < protocol.rounds:
         round = state.round + 1
-        received = dict[str, Features]()
-        for name in parties:
+        for name in me.roster["client"]:
             await me.send(name, ServerScores(round, state.scores.get(name)))
+        replies, refusals = await _gather_features(protocol, me, round, classes)
 
-        def take(party: str, reply: Features) -> str | None:
-            received[party] = reply  # noqa: B023 - the wait ends before the next round begins
-            return _validate_features(reply, protocol.width, classes)
+        key = me.rng("lessons", round)
+        params, logits = await me.compute(_train_server, protocol, learner, state.params, replies, key)
+        test_metrics = await me.compute(_evaluate, learner, params, replies)
 
-        until = me.now() + protocol.deadline
-        quorum = share_of(len(parties), protocol.quorum)
-        arrived = await gather(me, Features, parties, round=round, until=until, take=take, has_quorum=at_least(quorum))
-        if len(arrived.parties) < quorum:
-            missing = {**dict.fromkeys(arrived.silent, "no answer in time"), **arrived.refused}
-            raise QuorumNotReached(
-                "too few parties sent features: " + "; ".join(f"{name}: {reason}" for name, reason in missing.items()),
-                party=me.name,
-                round=round,
-                missing={**dict.fromkeys(arrived.silent, ""), **arrived.refused},
-            )
-
-        accepted = {name: received[name] for name in parties if name in arrived.parties}
-        params, logits = await me.compute(
-            _train_server, protocol, learner, state.params, accepted, me.rng("lessons", round)
-        )
-        metrics = {"contributors": float(len(accepted)), **await me.compute(_evaluate, learner, params, accepted)}
-        note = "; ".join(f"{name}: {reason}" for name, reason in arrived.refused.items())
+        metrics = {"contributors": float(len(replies)), **test_metrics}
+        note = "; ".join(f"{name}: {reason}" for name, reason in refusals.items())
         await me.send(OBSERVER, Progress(round, metrics, note=note))
+
         state = LargeHead(round, params, {**state.scores, **logits})
         await me.save(state)
 
     return state.params
+
+
+async def _gather_features(
+    protocol: FedGKT, me: Party, round: int, classes: int
+) -> tuple[dict[str, Features], Mapping[str, str]]:
+    """Return the valid replies in roster order, and the reason for each client that withdrew or was rejected.
+
+    Raises:
+        QuorumNotReached: too few clients sent valid features in time.
+    """
+    parties = me.roster["client"]
+    received: dict[str, Features] = {}
+
+    def take(party: str, reply: Features) -> str | None:
+        received[party] = reply
+        return _validate_features(reply, protocol.width, classes)
+
+    until = me.now() + protocol.deadline
+    quorum = share_of(len(parties), protocol.quorum)
+    arrived = await gather(me, Features, parties, round=round, until=until, take=take, has_quorum=at_least(quorum))
+    if len(arrived.parties) < quorum:
+        missing = {**dict.fromkeys(arrived.silent, "no answer in time"), **arrived.refused}
+        raise QuorumNotReached(
+            "too few parties sent features: " + "; ".join(f"{name}: {reason}" for name, reason in missing.items()),
+            party=me.name,
+            round=round,
+            missing={**dict.fromkeys(arrived.silent, ""), **arrived.refused},
+        )
+
+    return {name: received[name] for name in parties if name in arrived.parties}, arrived.refused
 
 
 def _validate_features(reply: Features, width: int, classes: int) -> str | None:
@@ -261,26 +281,25 @@ def _train_server(
     protocol: FedGKT, learner: Learner, params: Params, replies: Mapping[str, Features], rng: Key
 ) -> tuple[Params, dict[str, Tensor]]:
     """Train the server's model for one round, and return it with its logits for each client's examples."""
-    x, logits, y = (
-        np.concatenate([getattr(reply, name).array for reply in replies.values()])
-        for name in ("features", "scores", "labels")
-    )
+    x = np.concatenate([reply.features.array for reply in replies.values()])
+    client_logits = np.concatenate([reply.scores.array for reply in replies.values()])
+    y = np.concatenate([reply.labels.array for reply in replies.values()])
     (params,) = train_chain(
-        settings=protocol.distillation, learners=[learner], models=[params], x=x, logits=logits, y=y, rng=rng
+        settings=protocol.distillation, learners=[learner], models=[params], x=x, logits=client_logits, y=y, rng=rng
     )
 
-    return params, {
-        name: Tensor(compute_logits(learner, params, reply.features.array)) for name, reply in replies.items()
-    }
+    logits = {name: Tensor(compute_logits(learner, params, reply.features.array)) for name, reply in replies.items()}
+    return params, logits
 
 
 def _evaluate(learner: Learner, params: Params, replies: Mapping[str, Features]) -> dict[str, float]:
     """Evaluate the server's model on the features of the clients' test examples."""
-    x, y = (
-        np.concatenate([getattr(reply, name).array for reply in replies.values()])
-        for name in ("test_features", "test_labels")
-    )
-    metrics = values(learner.evaluate(params, Examples(x, y))) if len(y) else {}
+    x = np.concatenate([reply.test_features.array for reply in replies.values()])
+    y = np.concatenate([reply.test_labels.array for reply in replies.values()])
+    if not len(y):
+        return {}
+
+    metrics = values(learner.evaluate(params, Examples(x, y)))
     return {f"test_{name}": value for name, value in metrics.items()}
 
 
@@ -304,7 +323,9 @@ async def _run_client(protocol: FedGKT, me: Party) -> None:
             train_chain, protocol.distillation, learners, models, train.x, logits, train.y, key
         )
         await me.save(SmallNetwork(task.round, body, head, me.agreement))
-        await me.send(server, await me.compute(_build_features, protocol, body, head, train, me.data.test, task.round))
+
+        features = await me.compute(_build_features, protocol, body, head, train, me.data.test, task.round)
+        await me.send(server, features)
     except Exception as error:
         await me.send(server, Withdraw(task.round, type(error).__name__))
         raise
@@ -328,9 +349,8 @@ def _init_client(protocol: FedGKT, train: Examples, rng: Key) -> SmallNetwork:
             f"FedGKT.body returns shape {features.shape[1:]} per example, but width is {protocol.width}; make them equal"
         )
 
-    labels = train.base[1]  # for the number of classes
-    template = Examples(np.zeros((len(labels), protocol.width), np.float32), labels)
-    return SmallNetwork(0, body, protocol.head.init(rng.child("head"), template))
+    head = protocol.head.init(rng.child("head"), _make_feature_template(train, protocol.width))
+    return SmallNetwork(0, body, head)
 
 
 def _extract_features(protocol: FedGKT, body: Params, x: Array) -> Array:
@@ -345,4 +365,11 @@ def _build_features(
     features = _extract_features(protocol, body, train.x)
     test_features = _extract_features(protocol, body, test.x) if len(test) else features[:0]
     logits = compute_logits(protocol.head, head, features)
-    return Features(round, *map(Tensor, (features, logits, train.y, test_features, test.y)))
+    return Features(
+        round=round,
+        features=Tensor(features),
+        scores=Tensor(logits),
+        labels=Tensor(train.y),
+        test_features=Tensor(test_features),
+        test_labels=Tensor(test.y),
+    )

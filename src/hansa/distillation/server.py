@@ -126,47 +126,22 @@ class Distilling(Protocol):
     def __post_init__(self) -> None:
         coerce_fields(self)
         name = type(self).__name__
-        validation.count(f"{name}.generated", self.synthetic_examples, least=0)
+        validation.count(f"{name}.synthetic_examples", self.synthetic_examples, least=0)
         validation.positive(f"{name}.deadline", self.deadline)
         validation.in_unit(f"{name}.quorum", self.quorum, zero=False)
 
     def terms(self) -> Terms:
-        return Terms(self.method.rounds, self.deadline, None, self.quorum)
+        return Terms(self.method.rounds, self.deadline, cohort=None, quorum=self.quorum)
 
     reads_rows: ClassVar[str] = "computes logits of individual examples"
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
-        name = type(self).__name__
         method = self.method
-        for candidate in (learner, *method.learners.values()):
-            require_distillable(name, candidate)
-            if not have_same_privacy(candidate, learner):
-                raise ConfigError(
-                    f"{name}: the privacy statement has one epsilon for all parties; give all learners the same 'dp_sgd', batch_size and epochs"
-                )
-
-        if uses_dp_sgd(learner) and method.first_epochs is not None:
-            raise ConfigError(
-                f"{name}: the accountant for 'dp_sgd' assumes the learner's own epochs; remove pretrain_epochs"
-            )
-        if any(isinstance(stage, FoolsGold) for stage in stages(aggregation)):
-            raise ConfigError(
-                f"{name}: 'foolsgold' downweights similar contributions, but honest logits on the same examples are "
-                "similar; use 'median'"
-            )
-        if any(isinstance(stage, FedMGDA) for stage in stages(aggregation)):
-            raise ConfigError(
-                f"{name}: 'fed_mgda' finds a common descent direction, which is undefined for logits; use 'mean' or 'median'"
-            )
-        if any(isinstance(stage, Soteria) for stage in stages(aggregation)):
-            raise ConfigError(f"{name}: 'soteria' prunes a model's layer, but the parties send logits; remove it")
-        if aggregation.is_stateful:
-            raise ConfigError(
-                f"{name}: error feedback and momentum apply to model updates, not to logits; remove the stateful stage"
-            )
+        _check_learners(type(self).__name__, method, learner)
+        _check_aggregation(type(self).__name__, aggregation)
 
         async def server(me: Party) -> Any:
-            return await _Server(self, method, learner, aggregation, me).run()
+            return await _Server(protocol=self, method=method, learner=learner, aggregation=aggregation, me=me).run()
 
         async def client(me: Party) -> None:
             await run_client(method, learner, aggregation, me)
@@ -191,6 +166,41 @@ class Distilling(Protocol):
             ),
         }
         return aggregation.roles(roles, "client", "server")
+
+
+def _check_learners(name: str, method: Method, learner: Learner) -> None:
+    """Check that all learners of the protocol ``name`` can distil, and that one privacy statement covers them."""
+    for candidate in (learner, *method.learners.values()):
+        require_distillable(name, candidate)
+        if not have_same_privacy(candidate, learner):
+            raise ConfigError(
+                f"{name}: the privacy statement has one epsilon for all parties; give all learners the same 'dp_sgd',"
+                " batch_size and epochs"
+            )
+
+    if uses_dp_sgd(learner) and method.first_epochs is not None:
+        raise ConfigError(
+            f"{name}: the accountant for 'dp_sgd' assumes the learner's own epochs; remove pretrain_epochs"
+        )
+
+
+def _check_aggregation(name: str, aggregation: Aggregation[Any, Any]) -> None:
+    """Reject the stages that make sense for model updates, but not for logits."""
+    if any(isinstance(stage, FoolsGold) for stage in stages(aggregation)):
+        raise ConfigError(
+            f"{name}: 'foolsgold' downweights similar contributions, but honest logits on the same examples are "
+            "similar; use 'median'"
+        )
+    if any(isinstance(stage, FedMGDA) for stage in stages(aggregation)):
+        raise ConfigError(
+            f"{name}: 'fed_mgda' finds a common descent direction, which is undefined for logits; use 'mean' or 'median'"
+        )
+    if any(isinstance(stage, Soteria) for stage in stages(aggregation)):
+        raise ConfigError(f"{name}: 'soteria' prunes a model's layer, but the parties send logits; remove it")
+    if aggregation.is_stateful:
+        raise ConfigError(
+            f"{name}: error feedback and momentum apply to model updates, not to logits; remove the stateful stage"
+        )
 
 
 def _get_personal_model(global_model: Any, state: Any) -> Params:
@@ -253,7 +263,7 @@ class _Server:
 
         classes = compute_logits(self.learner, params, x[:1]).shape[1]
         server_params = params if self.method.server_distils else Params.of({})
-        return AverageScores(0, classes, None, server_params, agreement=self.me.agreement)
+        return AverageScores(round=0, classes=classes, scores=None, params=server_params, agreement=self.me.agreement)
 
     def _resume(self, state: AverageScores) -> AverageScores:
         """Return the state from which a new attempt at the run resumes.
@@ -271,7 +281,8 @@ class _Server:
                 remedy="submit the plan again",
             )
 
-        return replaced(state, round=state.round + protected, agreement=self.me.agreement)
+        round = state.round + 1 if protected else state.round
+        return replaced(state, round=round, agreement=self.me.agreement)
 
     def _make_task(self, state: AverageScores, x: Array) -> Lesson:
         return Lesson(
@@ -343,12 +354,15 @@ class _Server:
             test_metrics = values(await me.compute(self.learner.evaluate, state.params, me.data.test))
             metrics |= {f"test_{name}": value for name, value in test_metrics.items()}
 
-        contributors = set(collected.contributors)
-        invited = {
-            name: "" if name in contributors else collected.refused.get(name, "no answer in time")
-            for name in (parties if len(parties) <= MAX_LISTED_PARTIES else ())
-        }
-        note = "; ".join(f"{name}: {reason}" for name, reason in {**collected.refused, **collected.notes}.items())
+        # For each client, why its logits are missing from the average; empty if they are in it.
+        invited = {}
+        if len(parties) <= MAX_LISTED_PARTIES:
+            contributors = set(collected.contributors)
+            for name in parties:
+                invited[name] = "" if name in contributors else collected.refused.get(name, "no answer in time")
+
+        remarks = {**collected.refused, **collected.notes}
+        note = "; ".join(f"{name}: {remark}" for name, remark in remarks.items())
         model = sha256(state.params.tensor.stored.data.cast("B")).hexdigest() if method.server_distils else ""
         per_client = {name: values(raw) for name, raw in client_metrics.items()}
         progress = Progress(

@@ -12,6 +12,7 @@ Reference: Hinton, Vinyals and Dean, "Distilling the Knowledge in a Neural Netwo
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, final
@@ -67,7 +68,10 @@ def require_distillable(name: str, learner: Learner) -> None:
 
 
 def have_same_privacy(first: Learner, second: Learner) -> bool:
-    """Return whether two learners have the same example-level DP guarantee, or both have none."""
+    """Return whether two learners have the same example-level DP guarantee, or both have none.
+
+    The guarantee depends on the number of examples, so it is compared for a small and for a large dataset.
+    """
     if not (uses_dp_sgd(first) and uses_dp_sgd(second)):
         return uses_dp_sgd(first) == uses_dp_sgd(second)
     return all(example_release(first, size) == example_release(second, size) for size in (100, 100_000))
@@ -95,7 +99,8 @@ def distil(settings: Distillation, learner: Learner, params: Params, x: Array, l
         logits: the teacher's logits, shape (n, classes).
         rng: seeds shuffling and dropout.
     """
-    return train_chain(settings, learners=[learner], models=[params], x=x, logits=logits, y=None, rng=rng)[0]
+    (student,) = train_chain(settings, learners=[learner], models=[params], x=x, logits=logits, y=None, rng=rng)
+    return student
 
 
 def train_chain(
@@ -115,39 +120,41 @@ def train_chain(
         logits: the teacher's logits; None trains on labels alone.
         y: the labels, for the last learner's loss; None trains on logits alone.
     """
-    networks = list(map(_without_dp, learners))
-    flats = [model.flat.copy() for model in models]
-    t = settings.temperature
+    networks = [_without_dp(learner) for learner in learners]
+    flats = [model.flat.copy() for model in models]  # the optimizer updates them in place
+    slots = [optimizer_step.start(settings.optimizer, flat[None]) for flat in flats]
+    temperature = settings.temperature
+    targets = None if logits is None else softmax(logits / temperature)
+    n_batches = math.ceil(len(x) / settings.batch_size)
 
     step = 0
-    targets = None if logits is None else softmax(logits / t)
-    slots = [optimizer_step.start(settings.optimizer, flat[None]) for flat in flats]
     for epoch in range(settings.epochs):
-        for rows in np.array_split(rng.permutation(len(x), epoch), -(-len(x) // settings.batch_size)):
-            parts = [model.replaced(flat) for model, flat in zip(models, flats, strict=True)]
+        for rows in np.array_split(rng.permutation(len(x), epoch), n_batches):
+            current_models = [model.replaced(flat) for model, flat in zip(models, flats, strict=True)]
             key = rng.child("step", step)
-            activations = [x[rows]]
-            for network, part in zip(networks, parts, strict=True):
-                activations.append(network.forward(part, activations[-1], key))
 
-            output = activations.pop()
-            output_grad = (
-                np.zeros(output.shape)
-                if y is None
-                else with_standard_names(networks[-1]).loss_and_grad(output, y[rows])[1]
-            )
+            # The forward pass, which keeps the input of each link.
+            inputs = []
+            output = x[rows]
+            for network, model in zip(networks, current_models, strict=True):
+                inputs.append(output)
+                output = network.forward(model, output, key)
+
+            # The gradient of the loss on the labels, plus that of the distillation loss.
+            output_grad = np.zeros(output.shape)
+            if y is not None:
+                _, output_grad = with_standard_names(networks[-1]).loss_and_grad(output, y[rows])
             if targets is not None:
-                output_grad = output_grad + t * (softmax(output / t) - targets[rows]) / len(rows)
+                output_grad = output_grad + temperature * (softmax(output / temperature) - targets[rows]) / len(rows)
 
+            # The backward pass, which updates each link and hands the gradient on to the one before.
             rate = learning_rate(settings.optimizer, LocalWork(), epoch, step)
-            for i in reversed(range(len(parts))):
+            for link in reversed(range(len(networks))):
                 output_grad = output_grad.astype(output.dtype)
-                gradient, output_grad = networks[i].backward(parts[i], activations[i], output_grad, key)
-                state = slots[i]
-                flat = flats[i]
-                optimizer_step.step(
-                    settings.optimizer, flat[None], gradient.astype(flat.dtype)[None], state, rate, step
-                )
+                gradient, output_grad = networks[link].backward(current_models[link], inputs[link], output_grad, key)
+                flat = flats[link]
+                gradient = gradient.astype(flat.dtype)
+                optimizer_step.step(settings.optimizer, flat[None], gradient[None], slots[link], rate, step)
 
             step += 1
 

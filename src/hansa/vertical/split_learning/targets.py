@@ -76,6 +76,7 @@ def compute_loss_and_grad(
         grad = (grad.T * weights).T.astype(grad.dtype)
 
     if scale is not None:
+        _, std = scale
         errors = np.abs(output - targets) * std
         if getattr(top, "loss", None) == "mse":
             errors = errors**2
