@@ -83,7 +83,7 @@ def test_policy_violation_is_rejected(changes: dict[int, bytes], reason: str) ->
 @pytest.mark.parametrize("minimum", [(5, 0, 23, 84), (4, 1, 23, 84), (4, 0, 24, 84), (4, 0, 23, 85)])
 def test_old_firmware_is_rejected(minimum: tuple[int, int, int, int]) -> None:
     policy = SnpPolicy(POLICY.measurements, Firmware(*minimum))
-    with pytest.raises(TrustError, match="least_firmware"):
+    with pytest.raises(TrustError, match="min_firmware"):
         verify_snp(PROCESSOR.report(DATA), PROCESSOR.chain, policy, DATA, NOW, PROCESSOR.roots)
 
 
@@ -140,7 +140,7 @@ def test_turin_has_its_own_tcb_layout_and_policy() -> None:
 
     assert verify(turin, 1) == (1, 2, 3, 4, 81)
     for reason, arguments in {
-        "fmc is 1, but least_firmware requires 2": (turin, 2),
+        "fmc is 1, but min_firmware requires 2": (turin, 2),
         "including fmc": (turin, None),
         "from an earlier processor": ({}, 0, PROCESSOR.chain[0]),
         "TCB version mismatch": (turin | {0x188: b"\x19", 0x180: bytes((2, 3, 0, 0, 0, 0, 4, 81))}, None),
