@@ -210,7 +210,8 @@ class _PartyProxy(Party):
 
     async def recv(self, kind: Any, *, within: float | None, sender: Senders = None, until: int | None = None) -> Any:
         delivery = await self._party.recv(kind, within=within, sender=sender, until=until)
-        self._record("received", delivery[1], delivery[0])
+        origin, message = delivery
+        self._record("received", message, origin)
         return delivery
 
     async def compute(self, function: Callable[..., R], *arguments: object) -> R:

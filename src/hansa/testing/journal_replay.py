@@ -94,7 +94,8 @@ class _Recorder(_Delegate):
 
     def _restart_journal(self) -> None:
         self._entries: list[_Entry] = []
-        self._checkpoint, self._since = _copy_message(self.saved), self.now()
+        self._checkpoint = _copy_message(self.saved)
+        self._since = self.now()
 
     def _append(self, effect: str, value: object = None) -> None:
         self._entries.append(_Entry(effect, value, self.now()))
@@ -188,17 +189,19 @@ class _Replayer(_Delegate):
         return index, entry
 
     def _expect(self, effect: str, value: object) -> None:
-        if self._take(effect)[1].value != value:
+        _, entry = self._take(effect)
+        if entry.value != value:
             raise _Stop(f"{effect} with other contents")
 
     async def send(self, to: str, message: Message) -> None:
         self._expect(f"sends {type(message).__name__} to '{to}'", encode(message))
 
     async def recv(self, kind: Any, *, within: float | None, sender: Senders = None, until: int | None = None) -> Any:
-        delivery = self._take("receives")[1].value
-        if isinstance(delivery, DeadlineExpired):
-            raise delivery
-        return delivery[0], _copy_message(delivery[1])
+        _, entry = self._take("receives")
+        if isinstance(entry.value, DeadlineExpired):
+            raise entry.value
+        origin, message = entry.value
+        return origin, _copy_message(message)
 
     async def compute(self, function: Callable[..., R], *arguments: object) -> R:
         index, entry = self._take(_describe_call(function))
@@ -229,7 +232,8 @@ def _choose_skipped(entries: list[_Entry]) -> Iterator[tuple[str, set[int]]]:
 
     yield "all values recomputed", set()
     if len(calls) > 1:
-        for effect, index in {effect: index for index, effect in reversed(calls.items())}.items():
+        first_call_of = {effect: index for index, effect in reversed(calls.items())}
+        for effect, index in first_call_of.items():
             yield f"the value of {effect.removeprefix('computes ')} from its journal", {index}
 
 

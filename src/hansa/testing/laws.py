@@ -163,7 +163,8 @@ def survives_dropouts(
     right(baseline)
 
     aborts = 0
-    for entry in [entry for entry in baseline.log.entries if entry.sender in candidates]:
+    dropout_points = [entry for entry in baseline.log.entries if entry.sender in candidates]
+    for entry in dropout_points:
         index = candidates.index(entry.sender)
         for count in (most, most + 1):
             dropped = [candidates[(index + step) % len(candidates)] for step in range(count)]
@@ -220,15 +221,10 @@ def discloses_only(
     timeline = Timeline()
     run = _require_completed(_simulate(replace(plan, protocol=timeline.watch(plan.protocol)), data, **settings))
 
-    role_of = {name: role for role, declared in _rosters(plan, data).items() for name in declared} | {
-        OBSERVER: OBSERVER
-    }
+    role_of = {name: role for role, names in _rosters(plan, data).items() for name in names}
+    role_of[OBSERVER] = OBSERVER
     sent = [effect for effect in timeline.effects if effect.kind == "sent"]
-    reports = {kind.__name__ for kind in REPORTS}
-    for role in dict.fromkeys(role_of.values()):
-        observed = {type(effect.value).__name__ for effect in sent if role_of[effect.other] == role}
-        declared = {kind.__name__ for kind in received.get(role, ())} if role != OBSERVER else observed & reports
-        _require(observed == declared, f"{role} received {sorted(observed)}, but declares {sorted(declared)}")
+    _assert_declared_types(sent, role_of, received)
 
     owners = _index_example_values(data)
     updates = [
@@ -242,9 +238,21 @@ def discloses_only(
                 f"{_describe_message(effect)} holds {number!r}, a raw value from {owners[number]}'s examples"
             )
         if role_of[effect.other] not in {*single_updates, OBSERVER}:
-            _assert_no_update_leak(effect, [(owner, update) for owner, update in updates if owner != effect.other])
+            updates_of_others = [(owner, update) for owner, update in updates if owner != effect.other]
+            _assert_no_update_leak(effect, updates_of_others)
 
     return run
+
+
+def _assert_declared_types(
+    sent: Sequence[Effect], role_of: Mapping[str, str], received: Mapping[str, Collection[type[Message]]]
+) -> None:
+    """Check that each role received exactly its declared message types, and the observer only progress reports."""
+    reports = {kind.__name__ for kind in REPORTS}
+    for role in dict.fromkeys(role_of.values()):
+        observed = {type(effect.value).__name__ for effect in sent if role_of[effect.other] == role}
+        declared = observed & reports if role == OBSERVER else {kind.__name__ for kind in received.get(role, ())}
+        _require(observed == declared, f"{role} received {sorted(observed)}, but declares {sorted(declared)}")
 
 
 def _index_example_values(data: Data) -> dict[float, str]:
@@ -254,7 +262,8 @@ def _index_example_values(data: Data) -> dict[float, str]:
         for index, name in enumerate(population.names):
             shard = population.shard(index)
             values = numbers([[part.x, part.y if part.labelled else None] for part in (shard.train, shard.test)])
-            owners |= dict.fromkeys(values | {float(np.float32(number)) for number in values}, name)
+            rounded = {float(np.float32(number)) for number in values}
+            owners |= dict.fromkeys(values | rounded, name)
 
     _require(owners, "the examples hold only integers, which cannot be distinguished from counts")
     return owners
@@ -264,13 +273,15 @@ def _assert_no_update_leak(effect: Effect, updates: Sequence[tuple[str, Array]])
     """Check that no update-sized block of a message's arrays is collinear with one of ``updates``."""
     for array in arrays(effect.value):
         # Masked vectors are unsigned words, but the plaintext values are signed.
-        flat = (array.view(f"i{array.itemsize}") if array.dtype.kind == "u" else array).ravel().astype(np.float64)
+        signed = array.view(f"i{array.itemsize}") if array.dtype.kind == "u" else array
+        flat = signed.ravel().astype(np.float64)
         for owner, update in updates:
             size = update.size
             norm = float(np.linalg.norm(update))
             for start in range(0, flat.size - size + 1, size):
                 block = flat[start : start + size]
-                if abs(float(block @ update)) > _COLLINEAR_COSINE * float(np.linalg.norm(block)) * norm > 0:
+                threshold = _COLLINEAR_COSINE * float(np.linalg.norm(block)) * norm
+                if abs(float(block @ update)) > threshold > 0:
                     raise AssertionError(f"{_describe_message(effect)} holds the update of {owner}")
 
 
@@ -316,9 +327,8 @@ def never_deadlocks(
             right(run)
 
     baseline = _require_completed(_simulate(plan, data, **settings))
-    schedules.try_each(
-        schedules.faults(_list_dropout_candidates(_rosters(plan, data)), seconds), check_termination, examples
-    )
+    candidates = _list_dropout_candidates(_rosters(plan, data))
+    schedules.try_each(schedules.faults(candidates, seconds), check_termination, examples)
     return baseline
 
 
@@ -351,7 +361,8 @@ def resumes_identically(plan: Plan, data: Data, **settings: Any) -> Run:
             resumed = _require_completed(_simulate(plan, data, folder=snapshot, resume=True, **settings))
             context = f"interrupted before the report of round {snapshot.name} and resumed"
             _assert_identical(baseline, resumed, context)
-            expected, actual = ([_strip_wall_clock(record) for record in run.history] for run in (baseline, resumed))
+            expected = [_strip_wall_clock(record) for record in baseline.history]
+            actual = [_strip_wall_clock(record) for record in resumed.history]
             _require(expected == actual, f"{context}, the round records differ")
             _require(baseline.traffic == resumed.traffic, f"{context}, the messages differ")
     return baseline
@@ -375,8 +386,9 @@ class _FolderSnapshots:
 
     def round(self, record: RoundRecord) -> None:
         if (self.folder / "whole" / "checkpoint.bin").exists():
-            self.copies.append(self.folder / str(record.round))
-            shutil.copytree(self.folder / "whole", self.copies[-1])
+            copy = self.folder / str(record.round)
+            self.copies.append(copy)
+            shutil.copytree(self.folder / "whole", copy)
 
     def end(self, end: RunEnd) -> None:
         return None
@@ -394,9 +406,9 @@ def survives_state_loss(plan: Plan, data: Data, **settings: Any) -> Run:
         plan, data, settings: see :func:`hansa.simulate`.
     """
     settings |= {"digest": True}
-    baseline, restarted = (
-        _require_completed(_simulate(plan, data, amnesia=amnesia, **settings)) for amnesia in (False, True)
-    )
+    baseline = _require_completed(_simulate(plan, data, amnesia=False, **settings))
+    restarted = _require_completed(_simulate(plan, data, amnesia=True, **settings))
+
     context = "restarted at each save"
     _assert_identical(baseline, restarted, context)
     _require(baseline.log.digest() == restarted.log.digest(), f"{context}, the messages differ")
@@ -451,7 +463,8 @@ def survives_network_partitions(
     baseline = _require_completed(_simulate(replace(plan, protocol=timeline.watch(plan.protocol)), data, **settings))
     saves = [effect for effect in timeline.effects if effect.kind == "saved"]
     for cut in cuts or range(1, len(saves) + 1):
-        protocol = attempted_anew(plan.protocol, {effect.party: effect.value for effect in saves[:cut]})
+        last_states = {effect.party: effect.value for effect in saves[:cut]}
+        protocol = attempted_anew(plan.protocol, last_states)
         retry = _require_completed(_simulate(replace(plan, protocol=protocol), data, **settings))
         context = f"interrupted after save {cut} of {len(saves)}, by {saves[cut - 1].party}"
         for name, result in baseline.results.items():
@@ -503,15 +516,10 @@ def runs_over_a_network(
     run = _require_completed(_simulate(plan, data, inputs=inputs, asked=asked))
 
     responses = {party: answers[-1] for party, answers in run.answers.items()}
+    requests = asked or {}
+    exchanges = {party: (requests[party], type(response)) for party, response in responses.items()}
     with _temporary_folder() as folder:
-        deployed = loopback.run(
-            plan,
-            data,
-            folder,
-            server,
-            earlier,
-            {party: ((asked or {})[party], type(response)) for party, response in responses.items()},
-        )
+        deployed = loopback.run(plan, data, folder, server, earlier, exchanges)
 
     expected = {name: result for name, result in run.results.items() if result is not None} | responses
     _require(
@@ -548,8 +556,13 @@ def _assert_identical(expected: Run, actual: Run, context: str) -> None:
     for before, after in ((expected.results, actual.results), (expected.states, actual.states)):
         _require(before.keys() == after.keys(), f"{context}, a different set of parties has results or states")
         for name, value in before.items():
-            contents = [[(part.dtype.str, part.tobytes()) for part in arrays(side)] for side in (value, after[name])]
-            _require(contents[0] == contents[1], f"{context}, the final result or state of {name} differs")
+            is_identical = _array_bytes(value) == _array_bytes(after[name])
+            _require(is_identical, f"{context}, the final result or state of {name} differs")
+
+
+def _array_bytes(value: object) -> list[tuple[str, bytes]]:
+    """Return the dtype and the bytes of each array in ``value``."""
+    return [(array.dtype.str, array.tobytes()) for array in arrays(value)]
 
 
 def _rosters(plan: Plan, data: Data) -> dict[str, Sequence[str]]:

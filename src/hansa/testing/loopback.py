@@ -101,28 +101,33 @@ def run(
         for name, population in role_data.items()
         for index, party in enumerate(population.names)
     }
-    placements = {
-        name: api.RolePlacement(tuple(machine for machine, (role, _) in machines.items() if role == name))
-        for name in role_data
-    }
+    placements: dict[str, api.RolePlacement] = {}
+    for name in role_data:
+        hosts = tuple(machine for machine, (role_name, _) in machines.items() if role_name == name)
+        placements[name] = api.RolePlacement(hosts)
 
     # A role that must not be co-located with the server goes on any other machine.
-    placements |= {
-        name: api.RolePlacement((next(machine for machine in reversed(machines) if machine != server),))
-        for name, role in roles.items()
-        if any(not roles[other].owns_data for other in role.separate_from)
-    }
+    for name, role in roles.items():
+        if any(not roles[other].owns_data for other in role.separate_from):
+            host = next(machine for machine in reversed(machines) if machine != server)
+            placements[name] = api.RolePlacement((host,))
+
+    exchanges = asked or {}
 
     async def run_federation() -> dict[str, Params | Message]:
         async with asyncio.timeout(TIMEOUT), _federation(role_data, machines, folder) as (hub, nodes, caller):
             request = api.Submit(plan.to_toml(), data=_DATA, server=server, roles=placements)
             if earlier is not None:
                 await _submit_and_wait(caller, msgspec.structs.replace(request, plan=earlier.to_toml()))
+
+            # The requests wait for the run to start, so they are scheduled before it is submitted.
             answering = asyncio.gather(
-                *(_send_owner_requests(nodes, party, *request_spec) for party, request_spec in (asked or {}).items())
+                *(_send_owner_requests(nodes, party, requests, kind) for party, (requests, kind) in exchanges.items())
             )
-            results = _collect_results(await _submit_and_wait(caller, request), hub, nodes, kinds)
-            return results | dict(zip(asked or {}, await answering, strict=True))
+            run_name = await _submit_and_wait(caller, request)
+            results = _collect_results(run_name, hub, nodes, kinds)
+            responses = await answering
+            return results | dict(zip(exchanges, responses, strict=True))
 
     return asyncio.run(run_federation())
 
@@ -202,7 +207,8 @@ async def _federation(
 
             return node
 
-        yield hub, list(await asyncio.gather(*map(start_node, machines))), caller
+        nodes = await asyncio.gather(*map(start_node, machines))
+        yield hub, list(nodes), caller
 
 
 async def _cancel_and_wait(running: asyncio.Task[None]) -> None:
@@ -219,9 +225,8 @@ def _collect_results(
     if record is not None and record.result is not None:
         plan = record.described
         hub_parties = (seat.party for seat in hub.runs.table.seats(run) if seat.host == HUB)
-        stored.append(
-            (next(party for party in hub_parties if plan.roles[plan.role_of(party)].starts), record.result, hub.spool)
-        )
+        starting_party = next(party for party in hub_parties if plan.roles[plan.role_of(party)].starts)
+        stored.append((starting_party, record.result, hub.spool))
 
     stored += [(party, body, node.spool) for node in nodes for party, body in node.runs.results(run).items()]
     by_party: dict[str, Params | Message] = {}
@@ -263,7 +268,8 @@ class _Workers:
         await self._inline.close()
 
     def _load(self, table: Mapping[str, Any], owns: bool) -> Shard:
-        data = convert_form(split_for_unit(self._data, table.get(DP_UNIT, "")), table.get(FORM, "features"))
+        split = split_for_unit(self._data, table.get(DP_UNIT, ""))
+        data = convert_form(split, table.get(FORM, "features"))
         if owns:
             return data.shard(self._index)
         central = data.central_test

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias, final
@@ -49,7 +50,8 @@ class SmallData(FederatedData):
 
     def shard(self, party: int) -> Shard:
         x, y = self.arrays[party]
-        return Shard(Examples(x, y), Examples(x, y, np.arange(-(-len(y) // 4) if self.tested else 0)))
+        test_rows = math.ceil(len(y) / 4) if self.tested else 0
+        return Shard(Examples(x, y), Examples(x, y, np.arange(test_rows)))
 
     @property
     def sizes(self) -> npt.NDArray[np.int64]:
@@ -158,7 +160,8 @@ class LeastSquares:
             w = w - learning_rate(self.optimizer, work, epoch, step) * direction
             w = w if frozen is None else np.where(frozen, start, w)
 
-        return Update(Tensor(w - start), float(len(y)), {"loss": float(np.mean(losses)), "steps": float(len(losses))})
+        scalars = {"loss": float(np.mean(losses)), "steps": float(len(losses))}
+        return Update(Tensor(w - start), float(len(y)), scalars)
 
     @property
     def trains_parts(self) -> bool:
