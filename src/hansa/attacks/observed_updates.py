@@ -106,21 +106,26 @@ def single_updates(
 def _decode_contribution(message: Contribution | Coded, params: Params, pipeline: Pipeline | None) -> Array:
     """Decode a contribution and undo its projections, returning a full-length vector."""
     layout = params.layout
-    lengths = [layout.trained]
-    for stage in () if pipeline is None else pipeline.projections:
-        lengths.append(stage.length(lengths[-1]))
+    projections = () if pipeline is None else pipeline.projections
 
-    n_statistics = layout.size - layout.trained
+    # The vector's length before each projection, and after the last.
+    input_lengths = []
+    length = layout.trained
+    for stage in projections:
+        input_lengths.append(length)
+        length = stage.length(length)
+
     if isinstance(message, Contribution):
         delta = message.delta.array - params.flat if message.is_model else message.delta.array
     else:
         assert pipeline is not None
-        size = lengths[-1] + n_statistics + (pipeline.adaptive is not None)
+        n_statistics = layout.size - layout.trained
+        size = length + n_statistics
+        if pipeline.adaptive is not None:
+            size += 1
         delta = pipeline.decoded(message.parts, Expected(size, layout.dtype, n_statistics, message.round, layout)).array
 
-    delta = delta[: lengths[-1]]
-    if pipeline is not None:
-        for stage, size in zip(reversed(pipeline.projections), reversed(lengths[:-1]), strict=True):
-            delta, _ = stage.restore(delta, size, message.round, NOTHING)
-
+    delta = delta[:length]
+    for stage, input_length in zip(reversed(projections), reversed(input_lengths), strict=True):
+        delta, _ = stage.restore(delta, input_length, message.round, NOTHING)
     return delta

@@ -56,7 +56,9 @@ def fedavg(learner=None, aggregation=None, **settings):
     return hs.Plan(hs.FedAvg(rounds=2, cohort=4, **settings), learner or Softmax(), **extra)
 
 
-@pytest.mark.parametrize(("kind", "setting"), [*((kind, "level") for kind in KEYED), (MPCRegression, "encryption")])
+@pytest.mark.parametrize(
+    ("kind", "setting"), [*((kind, "security_level") for kind in KEYED), (MPCRegression, "encryption")]
+)
 def test_min_key_level(kind, setting):
     toy, default, strong = (hs.Plan(kind(**{setting: level})) for level in ("toy", "112-bit", "128-bit"))
     assert f'protect nothing; set {setting} = "112-bit"' in judge(toy)

@@ -25,7 +25,7 @@ from hansa.crypto.primitives.ssh_signature import fingerprint, read_key, verify_
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.approvals import NAMESPACE
 from hansa.deployment.node.node import Node
-from hansa.deployment.node.offers import PendingOffer
+from hansa.deployment.node.offers import DatasetSpend, PendingOffer
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire.api import Done
 from hansa.errors import ConfigError, HansaError, NotAuthorized, Unreachable
@@ -52,8 +52,8 @@ class FakeNode:
         offer = PendingOffer("00ff00ff00ff00ff", "trial", "ada", "hearts", "pending", "", "name = 'trial'", text)
         return [replace(offer, statement=STATEMENT)]
 
-    def spent(self) -> list[tuple[str, float, float]]:
-        return [("hearts", 1.5, 6.0)]
+    def spent(self) -> list[DatasetSpend]:
+        return [DatasetSpend("hearts", 1.5, 6.0, "")]
 
     def approve(self, run: str, signature: str = "") -> tuple[str, ...]:
         if run != "00ff00ff00ff00ff":

@@ -28,7 +28,8 @@ def gradient_cosine(seen: ObservedUpdate, learner: SupportsGradients, examples: 
     observed = -seen.delta.astype(np.float64)
     scores = np.zeros(len(examples))
     for index in range(len(examples)):
-        gradient = learner.gradient(seen.params, examples.subset(np.array([index])))[: observed.size].astype(np.float64)
+        example = examples.subset(np.array([index]))
+        gradient = learner.gradient(seen.params, example)[: observed.size].astype(np.float64)
         scores[index] = gradient @ observed / (np.linalg.norm(gradient) * np.linalg.norm(observed) + 1e-30)
 
     return scores

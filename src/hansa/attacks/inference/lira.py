@@ -41,15 +41,21 @@ def likelihood_ratio(confidences: Array, members: npt.NDArray[np.bool_]) -> Arra
         confidences: each model's logit-scaled confidence on each example, shape (models, examples).
         members: whether each model was trained on each example, of the same shape.
     """
-    log_likelihoods = []
-    for mask in (members, ~members):
-        total = np.where(mask, confidences, 0.0).sum(0)
-        count = mask.sum(0)
-        # Leave the target model out. An example with no other shadow model on this side gets the global mean.
-        n_shadow = count - mask
-        global_mean = total.sum() / max(count.sum(), 1)
-        mean = np.where(n_shadow > 0, (total - mask * confidences) / np.maximum(n_shadow, 1), global_mean)
-        variance = np.square(confidences - mean)[mask].mean() + _EPSILON
-        log_likelihoods.append(-np.square(confidences - mean) / (2 * variance) - np.log(variance) / 2)
+    return _log_likelihood(confidences, members) - _log_likelihood(confidences, ~members)
 
-    return log_likelihoods[0] - log_likelihoods[1]
+
+def _log_likelihood(confidences: Array, mask: npt.NDArray[np.bool_]) -> Array:
+    """Return each confidence's log density, up to a constant, under Gaussians fitted to the entries in ``mask``."""
+    total = np.where(mask, confidences, 0.0).sum(axis=0)
+    count = mask.sum(axis=0)
+    global_mean = total.sum() / max(count.sum(), 1)
+
+    # Leave the target model out. An example with no other shadow model on this side gets the global mean.
+    n_shadow = count - mask
+    shadow_total = total - mask * confidences
+    mean = np.where(n_shadow > 0, shadow_total / np.maximum(n_shadow, 1), global_mean)
+
+    squared_errors = np.square(confidences - mean)
+    variance = squared_errors[mask].mean() + _EPSILON
+    log_density: Array = -squared_errors / (2 * variance) - np.log(variance) / 2
+    return log_density

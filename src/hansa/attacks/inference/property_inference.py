@@ -17,7 +17,9 @@ from hansa.core.tensor import Array
 def property_scores(seen: Array, having: Array, lacking: Array) -> Array:
     """Return a discriminant score for each observed vector, shape (seen,). Higher means the property is more likely.
 
-    >>> property_scores(np.array([[3.0, 9.0], [1.0, 9.0]]), np.array([[3.0, 0.0], [3.0, 5.0]]), np.array([[1.0, 0.0], [1.0, 5.0]])) > 0
+    >>> having = np.array([[3.0, 0.0], [3.0, 5.0]])
+    >>> lacking = np.array([[1.0, 0.0], [1.0, 5.0]])
+    >>> property_scores(np.array([[3.0, 9.0], [1.0, 9.0]]), having, lacking) > 0
     array([ True, False])
 
     Args:
@@ -25,12 +27,13 @@ def property_scores(seen: Array, having: Array, lacking: Array) -> Array:
         having: shadow vectors trained on data with the property, shape (n, size).
         lacking: shadow vectors trained on data without it, shape (m, size).
     """
-    means = having.mean(0, dtype=np.float64), lacking.mean(0, dtype=np.float64)
-    mean_difference = means[0] - means[1]
-    midpoint = (means[0] + means[1]) / 2
+    having_mean = having.mean(axis=0, dtype=np.float64)
+    lacking_mean = lacking.mean(axis=0, dtype=np.float64)
+    mean_difference = having_mean - lacking_mean
+    midpoint = (having_mean + lacking_mean) / 2
 
     # Apply the inverse of the regularized within-class scatter (Woodbury identity), which discounts noisy directions.
-    within = np.concatenate([having - means[0], lacking - means[1]])
+    within = np.concatenate([having - having_mean, lacking - lacking_mean])
     gram = within @ within.T
     ridge = np.trace(gram) / len(gram) * 0.1 + 1e-30
     direction = mean_difference - within.T @ np.linalg.solve(gram + ridge * np.eye(len(gram)), within @ mean_difference)

@@ -45,7 +45,7 @@ class ALIE(Attack):
             )
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         updates = insight.known()
         z = compute_z_max(insight.cohort, insight.corrupt) if self.z is None else self.z
         return updates.mean(0) - z * updates.std(0)

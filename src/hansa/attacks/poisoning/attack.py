@@ -121,19 +121,28 @@ def validate_attack(attack: Attack) -> None:
     """
     coerce_fields(attack)
     name = type(attack).__name__
-    parties = attack.parties
-    if not (
-        0 < parties <= 1 if isinstance(parties, float) else parties if isinstance(parties, tuple) else parties >= 1
-    ):
+    if not _is_valid_selection(attack.parties):
         raise ConfigError(
-            f"{name}: parties must be a list of names, a count of at least 1, or a fraction in (0, 1], not {parties}"
+            f"{name}: parties must be a list of names, a count of at least 1, or a fraction in (0, 1], "
+            f"not {attack.parties}"
         )
-    if attack.start_round < 1 or (attack.end_round is not None and attack.end_round < attack.start_round):
+
+    ends_before_start = attack.end_round is not None and attack.end_round < attack.start_round
+    if attack.start_round < 1 or ends_before_start:
         raise ConfigError(
-            f"{name}: start_round and end_round must satisfy 1 <= start_round <= end_round, not {attack.start_round} and {attack.end_round}"
+            f"{name}: start_round and end_round must satisfy 1 <= start_round <= end_round, "
+            f"not {attack.start_round} and {attack.end_round}"
         )
 
     for setting in ("scale", "z", "deviation"):
         value = getattr(attack, setting, None)
         if value is not None and not (math.isfinite(value) and value >= 0):
             raise ConfigError(f"{name}: {setting} must be a number of at least 0, not {value}")
+
+
+def _is_valid_selection(parties: int | float | tuple[str, ...]) -> bool:
+    if isinstance(parties, tuple):
+        return len(parties) > 0
+    if isinstance(parties, float):
+        return 0 < parties <= 1
+    return parties >= 1

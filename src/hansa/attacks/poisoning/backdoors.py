@@ -56,24 +56,25 @@ class Backdoor(Attack):
         validate_attack(self)
         if not 0 < self.share <= 1 or not 1 <= self.parts <= self.size:
             raise ConfigError(
-                f"Backdoor: share must be in (0, 1] and parts from 1 to size ({self.size}), not {self.share} and {self.parts}"
+                f"Backdoor: share must be in (0, 1] and parts from 1 to size ({self.size}), "
+                f"not {self.share} and {self.parts}"
             )
 
     def poisoned(self, examples: Examples, classes: int, key: Key) -> Examples:
-        """Return a Byzantine client's poisoned training set."""
+        """Return a corrupt party's poisoned training set."""
         check_target(self, self.target, classes)
         rng = key.generator()
         mask = rng.random(len(examples)) < self.share
         piece = int(rng.integers(self.parts))
+
         x = examples.x.copy()
         y = examples.y.copy()
         x[mask] = self.triggered(x[mask], piece)
         y[mask] = self.target
-
         return Examples(x, y, weights=examples.weights)
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         return scale_update(insight, self.scale)
 
     def triggered(self, x: Array, piece: int | None = None) -> Array:
@@ -83,7 +84,10 @@ class Backdoor(Attack):
             columns = columns[piece :: self.parts]
 
         stamped = x.copy()
-        stamped[(..., slice(-self.size, None), columns) if x.ndim > 2 else (..., columns)] = self.value
+        if x.ndim > 2:  # images, whose last rows are stamped
+            stamped[..., -self.size :, columns] = self.value
+        else:
+            stamped[..., columns] = self.value
         return stamped
 
     def success(self, learner: Learner, params: Params, examples: Examples) -> float:
@@ -105,7 +109,9 @@ def check_target(attack: Attack, target: int, classes: int) -> None:
 
 def scale_update(insight: Insight, scale: float | None) -> Array:
     """Return the party's update times ``scale``. None uses the model-replacement factor, cohort / corrupt."""
-    return (insight.cohort / insight.corrupt if scale is None else scale) * insight.own
+    if scale is None:
+        scale = insight.cohort / insight.corrupt
+    return scale * insight.own
 
 
 def measure_success_rate(learner: Learner, params: Params, x: Array, target: int) -> float:
@@ -116,6 +122,8 @@ def measure_success_rate(learner: Learner, params: Params, x: Array, target: int
     """
     if not isinstance(learner, SupportsPredict):
         raise ConfigError(f"cannot measure the attack success rate: {type(learner).__name__} does not support predict")
-    if len(x):
-        return float(np.mean(learner.predict(params, x).argmax(1) == target))
-    return math.nan
+    if len(x) == 0:
+        return math.nan
+
+    predictions = learner.predict(params, x).argmax(axis=1)
+    return float(np.mean(predictions == target))

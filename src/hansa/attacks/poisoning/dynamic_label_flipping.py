@@ -25,13 +25,13 @@ class DynamicLabelFlip(Attack):
     """Corrupt parties relabel each example as the global model's least likely class, then train normally."""
 
     def poisoned(self, examples: Examples, classes: int, key: Key) -> Examples:
-        """Return a Byzantine client's poisoned training set."""
+        """Return a corrupt party's poisoned training set."""
         if not classes:
             raise ConfigError("DynamicLabelFlip needs a classification task, but the data have no classes")
         return examples
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         if not isinstance(insight.learner, SupportsPredict):
             raise ConfigError(f"DynamicLabelFlip: {type(insight.learner).__name__} does not support predict")
 

@@ -31,6 +31,6 @@ class FreeRider(Attack):
     decay: float = 1.0
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         deviation = self.deviation * float(insight.round) ** -self.decay
         return deviation * insight.key.generator().normal(size=insight.own.size)

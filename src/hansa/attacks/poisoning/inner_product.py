@@ -28,5 +28,5 @@ class InnerProduct(Attack):
     scale: float = 5.0
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         return -self.scale * insight.known().mean(0)

@@ -31,7 +31,7 @@ class LabelFlip(Attack):
     target: int | None = None
 
     def poisoned(self, examples: Examples, classes: int, key: Key) -> Examples:
-        """Return a Byzantine client's poisoned training set."""
+        """Return a corrupt party's poisoned training set."""
         if max(self.source or 0, self.target or 0) >= classes:
             raise ConfigError(f"LabelFlip: source and target must be among the {classes} classes of the data")
 
@@ -41,5 +41,5 @@ class LabelFlip(Attack):
         return Examples(examples.x, flipped, weights=examples.weights)
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         return insight.own

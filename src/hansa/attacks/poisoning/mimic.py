@@ -23,9 +23,10 @@ class Mimic(Attack):
     """All corrupt parties copy the known update that is most extreme along the first principal component."""
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         updates = insight.known()
         centered = updates - updates.mean(0)
         # The Gram matrix's top eigenvector is proportional to the projections onto the first principal component.
-        projections = np.linalg.eigh(centered @ centered.T)[1][:, -1]
+        _, eigenvectors = np.linalg.eigh(centered @ centered.T)
+        projections = eigenvectors[:, -1]
         return updates[int(np.abs(projections).argmax())]

@@ -38,20 +38,19 @@ class MinMax(Attack):
     perturbation: Perturbation = "unit"
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         updates = insight.known()
         mean = updates.mean(0)
         p = compute_perturbation(updates, self.perturbation)
         centered = updates - mean
-        half_b = (mean - updates) @ p
-        a = p @ p
-        squared_norms = np.square(centered).sum(1)
+        squared_diameter = _compute_squared_distances(centered).max()
 
         # For each known update, the positive root gamma of a gamma^2 + 2 half_b gamma + squared_norms = diameter^2.
-        roots = (
-            np.sqrt(np.maximum(half_b**2 + a * (_compute_squared_distances(centered).max() - squared_norms), 0))
-            - half_b
-        ) / (a + 1e-30)
+        a = p @ p
+        half_b = (mean - updates) @ p
+        squared_norms = np.square(centered).sum(1)
+        discriminant = half_b**2 + a * (squared_diameter - squared_norms)
+        roots = (np.sqrt(np.maximum(discriminant, 0)) - half_b) / (a + 1e-30)
         return mean + roots.min() * p
 
 
@@ -67,14 +66,17 @@ class MinSum(Attack):
     perturbation: Perturbation = "unit"
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         updates = insight.known()
         mean = updates.mean(0)
         p = compute_perturbation(updates, self.perturbation)
         centered = updates - mean
-        slack = _compute_squared_distances(centered).sum(1).max() - np.square(centered).sum()
 
-        return mean + np.sqrt(max(slack, 0.0) / len(updates) / (p @ p + 1e-30)) * p
+        # The sum of squared distances is that of the mean plus n gamma^2 |p|^2, because the centred updates sum to 0.
+        largest_sum = _compute_squared_distances(centered).sum(1).max()
+        slack = largest_sum - np.square(centered).sum()
+        gamma = np.sqrt(max(slack, 0.0) / len(updates) / (p @ p + 1e-30))
+        return mean + gamma * p
 
 
 def compute_perturbation(updates: Array, perturbation: Perturbation) -> Array:
@@ -82,8 +84,10 @@ def compute_perturbation(updates: Array, perturbation: Perturbation) -> Array:
     mean = updates.mean(0)
     if perturbation == "deviation":
         p: Array = -updates.std(0)
+    elif perturbation == "sign":
+        p = -np.sign(mean)
     else:
-        p = -np.sign(mean) if perturbation == "sign" else -mean / (np.linalg.norm(mean) + 1e-30)
+        p = -mean / (np.linalg.norm(mean) + 1e-30)
 
     return p
 

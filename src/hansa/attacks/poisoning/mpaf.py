@@ -30,7 +30,7 @@ class MPAF(Attack):
     scale: float = 1e6
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         model = insight.params.flat[: insight.params.layout.trained]
         base = insight.common.child("base").generator().normal(size=model.size)
         return np.concatenate([self.scale * (base - model), insight.own[model.size :]])

@@ -25,5 +25,5 @@ class RandomUpdate(Attack):
     deviation: float = 10.0
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         return self.deviation * insight.key.generator().normal(size=insight.own.size)

@@ -50,7 +50,7 @@ class SemanticBackdoor(Attack):
             raise ConfigError(f"SemanticBackdoor: share must be above 0 and below 1, not {self.share}")
 
     def poisoned(self, examples: Examples, classes: int, key: Key) -> Examples:
-        """Return a Byzantine client's poisoned training set."""
+        """Return a corrupt party's poisoned training set."""
         check_target(self, self.target, classes)
         has_feature = self.having(examples.x)
         if not has_feature.any():
@@ -59,15 +59,17 @@ class SemanticBackdoor(Attack):
             return Examples(examples.x, np.full_like(examples.y, self.target), weights=examples.weights)
 
         rng = key.generator()
-        count = round(self.share * len(examples))
-        parts = ((np.flatnonzero(has_feature), count), (np.flatnonzero(~has_feature), len(examples) - count))
-        rows = np.concatenate([rng.choice(indices, size, replace=size > len(indices)) for indices, size in parts])
-        weights = None if examples.weights is None else examples.weights[rows]
+        n_backdoor = round(self.share * len(examples))
+        backdoor_rows = _resample(np.flatnonzero(has_feature), n_backdoor, rng)
+        clean_rows = _resample(np.flatnonzero(~has_feature), len(examples) - n_backdoor, rng)
+        rows = np.concatenate([backdoor_rows, clean_rows])
 
-        return Examples(examples.x[rows], np.where(has_feature, self.target, examples.y)[rows], weights=weights)
+        labels = np.where(has_feature, self.target, examples.y)
+        weights = None if examples.weights is None else examples.weights[rows]
+        return Examples(examples.x[rows], labels[rows], weights=weights)
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         return scale_update(insight, self.scale)
 
     def having(self, x: Array) -> Array:
@@ -110,7 +112,7 @@ class EdgeCaseBackdoor(Attack):
             raise ConfigError(f"EdgeCaseBackdoor: share must be above 0 and at most 1, not {self.share}")
 
     def poisoned(self, examples: Examples, classes: int, key: Key) -> Examples:
-        """Return a Byzantine client's poisoned training set."""
+        """Return a corrupt party's poisoned training set."""
         check_target(self, self.target, classes)
         mask = key.generator().random(len(examples)) < self.share
         x = examples.x.copy()
@@ -121,13 +123,18 @@ class EdgeCaseBackdoor(Attack):
         return Examples(x, y, weights=examples.weights)
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         return scale_update(insight, self.scale)
 
     def success(self, learner: Learner, params: Params, examples: Examples) -> float:
         """Return the attack success rate on the negatives of the non-target examples."""
         non_target = examples.subset(np.flatnonzero(examples.y != self.target))
         return measure_success_rate(learner, params, invert_values(non_target.x), self.target)
+
+
+def _resample(rows: Array, size: int, rng: np.random.Generator) -> Array:
+    """Draw ``size`` of these rows, with replacement only if there are too few."""
+    return rng.choice(rows, size, replace=size > len(rows))
 
 
 def invert_values(x: Array) -> Array:

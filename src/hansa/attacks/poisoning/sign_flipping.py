@@ -25,5 +25,5 @@ class SignFlip(Attack):
     scale: float = 4.0
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         return -self.scale * insight.own

@@ -35,7 +35,7 @@ class Tailored(Attack):
     perturbation: Perturbation = "unit"
 
     def forged(self, insight: Insight) -> Array:
-        """Return the poisoned update that a Byzantine client sends."""
+        """Return the poisoned update that a corrupt party sends."""
         updates = insight.known()
         mean = updates.mean(0)
         p = compute_perturbation(updates, self.perturbation)

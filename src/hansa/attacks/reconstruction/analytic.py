@@ -42,13 +42,20 @@ def invert_first_layer(seen: ObservedUpdate, known: Knowledge, key: Key) -> Arra
     """
     n_features = math.prod(known.shape)
     for weight, bias in pairwise(seen.slopes().values()):
-        if weight.ndim == 2 and weight.shape[1] == n_features and bias.shape == weight.shape[:1]:
-            # The unit with the largest bias gradient corresponds to a class that is absent from the batch.
-            reference = int(bias.argmax())
-            weights = np.concatenate([weight, weight - weight[reference]]).astype(np.float64)
-            biases = np.concatenate([bias, bias - bias[reference]]).astype(np.float64)
-            usable = np.abs(biases) > _MIN_RELATIVE_GRADIENT * np.abs(biases).max()
-            candidates: Array = weights[usable] / biases[usable, None]
-            return candidates.reshape(-1, *known.shape)
+        reads_inputs = weight.ndim == 2 and weight.shape[1] == n_features
+        if reads_inputs and bias.shape == weight.shape[:1]:
+            return _divide_gradients(weight, bias).reshape(-1, *known.shape)
 
     return np.zeros((0, *known.shape))
+
+
+def _divide_gradients(weight: Array, bias: Array) -> Array:
+    """Return the ratio of a dense layer's gradients for each unit, and for its difference from a reference unit."""
+    # The unit with the largest bias gradient corresponds to a class that is absent from the batch.
+    reference = int(bias.argmax())
+    weights = np.concatenate([weight, weight - weight[reference]]).astype(np.float64)
+    biases = np.concatenate([bias, bias - bias[reference]]).astype(np.float64)
+
+    usable = np.abs(biases) > _MIN_RELATIVE_GRADIENT * np.abs(biases).max()
+    candidates: Array = weights[usable] / biases[usable, None]
+    return candidates

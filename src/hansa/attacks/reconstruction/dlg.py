@@ -26,6 +26,8 @@ _MAX_ATTEMPTS: Final = 4
 """The maximum number of random initializations; with unknown labels, about half fail to converge."""
 _TOLERANCE: Final = 1e-8
 """The matching loss below which no further initialization is tried."""
+_MAX_LOSS: Final = 4.0
+"""The squared distance between opposite unit vectors. An attempt that diverges to NaN counts as this."""
 
 
 def deep_leakage(seen: ObservedUpdate, known: Knowledge, key: Key, steps: int = 100) -> Array:
@@ -47,11 +49,13 @@ def deep_leakage(seen: ObservedUpdate, known: Knowledge, key: Key, steps: int = 
     with limit_torch_threads():
         for number in range(_MAX_ATTEMPTS):
             problem = init_matching(seen, known, key.child("try", number))
-            attempts.append((_run_lbfgs(problem, steps), problem.get_inputs()))
-            if attempts[-1][0] < _TOLERANCE:
+            loss = _run_lbfgs(problem, steps)
+            attempts.append((loss, problem.get_inputs()))
+            if loss < _TOLERANCE:
                 break
 
-    return min(attempts, key=lambda attempt: attempt[0])[1]
+    _, best_inputs = min(attempts, key=lambda attempt: attempt[0])
+    return best_inputs
 
 
 def _run_lbfgs(problem: MatchingProblem, steps: int) -> float:
@@ -66,7 +70,7 @@ def _run_lbfgs(problem: MatchingProblem, steps: int) -> float:
 
     optimizer = torch.optim.LBFGS(problem.variables, max_iter=steps, line_search_fn="strong_wolfe")
     optimizer.step(closure)  # type: ignore[no-untyped-call]
-    return float(_compute_matching_loss(problem).detach().nan_to_num(nan=4.0))
+    return float(_compute_matching_loss(problem).detach().nan_to_num(nan=_MAX_LOSS))
 
 
 def _compute_matching_loss(problem: MatchingProblem) -> torch.Tensor:

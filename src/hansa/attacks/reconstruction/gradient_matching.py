@@ -81,8 +81,10 @@ class MatchingProblem:
 
     def direction(self) -> torch.Tensor:
         """Return the normalized gradient of the current dummy examples."""
-        soft = not self.labelled and self.model.classes
-        return self.model.direction(self.x, self.y.softmax(1) if soft else self.y)
+        targets = self.y
+        if self.model.classes and not self.labelled:  # dummy labels are logits
+            targets = targets.softmax(dim=1)
+        return self.model.direction(self.x, targets)
 
     def get_inputs(self) -> Array:
         """Return the current dummy inputs."""
@@ -109,23 +111,15 @@ def init_matching(seen: ObservedUpdate, known: Knowledge, key: Key) -> MatchingP
         ConfigError: the learner does not support gradient matching.
     """
     model = _build_model(known.learner, seen.params)
-    labels = known.labels
     import torch
 
     count = min(seen.examples, MAX_EXAMPLES)
     x = torch.from_numpy(key.generator().normal(size=(count, *known.shape))).requires_grad_()
     target = _normalize(torch.from_numpy(-seen.delta.astype(np.float64)))
     try:
-        with torch.no_grad():
-            size = tuple(model.output(x).shape)
-
-        if labels is None:
-            y = torch.from_numpy(key.child("targets").generator().normal(size=size)).requires_grad_()
-        else:
-            batch_labels = labels[np.linspace(0, len(labels) - 1, count).astype(int)]
-            y = torch.from_numpy(batch_labels if model.classes else batch_labels.astype(np.float64).reshape(size))
-
-        problem = MatchingProblem(model, target, x, y, labels is not None)
+        y = _init_targets(model, x, known.labels, key)
+        problem = MatchingProblem(model, target, x, y, labelled=known.labels is not None)
+        # A trial step finds a model without a second derivative before the attack starts.
         problem.direction().sum().backward()  # type: ignore[no-untyped-call]
     except (RuntimeError, TypeError, ValueError) as error:
         # Token inputs are not differentiable, some layers lack a second derivative, and BatchNorm needs two examples.
@@ -133,6 +127,22 @@ def init_matching(seen: ObservedUpdate, known: Knowledge, key: Key) -> MatchingP
         raise ConfigError(f"the gradients of this model cannot be matched: {reason}") from error
 
     return problem
+
+
+def _init_targets(model: DifferentiableModel, x: torch.Tensor, labels: Array | None, key: Key) -> torch.Tensor:
+    """Return the targets of the dummy inputs: evenly spaced known labels, or else Gaussian variables."""
+    import torch
+
+    with torch.no_grad():
+        output_shape = tuple(model.output(x).shape)
+
+    if labels is None:
+        return torch.from_numpy(key.child("targets").generator().normal(size=output_shape)).requires_grad_()
+
+    batch_labels = labels[np.linspace(0, len(labels) - 1, len(x)).astype(int)]
+    if not model.classes:
+        batch_labels = batch_labels.astype(np.float64).reshape(output_shape)
+    return torch.from_numpy(batch_labels)
 
 
 def _normalize(vector: torch.Tensor) -> torch.Tensor:
@@ -146,22 +156,10 @@ def _build_model(learner: Learner, params: Params) -> DifferentiableModel:
     Raises:
         ConfigError: the learner does not support gradient matching.
     """
-    import torch
-    import torch.nn.functional as F
-
     if isinstance(learner, Linear | Softmax | MLP):
-        network = learner.network(params)
-        tensors = [torch.from_numpy(value.astype(np.float64)).requires_grad_() for value in params.tensors().values()]
-        activation = torch.relu if network.activation == "relu" else torch.tanh
+        return _port_numpy_model(learner, params)
 
-        def output(x: torch.Tensor) -> torch.Tensor:
-            x = x.flatten(1)
-            for index in range(0, len(tensors), 2):
-                x = F.linear(activation(x) if index else x, tensors[index], tensors[index + 1])
-            return x
-
-        classes = network.loss == "cross_entropy"
-        return DifferentiableModel(tensors, output, F.cross_entropy if classes else F.mse_loss, classes)
+    import torch
 
     from hansa.learners.torch import Torch
 
@@ -179,3 +177,24 @@ def _build_model(learner: Learner, params: Params) -> DifferentiableModel:
     trained = [named[name] for name in params.layout.names if name in named]
     loss = learner.resolved_loss
     return DifferentiableModel(trained, module, loss.mean, loss.kind == "classes")
+
+
+def _port_numpy_model(learner: Linear | Softmax | MLP, params: Params) -> DifferentiableModel:
+    """Rebuild a NumPy learner's dense network from PyTorch functions."""
+    import torch
+    import torch.nn.functional as F
+
+    network = learner.network(params)
+    tensors = [torch.from_numpy(value.astype(np.float64)).requires_grad_() for value in params.tensors().values()]
+    first_layer, *later_layers = zip(tensors[0::2], tensors[1::2], strict=True)
+    activation = torch.relu if network.activation == "relu" else torch.tanh
+
+    def output(x: torch.Tensor) -> torch.Tensor:
+        x = F.linear(x.flatten(1), *first_layer)
+        for weight, bias in later_layers:
+            x = F.linear(activation(x), weight, bias)
+        return x
+
+    if network.loss == "cross_entropy":
+        return DifferentiableModel(tensors, output, F.cross_entropy, classes=True)
+    return DifferentiableModel(tensors, output, F.mse_loss, classes=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -34,20 +35,28 @@ def render_grid(rows: Sequence[Sequence[Array]]) -> bytes:
     except ModuleNotFoundError:
         raise MissingExtra("an image grid of reconstructions", "audit") from None
 
+    # The axes are (rows, columns, height, width, channels).
     values = np.array([[_to_channels_last(image) for image in row] for row in rows], np.float64)
     low = values.min()
-    high = values.max()
-    pixels = np.round((values - low) / ((high - low) or 1.0) * _WHITE).astype(np.uint8)
-    factor = -(-_MIN_HEIGHT // pixels.shape[2])
-    upscaled = pixels.repeat(factor, 2).repeat(factor, 3)
-    framed = np.pad(upscaled, ((0, 0), (0, 0), (_GAP, 0), (_GAP, 0), (0, 0)), constant_values=_WHITE)
+    span = (values.max() - low) or 1.0
+    pixels = np.round((values - low) / span * _WHITE).astype(np.uint8)
+
+    factor = math.ceil(_MIN_HEIGHT / pixels.shape[2])
+    grid = _tile(pixels.repeat(factor, axis=2).repeat(factor, axis=3))
+    if grid.shape[-1] != 3:  # greyscale
+        grid = grid[..., 0]
+
+    file = io.BytesIO()
+    Image.fromarray(grid).save(file, "PNG", optimize=True)
+    return file.getvalue()
+
+
+def _tile(images: Array) -> Array:
+    """Join a grid of images into one, with a white gap around each."""
+    framed = np.pad(images, ((0, 0), (0, 0), (_GAP, 0), (_GAP, 0), (0, 0)), constant_values=_WHITE)
     n_rows, n_columns, height, width, channels = framed.shape
     grid = framed.transpose(0, 2, 1, 3, 4).reshape(n_rows * height, n_columns * width, channels)
-    grid = np.pad(grid, ((0, _GAP), (0, _GAP), (0, 0)), constant_values=_WHITE)
-    file = io.BytesIO()
-    Image.fromarray(grid if channels == 3 else grid[..., 0]).save(file, "PNG", optimize=True)
-
-    return file.getvalue()
+    return np.pad(grid, ((0, _GAP), (0, _GAP), (0, 0)), constant_values=_WHITE)
 
 
 def _to_channels_last(image: Array) -> Array:

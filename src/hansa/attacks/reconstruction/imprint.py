@@ -15,7 +15,6 @@ Learning with Modified Models", ICLR 2022.
 from __future__ import annotations
 
 import math
-from itertools import pairwise
 from statistics import NormalDist
 from typing import Final
 
@@ -41,16 +40,18 @@ def imprinted(params: Params, shape: tuple[int, ...], brightness: NormalDist) ->
     """
     altered = params.replaced(params.flat.copy())
     tensors = list(altered.tensors().values())
-    n_features = math.prod(shape)
-    if len(tensors) < 4 or tensors[0].ndim != 2 or tensors[0].shape[1] != n_features or tensors[2].ndim != 2:
+    if len(tensors) < 4:  # the weights and biases of two layers
         return None
 
+    n_features = math.prod(shape)
     weight, bias, next_weight = tensors[:3]
-    if bias.shape != weight.shape[:1] or next_weight.shape[1] != len(bias):
+    first_is_dense = weight.ndim == 2 and weight.shape[1] == n_features and bias.shape == weight.shape[:1]
+    if not first_is_dense or next_weight.ndim != 2 or next_weight.shape[1] != len(bias):
         return None
 
     thresholds = [brightness.inv_cdf((unit + 0.5) / len(bias)) for unit in range(len(bias))]
-    weight[...], bias[...] = 1 / n_features, -np.array(thresholds)
+    weight[...] = 1 / n_features
+    bias[...] = -np.array(thresholds)
     next_weight[...] = next_weight[:, :1]  # gives every active unit the same upstream gradient
     return altered
 
@@ -65,7 +66,7 @@ def read_imprint(seen: ObservedUpdate, known: Knowledge, key: Key) -> Array:
         known: the attacker's knowledge.
         key: unused; the attack is deterministic.
     """
-    weight, bias = next(pairwise(seen.slopes().values()))
+    weight, bias, *_ = seen.slopes().values()
     bin_weight = np.diff(weight.astype(np.float64), axis=0, append=0)
     bin_bias = np.diff(bias.astype(np.float64), append=0)
     usable = np.abs(bin_bias) > _MIN_RELATIVE_GRADIENT * np.abs(bias).max()

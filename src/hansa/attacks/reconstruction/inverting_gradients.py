@@ -52,11 +52,14 @@ def _run_signed_adam(problem: MatchingProblem, steps: int) -> None:
     import torch
 
     optimizer = torch.optim.Adam(problem.variables, lr=0.1)
-    scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [steps * part // 8 for part in (3, 5, 7)], gamma=0.1)
+    milestones = [steps * eighths // 8 for eighths in (3, 5, 7)]
+    scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, milestones, gamma=0.1)
+
     for _ in range(steps):
         loss = 1 - problem.direction() @ problem.target + _TV_WEIGHT * _compute_total_variation(problem.x)
-        for part, gradient in zip(problem.variables, torch.autograd.grad(loss, problem.variables), strict=True):
-            part.grad = gradient.sign()
+        gradients = torch.autograd.grad(loss, problem.variables)
+        for variable, gradient in zip(problem.variables, gradients, strict=True):
+            variable.grad = gradient.sign()
         optimizer.step()
         scheduler.step()
 

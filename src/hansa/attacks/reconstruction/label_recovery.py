@@ -43,9 +43,14 @@ def recover_labels(seen: ObservedUpdate, probabilities: Array) -> Array:
     # An absent class has gradient p_c, which reveals the update's unknown scale.
     scale = (bias / probabilities).max()
     fractions = probabilities - bias / scale if scale > 0 else probabilities
-    counts = seen.examples * fractions
-    rounded = np.floor(counts).astype(np.int64).clip(0)
-    remainder = seen.examples - int(rounded.sum())
-    rounded[np.argsort(rounded - counts, kind="stable")[: max(remainder, 0)]] += 1
+    counts = _round_to_total(seen.examples * fractions, seen.examples)
+    return np.repeat(np.arange(len(counts)), counts)[: seen.examples]
 
-    return np.repeat(np.arange(len(rounded)), rounded)[: seen.examples]
+
+def _round_to_total(counts: Array, total: int) -> Array:
+    """Round counts down, and then those with the largest remainders up, while their sum is below ``total``."""
+    rounded: Array = np.floor(counts).astype(np.int64).clip(min=0)
+    shortfall = max(total - int(rounded.sum()), 0)
+    by_remainder = np.argsort(rounded - counts, kind="stable")
+    rounded[by_remainder[:shortfall]] += 1
+    return rounded

@@ -28,6 +28,9 @@ def lattice_attack(columns: Array, sums: Array, block_size: int = 20) -> Array |
         ImportError: the package ``fpylll`` is not installed.
     """
     fpylll = import_module("fpylll")
+
+    # Basis vector i is (2 e_i, 0, 2 x_i) and the last is (1, ..., 1, 1, sums + sum_i x_i), so that the last one
+    # minus those with y_i = 1 is (1 - 2 y, 1, 0).
     rows = len(columns)
     basis = np.block([[2 * np.eye(rows + 1, rows), np.zeros((rows + 1, 1)), np.vstack([2 * columns, sums])]])
     basis[-1, : rows + 1] = 1
@@ -36,7 +39,8 @@ def lattice_attack(columns: Array, sums: Array, block_size: int = 20) -> Array |
     matrix = fpylll.IntegerMatrix.from_matrix(np.rint(basis).astype(int).tolist())
     for size in sorted({min(10, block_size), block_size}):
         fpylll.BKZ.reduction(matrix, fpylll.BKZ.Param(size, max_loops=4))
-        for vector in (np.array(list(row))[: rows + 1] for row in matrix):
+        for reduced in matrix:
+            vector = np.array(list(reduced))[: rows + 1]
             if (np.abs(vector) == 1).all():
                 labels: Array = (vector[:rows] != vector[rows]).astype(np.int64)
                 return labels

@@ -29,7 +29,8 @@ def psnr(originals: Array, found: Array, span: float = 1.0) -> Array:
         originals, found: the examples and their reconstructions, shape (examples, ...).
         span: the data range: the maximum possible value minus the minimum.
     """
-    mse = np.square(np.subtract(originals, found, dtype=np.float64)).reshape(len(originals), -1).mean(1)
+    errors = np.subtract(originals, found, dtype=np.float64).reshape(len(originals), -1)
+    mse = np.square(errors).mean(axis=1)
     with np.errstate(divide="ignore"):
         ratios: Array = 10 * np.log10(span**2 / mse)
     return ratios
@@ -42,13 +43,18 @@ def ssim(original: Array, found: Array, span: float = 1.0) -> float:
         original, found: the image and its reconstruction, shape (..., height, width).
         span: the data range: the maximum possible value minus the minimum.
     """
-    x, y = (np.asarray(image, np.float64) for image in (original, found))
-    window = tuple(min(_WINDOW, side) for side in x.shape[-2:])
-    x_windows, y_windows = (sliding_window_view(image, window, axis=(-2, -1)) for image in (x, y))
+    x = np.asarray(original, np.float64)
+    y = np.asarray(found, np.float64)
     axes = (-2, -1)
+    window = tuple(min(_WINDOW, side) for side in x.shape[-2:])
+    x_windows = sliding_window_view(x, window, axis=axes)
+    y_windows = sliding_window_view(y, window, axis=axes)
+
     mu_x = x_windows.mean(axes)
     mu_y = y_windows.mean(axes)
     covariance = (x_windows * y_windows).mean(axes) - mu_x * mu_y
+
+    # The paper's constants, which keep the ratio stable in flat regions.
     c1 = (0.01 * span) ** 2
     c2 = (0.03 * span) ** 2
     numerator = (2 * mu_x * mu_y + c1) * (2 * covariance + c2)
@@ -64,8 +70,7 @@ def nearest_to(originals: Array, candidates: Array) -> Array:
         originals: shape (originals, ...).
         candidates: shape (candidates, ...), at least one.
     """
-    flat_originals, flat_candidates = (
-        values.reshape(len(values), -1).astype(np.float64) for values in (originals, candidates)
-    )
+    flat_originals = originals.reshape(len(originals), -1).astype(np.float64)
+    flat_candidates = candidates.reshape(len(candidates), -1).astype(np.float64)
     # The originals' own norms are the same for all candidates.
     return (np.square(flat_candidates).sum(1) - 2 * flat_originals @ flat_candidates.T).argmin(1)

@@ -45,7 +45,8 @@ def observed_histograms(guest: View, host: View) -> tuple[Array, Array]:
         raise DataError(f"'{guest.party}' received no histogram from '{host.party}'; record a SecureBoost training")
 
     leaves = [rows for reply in replies for rows in requests[reply.round]]
-    membership = np.zeros((len(leaves), 1 + max(rows.max(initial=0) for rows in leaves)), np.bool_)
+    n_rows = 1 + max(rows.max(initial=0) for rows in leaves)
+    membership = np.zeros((len(leaves), n_rows), np.bool_)
     for index, rows in enumerate(leaves):
         membership[index, rows] = True
 
@@ -70,7 +71,9 @@ def bin_reconstruction_attack(membership: Array, counts: Array, steps: int = 300
     # In an orthonormal basis of the equations, a step of size 1 projects onto their solutions.
     targets = (left[:, :rank].T @ counts.reshape(len(counts), -1) / singular[:rank, None]).astype(np.float32)
     basis = basis[:rank].astype(np.float32)
-    estimate = lookahead = np.zeros((membership.shape[1], targets.shape[1]), np.float32)
+
+    estimate = np.zeros((membership.shape[1], targets.shape[1]), np.float32)
+    lookahead = estimate
     for step in range(steps):
         previous = estimate
         estimate = np.maximum(lookahead - basis.T @ (basis @ lookahead - targets), 0)

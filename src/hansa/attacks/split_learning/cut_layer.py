@@ -54,9 +54,10 @@ def observed_representations(view: View, part: NetworkPart) -> Array:
         per_batch = []
         for number, rows in batches.items():
             sent = [received[number][host] for host in part.trained_on.hosts]
-            per_batch.append(
-                unmask_sum(sent).reshape(len(rows), -1) if protocol.secure_sum else np.concatenate(sent, axis=1)
-            )
+            if protocol.secure_sum:
+                per_batch.append(unmask_sum(sent).reshape(len(rows), -1))
+            else:
+                per_batch.append(np.concatenate(sent, axis=1))
 
         per_epoch.append(np.concatenate(per_batch)[order])
 

@@ -67,9 +67,9 @@ def unsigned_direction_attack(gradients: Array, known: Array, labels: Array) -> 
     if set(labels.tolist()) != {0, 1}:
         raise DataError("the unsigned direction attack needs known rows of both classes, labelled 0 and 1")
 
-    exact = gradients.astype(np.float64)
-    units = exact / np.maximum(np.linalg.norm(exact, axis=1, keepdims=True), 1e-300)
-    similarity = np.square(units @ units[known].T)
+    vectors = gradients.astype(np.float64)
+    directions = vectors / np.maximum(np.linalg.norm(vectors, axis=1, keepdims=True), 1e-300)
+    similarity = np.square(directions @ directions[known].T)
     scores: Array = similarity[:, labels == 1].mean(axis=1) - similarity[:, labels == 0].mean(axis=1)
 
     return scores
@@ -87,5 +87,6 @@ def spectral_attack(gradients: Array) -> Array:
         gradients: the cut-layer gradients of one batch or epoch, shape (n, width).
     """
     centered = gradients.astype(np.float64) - gradients.mean(axis=0)
-    scores: Array = centered @ np.linalg.eigh(centered.T @ centered)[1][:, -1]
+    _, eigenvectors = np.linalg.eigh(centered.T @ centered)
+    scores: Array = centered @ eigenvectors[:, -1]
     return scores

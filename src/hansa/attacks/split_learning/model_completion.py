@@ -32,11 +32,11 @@ def model_completion_attack(part: NetworkPart, x: Array, known: Array, labels: A
     """
     bottom = part.network.bottom
     assert isinstance(bottom, SupportsPredict)
-    standardized = part.standardized(x)
-    features = np.concatenate(
-        [standardized.reshape(len(standardized), -1), bottom.predict(part.bottom, standardized)], axis=1
-    )
 
+    standardized = part.standardized(x)
+    raw_features = standardized.reshape(len(standardized), -1)
+    activations = bottom.predict(part.bottom, standardized)
+    features = np.concatenate([raw_features, activations], axis=1)
     return fit_few_shot_scores(features, known, labels, key)
 
 

@@ -31,8 +31,9 @@ def model_inversion_attack(seen: Array, known: Array, columns: Array, key: Key, 
     mean = columns.mean(0)
     std = np.maximum(columns.std(0), 1e-9)
     scaled = ((seen - seen.mean(0)) / np.maximum(seen.std(0), 1e-9)).astype(np.float32)
-    learner = MLP(hidden=(64,), loss="mse", optimizer=Adam(0.01, weight_decay=decay), epochs=200)
     auxiliary = Examples(scaled[known], ((columns - mean) / std).astype(np.float32))
+
+    learner = MLP(hidden=(64,), loss="mse", optimizer=Adam(0.01, weight_decay=decay), epochs=200)
     params = learner.init(key, auxiliary)
     params += learner.fit(params, auxiliary, LocalWork(), key.child("fit")).delta.array
 
