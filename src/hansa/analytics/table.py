@@ -18,6 +18,10 @@ from hansa.errors import DataError, nearest
 TARGET: Final = "target"
 """Another name for a data source's target. Classes are read as their indices, unless their names are numeric."""
 
+_MAX_EXACT_FLOAT32: Final = 2**24
+"""Above this, float32 cannot hold every integer."""
+_SECONDS_PER_DAY: Final = 86400
+
 
 def round_to_float32(values: Sequence[float]) -> Array:
     """Round a plan's numbers to float32, the precision of features, so that equality tests match."""
@@ -60,7 +64,7 @@ class Table:
         self._shard = shard
         self._noisy = noisy
         self._table = shard.table
-        self._read: set[str] = set()
+        self._names_read: set[str] = set()
         self._columns: dict[str, Column] = {}
         self._orders: dict[str, tuple[str, ...]] = {}
         self.inferred: dict[str, int] = {}
@@ -74,7 +78,7 @@ class Table:
     def reading(self) -> Reading:
         """How the columns have been read so far."""
         weighted = self.weights is not None
-        return Reading(self._read, self._orders, weighted)
+        return Reading(self._names_read, self._orders, weighted)
 
     def is_target(self, name: str) -> bool:
         """Return whether ``name`` denotes the source's target."""
@@ -106,7 +110,7 @@ class Table:
         if not self._table.weight:
             return None
 
-        self._read.add(self._table.weight)
+        self._names_read.add(self._table.weight)
         weights = self._to_numbers(self._table.weight, self._table[self._table.weight])
         if not (np.isfinite(weights) & (weights >= 0)).all():
             raise DataError(f"the weights in column '{self._table.weight}' must be finite and non-negative")
@@ -116,7 +120,9 @@ class Table:
         """Return the source's classes in code order if ``name`` is its target and holds strings; else nothing."""
         if not self.is_target(name) or self.read_column(name).kind != "string":
             return ()
-        return (self._table is not None and self._table.ordinal.get(self._table.target)) or self._shard.classes
+
+        declared = None if self._table is None else self._table.ordinal.get(self._table.target)
+        return declared or self._shard.classes
 
     def read_column(self, name: str) -> Column:
         """Return a column with its own type. ``COLUMN=CATEGORY`` is the indicator of a category.
@@ -129,32 +135,46 @@ class Table:
         return self._columns[name]
 
     def _select_column(self, name: str) -> Column:
+        """Read a stored column, the target under its alias, or the indicator ``COLUMN=CATEGORY``."""
         table = self._table
         if table is None:
             return self._read_feature(name)
         if name in table:
-            return self._read_own(name)
+            return self._read_stored(name)
 
-        if name == TARGET and name not in table and table.target:
-            target = self._read_own(table.target)
+        if name == TARGET and table.target:
+            target = self._read_stored(table.target)
             if table.threshold is None:
                 return target
             return Column("integer", (target.values > table.threshold).astype(np.int64), target.valid)
 
-        if name.startswith(f"{TARGET}=") and TARGET not in table and table.target and table.threshold is None:
+        has_target_alias = TARGET not in table and table.target and table.threshold is None
+        if has_target_alias and name.startswith(f"{TARGET}="):
             name = table.target + name.removeprefix(TARGET)
 
-        base = next((name[:i] for i, char in enumerate(name) if char == "=" and table.resolve(name[:i]) in table), "")
+        base = self._find_indicator_column(name)
         if table.resolve(name) in table or not base:
-            return self._read_own(name)
+            return self._read_stored(name)
+        return self._read_indicator(base, category=name[len(base) + 1 :])
 
-        valid = self._read_own(base).valid
-        category = name[len(base) + 1 :]
+    def _find_indicator_column(self, name: str) -> str:
+        """Return the ``COLUMN`` of ``COLUMN=CATEGORY``, or an empty string. Both parts may contain ``=``."""
+        assert self._table is not None
+        for index, char in enumerate(name):
+            if char == "=" and self._table.resolve(name[:index]) in self._table:
+                return name[:index]
+        return ""
+
+    def _read_indicator(self, name: str, category: str) -> Column:
+        """Return the 0/1 indicator of a category. The category ``missing`` includes the rows without a value."""
+        valid = self._read_stored(name).valid
+        matches = self.matches(name, category)
         if category == "missing":
-            return Column.from_numbers(~valid | self.matches(base, category))
-        return Column("integer", self.matches(base, category).astype(np.int64), valid)
+            return Column.from_numbers(~valid | matches)
+        return Column("integer", matches.astype(np.int64), valid)
 
-    def _read_own(self, name: str) -> Column:
+    def _read_stored(self, name: str) -> Column:
+        """Read a column of a tabular source, and record that it was read."""
         assert self._table is not None
         name = self._table.resolve(name)
         if name in self._table.hidden:
@@ -163,24 +183,24 @@ class Table:
             )
 
         column = self._table[name]
-        self._read.add(name)
+        self._names_read.add(name)
         return column
 
     def _read_feature(self, name: str) -> Column:
+        """Read a feature or the target of a source that is not tabular."""
         shard = self._shard
         parts = [part for part in (shard.train, shard.test) if len(part)] or [shard.train]
         if name in shard.features:
             index = shard.features.index(name)
             values = np.concatenate([part.read_by(lambda x, _: x[:, index]).x for part in parts])
-            if values.dtype == np.float32 and not self._noisy and (np.abs(values) > 2**24).any():
+            if values.dtype != np.float32:
+                return Column.from_numbers(values)
+            if not self._noisy and (np.abs(values) > _MAX_EXACT_FLOAT32).any():
                 raise DataError(
                     f"the column '{name}' is kept only in float32, which has rounded its values above 2^24; query the"
                     " source itself, or write a stored population again with hansa partition"
                 )
-            if values.dtype == np.float32:
-                return Column("real", values, ~np.isnan(values))
-
-            return Column.from_numbers(values)
+            return Column("real", values, ~np.isnan(values))
 
         if name != TARGET or not shard.train.labelled:
             raise ColumnError(f"the table has no column {name!r}", nearest(name, [*shard.features, TARGET]))
@@ -192,8 +212,8 @@ class Table:
 
     def round(self, values: Sequence[float], column: str = "") -> Array:
         """Return a plan's numbers in the precision of a column, so that comparisons with its rows are exact."""
-        is_single = self._table is None or (column and self.read_column(column).values.dtype == np.float32)
-        return round_to_float32(values) if is_single else np.array(values, np.float64)
+        is_float32 = self._table is None or (column and self.read_column(column).values.dtype == np.float32)
+        return round_to_float32(values) if is_float32 else np.array(values, np.float64)
 
     def locate(self, name: str, edges: Sequence[float | str]) -> Array:
         """Return the number of increasing edges that each row's value reaches, or -1 where it is missing.
@@ -230,7 +250,10 @@ class Table:
             number = _parse_value(value, column) if isinstance(value, str) else value
             if column.kind == "integer" and float(number).is_integer():
                 number = int(number)
-            mask = column.values == (number if self._table is not None else np.float32(number))
+            if self._table is None:  # features have the precision of float32
+                mask = column.values == np.float32(number)
+            else:
+                mask = column.values == number
 
         return mask & column.valid
 
@@ -239,8 +262,10 @@ class Table:
         key = value.casefold()
         similar = [code for code, text in enumerate(column.categories) if text.casefold() == key]
 
+        is_boolean = key in ("true", "false", "yes", "no")
         # Under DP, one row's spelling must not decide whether other rows match.
-        if key in ("true", "false", "yes", "no") or (len(similar) == 1 and not self._noisy):
+        is_unambiguous = len(similar) == 1 and not self._noisy
+        if is_boolean or is_unambiguous:
             return similar
         return [code for code in similar if column.categories[code] == value]
 
@@ -256,25 +281,23 @@ class Table:
         return values
 
     def _to_numbers(self, name: str, column: Column) -> Array:
+        """Return a column as float64. Strings are read as booleans, as numbers, or as indices of ordered categories."""
         if column.kind != "string" or not column.categories:
             return column.to_float64()
 
         words = [text.lower() for text in column.categories]
         if set(words) <= {"false", "true"} and not self._noisy:  # under DP one other word must not decide the type
-            return np.where(column.valid, np.array([word == "true" for word in words])[column.values], np.nan)
+            return _map_categories(column, np.array([word == "true" for word in words]))
 
         order = self._find_order(name, column)
         if not order:
-            return np.where(column.valid, np.array(column.categories, np.float64)[column.values], np.nan)
+            return _map_categories(column, np.array(column.categories, np.float64))
 
         self._orders[name] = order
         codes = {text: code for code, text in enumerate(order)}
-        numbers = np.where(
-            column.valid, np.array([codes.get(text, np.nan) for text in column.categories])[column.values], np.nan
-        )
+        numbers = _map_categories(column, np.array([codes.get(text, np.nan) for text in column.categories]))
         if not self._noisy and (np.isnan(numbers) & column.valid).any():
             raise DataError(f"the column '{name}' holds a category that its classes or codebook do not list; add it")
-
         return numbers
 
     def _find_order(self, name: str, column: Column) -> tuple[str, ...]:
@@ -282,11 +305,14 @@ class Table:
         table = self._table
         is_target = self.is_target(name)
         if table is None:
-            return () if _parse_numbers(self._shard.classes) is not None else self._shard.classes
+            classes = self._shard.classes
+            return classes if _parse_numbers(classes) is None else ()
 
-        name = table.target if is_target else name
+        if is_target:
+            name = table.target
         declared = table.ordinal.get(name, ())
-        if (is_target or not declared) and _parse_numbers([*declared, *column.categories]) is not None:
+        may_be_numeric = is_target or not declared
+        if may_be_numeric and _parse_numbers([*declared, *column.categories]) is not None:
             return ()
         if declared:
             return declared
@@ -309,12 +335,19 @@ class Table:
         return values.clip(low, high) if self._noisy else values
 
 
+def _map_categories(column: Column, numbers: Array) -> Array:
+    """Replace each row's category by its entry in ``numbers``, and a missing value by NaN."""
+    return np.where(column.valid, numbers[column.values], np.nan)
+
+
 def _parse_value(text: str, column: Column) -> float:
     """Parse a plan's value for a numeric or date column; NaN, which equals nothing, if it is neither."""
     try:
         if column.kind == "date":
             moment = datetime.fromisoformat(text)
-            return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() / 86400
+            if not moment.tzinfo:
+                moment = moment.replace(tzinfo=UTC)
+            return moment.timestamp() / _SECONDS_PER_DAY
         return int(text) if text.lstrip("-").isdecimal() else float(text)
     except ValueError:
         return np.nan

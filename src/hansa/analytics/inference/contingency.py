@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, final
+from typing import ClassVar, Final, final
 
 import numpy as np
 
@@ -21,6 +21,9 @@ from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
+
+_MIN_EXPECTED_COUNT: Final = 5
+"""Cochran's rule: with smaller expected counts, the chi-squared approximation is poor."""
 
 
 @final
@@ -49,7 +52,8 @@ class Contingency(FactorQuery):
         if self.rows == self.columns:
             raise ConfigError("Contingency: rows and columns must name different columns")
         for name in ("row_values", "column_values"):
-            object.__setattr__(self, name, normalize_labels(f"Contingency: {name}", getattr(self, name), 2))
+            labels = normalize_labels(f"Contingency: {name}", getattr(self, name), minimum=2)
+            object.__setattr__(self, name, labels)
 
     @property
     def rounds(self) -> int:
@@ -77,10 +81,10 @@ class Contingency(FactorQuery):
         }
 
     def _advance(self, design: Design, state: State, total: Sums) -> Answer:
-        rows, columns = (
-            [f"{name} {format_level(level)}" for level in design.levels[name]] for name in (self.rows, self.columns)
-        )
-        count = np.where(np.isnan(total["count"]), np.nan, join_floats(total["weight"])).reshape(len(rows), -1)
+        rows = _name_categories(design, self.rows)
+        columns = _name_categories(design, self.columns)
+        is_suppressed = np.isnan(total["count"])
+        count = np.where(is_suppressed, np.nan, join_floats(total["weight"])).reshape(len(rows), -1)
         notes, remarks = _test_independence(count, [*rows, *columns])
         if total["weighted"] > 0.5:
             remarks.append("Weights count as frequencies, also in the test.")
@@ -89,24 +93,36 @@ class Contingency(FactorQuery):
         return Answer.of(rows, table, notes, remarks=[*design.remarks, *remarks])
 
 
+def _name_categories(design: Design, column: str) -> list[str]:
+    return [f"{column} {format_level(level)}" for level in design.levels[column]]
+
+
 def _test_independence(count: Array, labels: Sequence[str]) -> tuple[dict[str, float], list[str]]:
     """Return the test of a table without its empty rows and columns, and the remarks on it."""
     row_used = count.sum(axis=1) != 0
     column_used = count.sum(axis=0) != 0
     empty = [label for label, used in zip(labels, [*row_used, *column_used], strict=True) if not used]
-    remarks = [f"The test leaves out the empty categories {', '.join(empty)}."] if empty else []
+    remarks = []
+    if empty:
+        remarks.append(f"The test leaves out the empty categories {', '.join(empty)}.")
+
     count = count[row_used][:, column_used]
-    if min(count.shape) < 2:
-        return run_chi_squared_test(np.nan, 0), [*remarks, "There is no test, because a column has only one category."]
+    rows, columns = count.shape
+    if rows < 2 or columns < 2:
+        remarks.append("There is no test, because a column has only one category.")
+        return run_chi_squared_test(np.nan, 0), remarks
 
     expected = np.outer(count.sum(axis=1), count.sum(axis=0)) / count.sum()
+    small = int((expected < _MIN_EXPECTED_COUNT).sum())
     if np.isnan(count).any():
         remarks.append(
             "Small cells are suppressed, and so is the test, which would reveal them. Expected counts may be small too;"
             " leave out rare categories, or lower min_rows."
         )
-    elif small := int((expected < 5).sum()):
-        remarks.append(f"{small} of {count.size} expected counts are below 5, so the p-value may be inaccurate.")
+    elif small:
+        remarks.append(
+            f"{small} of {count.size} expected counts are below {_MIN_EXPECTED_COUNT}, so the p-value may be inaccurate."
+        )
 
     statistic = float(((count - expected) ** 2 / expected).sum())
-    return run_chi_squared_test(statistic, (len(count) - 1) * (count.shape[1] - 1)), remarks
+    return run_chi_squared_test(statistic, (rows - 1) * (columns - 1)), remarks

@@ -1,8 +1,20 @@
 """Cox proportional hazards regression, at the exact event times or on a time grid.
 
-The first rounds pool the covariates' means and standard deviations, and the times that have an event. In each later
-round the parties send their sums over each time's risk set, and the server takes a Newton step on the partial
-likelihood (:mod:`hansa.analytics.inference.partial_likelihood`).
+Once the factors' levels are settled, the query goes through these phases:
+
+    summary    one round pools the row counts and the covariates' means and standard deviations
+    times      without a grid, the parties find the times that have an event (see the module ``event_times``)
+    fit        in each round the parties send their sums over each time's risk set, and the server takes a Newton step
+               on the partial likelihood (see the module ``partial_likelihood``)
+    sandwich   with ``robust``, one last round sums the outer products of the rows' score residuals
+
+The public state of these rounds holds, besides the entries of ``newton.start``:
+
+    centre, scale   each covariate's mean and standard deviation; the fit runs on standardized covariates
+    unit            the power of two by which the weights are divided
+    repeats         whether the weights count as repeated rows
+    times, tied     the event times, and which of them need Efron's correction
+    wide            whether the risk-set sums are sent as limbs (see the module ``wide_sums``)
 
 Reference: Cox, "Regression Models and Life-Tables", Journal of the Royal Statistical Society B 34(2), 1972.
 """
@@ -12,7 +24,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
-from typing import ClassVar, Final, Literal, final
+from typing import ClassVar, Final, Literal, TypeAlias, final
 
 import numpy as np
 
@@ -44,6 +56,20 @@ MAX_SUMS: Final = 2**22
 _MAX_SUM: Final = 2.0**39
 _MIN_RISK: Final = 2.0**-20
 """Outside these bounds a secure sum would overflow or lose digits, and the risk-set sums are sent as wide limbs."""
+
+
+_Phase: TypeAlias = Literal["summary", "times", "fit", "sandwich"]
+
+
+def _get_phase(state: State) -> _Phase:
+    """Return the phase of the next round, which shows in the entries that earlier phases added to the state."""
+    if "centre" not in state:
+        return "summary"
+    if "times" not in state:
+        return "times"
+    if "hazards" not in state:
+        return "fit"
+    return "sandwich"
 
 
 @final
@@ -113,23 +139,28 @@ class Cox(RegressionQuery):
 
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
         size = len(self._name_coefficients(design))
-        if "centre" not in state:
-            return {
+        phase = _get_phase(state)
+        if phase == "summary":
+            shapes: dict[str, tuple[int, ...]] = {
                 "rows": (),
                 "died": (),
                 "moments": (size, *wide_sums.MOMENTS_SHAPE),
                 "weighted": (2,),
                 "event": events.SPELLING_SHAPE,
-                **({"events": (len(self.grid),), "coarse": (2,)} if self.grid else {"distinct": ()}),
             }
-        if "times" not in state:
+            if self.grid:
+                return {**shapes, "events": (len(self.grid),), "coarse": (2,)}
+            return {**shapes, "distinct": ()}
+        if phase == "times":
             return {"times": event_times.get_shape(state)}
-        if "hazards" in state:
+        if phase == "sandwich":
             return {"meat": (size, size)}
 
         times = len(state["times"])
-        sets = (times + int(state["tied"].sum()), partial_likelihood.count_packed(size))
-        sets_shape = (wide_sums.FLOAT_LIMBS, *sets) if state["wide"] else sets
+        tied_times = int(state["tied"].sum())
+        sets_shape: tuple[int, ...] = (times + tied_times, partial_likelihood.count_packed(size))
+        if state["wide"]:
+            sets_shape = (wide_sums.FLOAT_LIMBS, *sets_shape)
         return {"overflow": (), "weight": (times,), "events": (times,), "of events": (size,), "sets": sets_shape}
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
@@ -137,17 +168,13 @@ class Cox(RegressionQuery):
         time = numbers[:, 0]
         died = numbers[:, 1] == 1
         grid = table.round(self.grid, self.time)
-        if self.grid:  # from here on, a time is its index in the grid
-            cells = np.searchsorted(grid, time)
-            within = cells < len(grid)
-            coarse = [(grid[cells[within]] != time[within]).any(), (died & ~within).any()]
-            time = cells.astype(np.float64)
-            died = died & within
-            axis: Sums = {"events": np.bincount(cells[died], minlength=len(grid)), "coarse": np.array(coarse)}
+        if self.grid:
+            time, died, time_summary = _round_up_to_grid(time, died, grid)
         else:
-            axis = {"distinct": np.asarray(len(np.unique(time[died])))}
+            time_summary = {"distinct": np.asarray(len(np.unique(time[died])))}
 
-        if "centre" not in state:
+        phase = _get_phase(state)
+        if phase == "summary":
             moments = [wide_sums.encode_moments(column, weights) for column in x.T]
             return {
                 "rows": np.asarray(len(x)),
@@ -155,84 +182,90 @@ class Cox(RegressionQuery):
                 "moments": np.reshape(moments, (-1, *wide_sums.MOMENTS_SHAPE)),
                 "weighted": flag_weights(table, weights),
                 "event": events.spell_event(table, self.event, self.event_value),
-                **axis,
+                **time_summary,
             }
-
-        if "times" not in state:
+        if phase == "times":
             return {"times": event_times.encode_times(time[died], state)}
 
-        bins = np.searchsorted(state["times"], time, side="right") - 1  # the last event time at which a row is at risk
         x = (x - state["centre"]) / state["scale"]
         weights = weights / state["unit"]
+
+        # A row's bin is the last event time at which it is at risk. A row that leaves before the first has none.
+        bins = np.searchsorted(state["times"], time, side="right") - 1
         at_risk = bins >= 0
         x = x[at_risk]
         weights = weights[at_risk]
         died = died[at_risk]
         bins = bins[at_risk]
-        if "hazards" not in state:
+        if phase == "fit":
             return _sum_risk_sets(x, weights, died, bins, state)
 
-        scores = weights[:, None] * partial_likelihood.compute_score_residuals(
-            x, state["at"], bins, died, state["hazards"]
-        )
+        residuals = partial_likelihood.compute_score_residuals(x, state["at"], bins, died, state["hazards"])
+        scores = weights[:, None] * residuals
         return {"meat": scores.T @ scores}
 
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
-        if "centre" not in state:
+        phase = _get_phase(state)
+        if phase == "summary":
             return self._start(design, total)
-
-        if "times" not in state:
+        if phase == "times":
             decoded = event_times.decode_times(total["times"], state)
-            if "times" not in decoded:
+            if "times" not in decoded:  # the parties try again with a larger table
                 return {**state, **decoded}
             return self._start_fit(state, decoded["times"], decoded["counts"])
+        if phase == "fit":
+            return self._step(design, state, total)
 
-        if "hazards" in state:
-            return self._report(design, state, state["covariance"] @ total["meat"] @ state["covariance"])
-        return self._step(design, state, total)
+        robust_covariance = state["covariance"] @ total["meat"] @ state["covariance"]
+        return self._report(design, state, robust_covariance)
 
     def _start(self, design: Design, total: Sums) -> State:
+        """Check the pooled summary, and return the state of the search for event times or of the first step."""
         rows = np.nan_to_num(total["rows"]).item()
         size = len(total["moments"])
         require_rows(rows, size + 1)
         if not size:
             raise RunError("Cox: every covariate is a factor with a single level", remedy="add another covariate")
-        if not total["died"] > 0.5:
-            raise RunError(
-                f"Cox: too few rows have an event{' within the grid' * bool(self.grid)}",
-                remedy=f"check event_value{', or extend the grid to later times' * bool(self.grid)}",
-            )
+        if not total["died"] > 0.5:  # also true for a suppressed count, which is NaN
+            if self.grid:
+                raise RunError(
+                    "Cox: too few rows have an event within the grid",
+                    remedy="check event_value, or extend the grid to later times",
+                )
+            raise RunError("Cox: too few rows have an event", remedy="check event_value")
 
-        grid_remarks = (
-            "The grid has tied the times, which biases the hazard ratios; use a finer grid, or none for the exact times.",
-            "Events after the end of the grid count as censored.",
-        )
         design = design.add_remarks(
             *events.describe_event(self.event, self.event_value, total["event"]),
             *self._describe_factors(design),
             *describe_errors(total["weighted"], self.robust),
-            *(text for text, flag in zip(grid_remarks, total.get("coarse", (0, 0)), strict=True) if flag > 0.5),
+            *_describe_grid(total),
         )
         moments = wide_sums.decode_moments(total["moments"])
+        weighted_parties, fractional_parties = total["weighted"]
+        has_integer_weights = weighted_parties > 0.5 and fractional_parties < 0.5
         arrays = {
             "centre": moments.mean,
             "scale": moments.scale,
             "rows": np.rint(rows),
             "died": np.rint(total["died"]),
             "unit": wide_sums.choose_weight_unit(moments.weight[0], rows),
-            "repeats": total["weighted"][0] > 0.5 > total["weighted"][1] and not self.robust,
+            "repeats": has_integer_weights and not self.robust,
         }
         state = design.to_state({name: np.asarray(value, np.float64) for name, value in arrays.items()})
         if not self.grid:
             return {**state, **event_times.start_search(total["distinct"].item())}
 
         counts = np.rint(total["events"])
-        return self._start_fit(state, np.flatnonzero(counts).astype(np.float64), counts[counts > 0])
+        times = np.flatnonzero(counts).astype(np.float64)
+        return self._start_fit(state, times, counts[counts > 0])
 
     def _start_fit(self, state: State, times: Array, counts: Array) -> State:
+        """Return the state of the first Newton step, given the event times and the number of events at each."""
         size = len(state["centre"])
-        tied = ((counts > 1) | bool(state["repeats"])) & (self.ties == "efron")
-        if (len(times) + tied.sum()) * partial_likelihood.count_packed(size) > MAX_SUMS:
+        may_be_tied = (counts > 1) | bool(state["repeats"])  # a repeated row ties with itself
+        tied = may_be_tied & (self.ties == "efron")
+        sums_per_round = (len(times) + tied.sum()) * partial_likelihood.count_packed(size)
+        if sums_per_round > MAX_SUMS:
             raise RunError(
                 f"Cox: {len(times):,} event times and {size} coefficients need more than {MAX_SUMS:,} sums per round",
                 remedy="set a grid with fewer times",
@@ -242,33 +275,30 @@ class Cox(RegressionQuery):
         return {**state, **axis, **newton.start(np.zeros(size))}
 
     def _step(self, design: Design, state: State, total: Sums) -> State | Answer:
-        times = len(state["times"])
-        tied = state["tied"] > 0
-        beta = state["at"]
-        packed = wide_sums.join_floats(total["sets"]) if state["wide"] else total["sets"]
-        at_risk = packed[:times][::-1].cumsum(axis=0)[::-1]
-        of_ties = np.zeros_like(packed[:times])
-        of_ties[tied] = packed[times:]
+        """Take a Newton step. On convergence, return the answer or the state of the sandwich round."""
+        sets = _build_risk_sets(state, total)
         overflow = total["overflow"] > 0.5
-        if not state["wide"] and (overflow or at_risk[-1, 0] < _MIN_RISK):
-            return {**state, "wide": np.array(1)}
+        smallest_risk = sets.at_risk[-1, 0]
+        if not state["wide"] and (overflow or smallest_risk < _MIN_RISK):
+            return {**state, "wide": np.array(1)}  # the round is repeated with limbs
 
-        ties = np.rint(total["weight"] * state["unit"] if state["repeats"] else total["events"])
-        sets = partial_likelihood.RiskSets(at_risk, of_ties, total["weight"], np.where(tied, ties, 1.0))
+        beta = state["at"]
         names = self._name_coefficients(design)
         penalties = self.ridge / state["scale"] ** 2 / state["unit"]
         with np.errstate(all="ignore"):
-            sums = newton.penalize(partial_likelihood.differentiate(sets, total["of events"], beta), beta, penalties)
+            derivatives = partial_likelihood.differentiate(sets, total["of events"], beta)
+            derivatives = newton.penalize(derivatives, beta, penalties)
 
-        if overflow or at_risk[-1, 0] < wide_sums.MIN_FLOAT:
+        if overflow or smallest_risk < wide_sums.MIN_FLOAT:
             if state["steps"] > 3 and not self.ridge and _is_diverging(state):
                 raise newton.build_separation_error(beta, names)
-            sums = {**sums, "likelihood": np.array(np.nan)}
+            derivatives = {**derivatives, "likelihood": np.array(np.nan)}  # NaN halves the step
 
-        result = newton.step(state, sums, names, may_diverge=not self.ridge)
+        result = newton.step(state, derivatives, names, may_diverge=not self.ridge)
         if not isinstance(result, newton.Maximum):
             return result
 
+        # The fit ran on weights divided by the unit, which has scaled and shifted the log-likelihood.
         likelihood = state["unit"] * (result.likelihood - total["weight"].sum() * np.log(state["unit"]))
         state = {**state, "at": result.coefficients, "likelihood": np.asarray(likelihood)}
         if not self.robust:
@@ -284,9 +314,61 @@ class Cox(RegressionQuery):
         with np.errstate(over="ignore"):
             columns = {**tabulate_coefficients(beta, errors, math.inf), "hazard_ratio": np.exp(beta).tolist()}
 
-        notes = {"rows": state["rows"].item(), "events": state["died"].item()}
-        notes["log_likelihood"] = state["likelihood"].item()
+        notes = {
+            "rows": state["rows"].item(),
+            "events": state["died"].item(),
+            "log_likelihood": state["likelihood"].item(),
+        }
         return Answer.of(self._name_coefficients(design), columns, notes, remarks=design.remarks)
+
+
+def _round_up_to_grid(time: Array, died: Array, grid: Array) -> tuple[Array, Array, Sums]:
+    """Replace each time by its index in the grid, and censor the events after the grid's end.
+
+    Returns:
+        The new times, the new event indicators, and the sums for the summary round.
+    """
+    indices = np.searchsorted(grid, time)
+    is_within = indices < len(grid)
+    has_rounded_times = (grid[indices[is_within]] != time[is_within]).any()
+    has_late_events = (died & ~is_within).any()
+
+    died = died & is_within
+    summary = {
+        "events": np.bincount(indices[died], minlength=len(grid)),
+        "coarse": np.array([has_rounded_times, has_late_events]),
+    }
+    return indices.astype(np.float64), died, summary
+
+
+def _describe_grid(total: Sums) -> list[str]:
+    """Return the remarks on what the grid has changed, if there is one."""
+    parties_with_rounded_times, parties_with_late_events = total.get("coarse", (0, 0))
+    remarks = []
+    if parties_with_rounded_times > 0.5:
+        remarks.append(
+            "The grid has tied the times, which biases the hazard ratios; use a finer grid, or none for the exact times."
+        )
+    if parties_with_late_events > 0.5:
+        remarks.append("Events after the end of the grid count as censored.")
+    return remarks
+
+
+def _build_risk_sets(state: State, total: Sums) -> partial_likelihood.RiskSets:
+    """Build the risk sets from the pooled results of :func:`_sum_risk_sets`."""
+    times = len(state["times"])
+    is_tied = state["tied"] > 0
+    packed = wide_sums.join_floats(total["sets"]) if state["wide"] else total["sets"]
+
+    # The rows at risk at a time are those that leave at it or later.
+    leaving = packed[:times]
+    at_risk = leaving[::-1].cumsum(axis=0)[::-1]
+    tied_sums = np.zeros_like(leaving)
+    tied_sums[is_tied] = packed[times:]
+
+    event_counts = total["weight"] * state["unit"] if state["repeats"] else total["events"]
+    ties = np.where(is_tied, np.rint(event_counts), 1.0)
+    return partial_likelihood.RiskSets(at_risk=at_risk, tied=tied_sums, weight=total["weight"], ties=ties)
 
 
 def _is_diverging(state: State) -> bool:
@@ -299,12 +381,14 @@ def _sum_risk_sets(x: Array, weights: Array, died: Array, bins: Array, state: St
     times = len(state["times"])
     with np.errstate(all="ignore"):
         risk = weights * np.exp(x @ state["at"])
-        of_ties = partial_likelihood.pack_sums(x[died], risk[died], bins[died], times)[state["tied"] > 0]
-        sets = np.vstack([partial_likelihood.pack_sums(x, risk, bins, times), of_ties])
+        event_sums = partial_likelihood.pack_sums(x[died], risk[died], bins[died], times)
+        leaving_sums = partial_likelihood.pack_sums(x, risk, bins, times)
+        sets = np.vstack([leaving_sums, event_sums[state["tied"] > 0]])
 
-    overflow = not (np.abs(sets) < (wide_sums.MAX_FLOAT if state["wide"] else _MAX_SUM)).all()
-    sets = np.zeros_like(sets) if overflow else sets
-
+    limit = wide_sums.MAX_FLOAT if state["wide"] else _MAX_SUM
+    overflow = not (np.abs(sets) < limit).all()
+    if overflow:
+        sets = np.zeros_like(sets)
     return {
         "overflow": np.asarray(overflow),
         "weight": np.bincount(bins[died], weights[died], times),

@@ -32,7 +32,7 @@ class RegressionQuery(FactorQuery):
             if name not in self.columns:
                 raise ConfigError(f"{owner}: the factor '{name}' is not in columns; {nearest(name, self.columns)}")
 
-        levels = {name: normalize_labels(f"{owner}: levels", values, 2) for name, values in self.levels.items()}
+        levels = {name: normalize_labels(f"{owner}: levels", values, minimum=2) for name, values in self.levels.items()}
         reference = {name: normalize_label(f"{owner}: reference", value) for name, value in self.reference.items()}
         for name, value in reference.items():
             if levels.get(name) and format_level(value) not in map(format_level, levels[name]):
@@ -61,8 +61,9 @@ class RegressionQuery(FactorQuery):
             if name not in design.levels:
                 names.append(name)
                 continue
+
             labels = list(map(format_level, design.levels[name]))
-            is_numeric = all(label.removeprefix("-").replace(".", "", 1).isdecimal() for label in labels)
+            is_numeric = all(map(_is_decimal_number, labels))
             term = f"C({name})" if is_numeric else name
             names += [f"{term}[T.{labels[index]}]" for index in self._list_contrasts(design, name)]
 
@@ -84,36 +85,43 @@ class RegressionQuery(FactorQuery):
                     remedy=f"choose one of {', '.join(labels[:10])}",
                 )
 
-            only = ", its only level, so it has no coefficient" if len(labels) == 1 else ""
-            remarks.append(f"The reference level of {name} is {reference}{only}.")
+            suffix = ", its only level, so it has no coefficient" if len(labels) == 1 else ""
+            remarks.append(f"The reference level of {name} is {reference}{suffix}.")
 
         return remarks
 
     def _build_matrix(self, table: Table, design: Design) -> tuple[Array, Array, Array]:
         """Return the design matrix without an intercept, the result of ``_read_numbers`` and the weights."""
         mask, codes, weights = self._select_rows(table, design)
-        blocks = [
-            codes[name][:, None] == np.array(self._list_contrasts(design, name), int)
-            if name in codes
-            else table.columns([name])[mask]
-            for name in self.columns
-        ]
-        return np.hstack([np.empty((len(weights), 0)), *blocks]), self._read_numbers(table)[mask], weights
+        blocks = [np.empty((len(weights), 0))]  # the matrix may have no columns
+        for name in self.columns:
+            if name in codes:
+                contrasts = np.array(self._list_contrasts(design, name), int)
+                blocks.append(codes[name][:, None] == contrasts)
+            else:
+                blocks.append(table.columns([name])[mask])
+
+        return np.hstack(blocks), self._read_numbers(table)[mask], weights
+
+
+def _is_decimal_number(label: str) -> bool:
+    return label.removeprefix("-").replace(".", "", 1).isdecimal()
 
 
 def flag_weights(table: Table, weights: Array) -> Array:
     """Return whether a party has sample weights, and whether one of them is fractional."""
-    return np.array([table.weights is not None, (weights != np.rint(weights)).any()], float)
+    has_weights = table.weights is not None
+    has_fractional_weights = (weights != np.rint(weights)).any()
+    return np.array([has_weights, has_fractional_weights], float)
 
 
 def describe_errors(flags: Array, robust: bool) -> list[str]:
     """Return the remark on how the standard errors treat the weights, from the sum of :func:`flag_weights`."""
-    weighted = flags[0] > 0.5
+    is_weighted = flags[0] > 0.5
+    if robust and is_weighted:
+        return ["Standard errors are robust (sandwich, HC0), with the weights as sampling weights."]
     if robust:
-        return [
-            f"Standard errors are robust (sandwich, HC0){', with the weights as sampling weights' * int(weighted)}."
-        ]
-
-    return ["Weights count as frequencies; for sampling weights, set robust to correct the standard errors."] * int(
-        weighted
-    )
+        return ["Standard errors are robust (sandwich, HC0)."]
+    if is_weighted:
+        return ["Weights count as frequencies; for sampling weights, set robust to correct the standard errors."]
+    return []

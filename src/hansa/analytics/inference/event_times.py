@@ -16,6 +16,7 @@ from typing import Final
 import numpy as np
 
 from hansa.analytics.query import State
+from hansa.analytics.value_keys import mix_bits
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 
@@ -25,8 +26,11 @@ MAX_TIMES: Final = 2**18
 """The maximum sum of the parties' numbers of distinct event times."""
 _TABLES: Final = 4
 _FIELDS: Final = 7
-"""A count, four 16-bit limbs of the time, and two of the checksum."""
-_SHIFTS: Final = np.arange(0, 64, 16, dtype=np.uint64)
+"""A cell holds a count, four 16-bit limbs of the time, and two of the checksum."""
+_TIME_FIELDS: Final = slice(1, 5)
+_LIMB_SHIFTS: Final = np.arange(0, 64, 16, dtype=np.uint64)
+_LIMB_MASK: Final = 0xFFFF
+_SPLITMIX_INCREMENT: Final = 0x9E3779B97F4A7C15
 
 
 def require_increasing(owner: str, grid: Sequence[float]) -> None:
@@ -73,17 +77,13 @@ def decode_times(total: Array, state: State) -> State:
     keys = [np.zeros(0, np.uint64)]
     counts = [np.zeros(0)]
     for _ in range(len(table)):
-        cells = table[table[:, 0] > 0]
-        limbs = np.rint(cells[:, 1:5] / cells[:, :1]).clip(0, 0xFFFF).astype(np.uint64)
-        candidates = (limbs << _SHIFTS).sum(axis=1, dtype=np.uint64)
-        pure = (cells == cells[:, :1] * _make_fields(candidates, state)).all(axis=1)
-        if not pure.any():
+        peeled_keys, peeled_counts = _read_pure_cells(table, state)
+        if not len(peeled_keys):
             break
 
-        peeled, first = np.unique(candidates[pure], return_index=True)
-        keys.append(peeled)
-        counts.append(cells[pure, 0][first])
-        _insert(table, peeled, -counts[-1], state)
+        keys.append(peeled_keys)
+        counts.append(peeled_counts)
+        _insert(table, peeled_keys, -peeled_counts, state)
 
     if not table.any():
         times = np.concatenate(keys).view(np.float64)
@@ -94,21 +94,38 @@ def decode_times(total: Array, state: State) -> State:
     return {"width": np.asarray(2 * state["width"]), "attempt": np.asarray(state["attempt"] + 1)}
 
 
+def _read_pure_cells(table: Array, state: State) -> tuple[Array, Array]:
+    """Return the distinct keys that are alone in some cell, and their counts."""
+    cells = table[table[:, 0] > 0]
+    counts = cells[:, :1]
+    limbs = np.rint(cells[:, _TIME_FIELDS] / counts).clip(0, _LIMB_MASK).astype(np.uint64)
+    candidates = (limbs << _LIMB_SHIFTS).sum(axis=1, dtype=np.uint64)
+
+    # A cell is pure if that many copies of its candidate reproduce it, including the checksum.
+    is_pure = (cells == counts * _make_fields(candidates, state)).all(axis=1)
+    keys, first_indices = np.unique(candidates[is_pure], return_index=True)
+    return keys, counts[is_pure, 0][first_indices]
+
+
 def _insert(table: Array, keys: Array, counts: Array, state: State) -> None:
+    """Add ``counts`` copies of each key to its cell in every hash table. Negative counts remove it."""
     width = int(state["width"])
     fields = counts[:, None] * _make_fields(keys, state)
     for index in range(_TABLES):
-        np.add.at(table, index * width + (_mix(keys, state, index) % np.uint64(width)).astype(np.int64), fields)
+        positions = (_hash(keys, state, index) % np.uint64(width)).astype(np.int64)
+        np.add.at(table, index * width + positions, fields)
 
 
 def _make_fields(keys: Array, state: State) -> Array:
-    limbs = [keys[:, None] >> _SHIFTS, _mix(keys, state, _TABLES)[:, None] >> _SHIFTS[:2]]
-    return np.hstack([np.ones((len(keys), 1)), np.hstack(limbs) & np.uint64(0xFFFF)])
+    """Return what one event with each key adds to a cell, shape (keys, fields)."""
+    checksums = _hash(keys, state, _TABLES)
+    time_limbs = (keys[:, None] >> _LIMB_SHIFTS) & np.uint64(_LIMB_MASK)
+    checksum_limbs = (checksums[:, None] >> _LIMB_SHIFTS[:2]) & np.uint64(_LIMB_MASK)
+    return np.hstack([np.ones((len(keys), 1)), time_limbs, checksum_limbs])
 
 
-def _mix(keys: Array, state: State, index: int) -> Array:
-    """Hash keys with the SplitMix64 finalizer, salted by the attempt and ``index``."""
-    mixed = keys + np.uint64((8 * int(state["attempt"]) + index) * 0x9E3779B97F4A7C15 % 2**64)
-    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
-        mixed = (mixed ^ mixed >> np.uint64(shift)) * np.uint64(factor)
-    return mixed ^ mixed >> np.uint64(31)
+def _hash(keys: Array, state: State, index: int) -> Array:
+    """Hash keys with SplitMix64, salted by the attempt and ``index``."""
+    salt = 8 * int(state["attempt"]) + index
+    # The keys advance by `salt` increments, of which mix_bits adds the last.
+    return mix_bits(keys + np.uint64((salt - 1) * _SPLITMIX_INCREMENT % 2**64))

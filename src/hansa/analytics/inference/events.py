@@ -19,6 +19,8 @@ EventValue: TypeAlias = tuple[Label, ...] | Label | None
 
 SPELLING_SHAPE: Final = (2, 49)
 """The shape of :func:`spell_event`."""
+_SPELLING_SCALE: Final = 256
+"""A spelling is divided by this, which keeps the squares of its bytes small."""
 
 _EVENTS: Final = frozenset(
     [
@@ -114,9 +116,10 @@ def read_events(table: Table, name: str, value: EventValue) -> Array:
 
     column = table.read_column(name)
     labels = _infer_events(table, name) if value is None else _to_tuple(value)
-    folded = {label.strip().casefold() for label in labels if isinstance(label, str)}
+    folded_labels = {label.strip().casefold() for label in labels if isinstance(label, str)}
     for text in column.categories:
-        if text not in labels and text.strip().casefold() in folded:
+        is_variant_spelling = text not in labels and text.strip().casefold() in folded_labels
+        if is_variant_spelling:
             raise DataError(f"the column '{name}' spells the event {text!r}; add this spelling to event_value")
 
     return np.where(column.valid, encode_levels(table, name, labels) >= 0, np.nan)
@@ -140,24 +143,33 @@ def spell_event(table: Table, name: str, value: EventValue) -> Array:
 
     Their sums over the parties give the label if all agree on it, which the variance of zero confirms.
     """
+    is_inferred = value is None and is_coded_as_text(table, name)
+    labels = _infer_events(table, name) if is_inferred else ()
+
     spelling = np.zeros(SPELLING_SHAPE[1])
-    if value is None and is_coded_as_text(table, name) and (labels := _infer_events(table, name)):
+    if labels:
         encoded = b"\x01" + " or ".join(labels).encode()[: len(spelling) - 1]
         spelling[: len(encoded)] = list(encoded)
-    return np.stack([spelling, spelling**2]) / 256
+    return np.stack([spelling, spelling**2]) / _SPELLING_SCALE
 
 
 def describe_event(name: str, value: EventValue, spelling: Array) -> list[str]:
     """Return the remark that states the event, from the sum of :func:`spell_event`; none for a 0/1 indicator."""
-    sums, squares = np.rint(spelling * 256)
     if value is not None:
-        return [f"The event is {name} = {' or '.join(map(format_level, _to_tuple(value)))}."]
-    if not sums[0]:
+        labels = map(format_level, _to_tuple(value))
+        return [f"The event is {name} = {' or '.join(labels)}."]
+
+    sums, squares = np.rint(spelling * _SPELLING_SCALE)
+    parties = sums[0]  # the sum of the leading ones
+    if not parties:
         return []
-    if (sums**2 != squares * sums[0]).any():
+
+    has_variance = (sums**2 != squares * parties).any()
+    if has_variance:
         return [f"The event is each party's own word for it in {name}, such as yes or dead; set event_value to choose."]
 
-    label = bytes((sums[1:] / sums[0]).astype(np.uint8)).rstrip(b"\0").decode(errors="replace")
+    encoded = bytes((sums[1:] / parties).astype(np.uint8))
+    label = encoded.rstrip(b"\0").decode(errors="replace")
     return [f"The event is {name} = {label}; set event_value for another."]
 
 
@@ -174,7 +186,9 @@ def _infer_events(table: Table, name: str) -> Sequence[str]:
     categories = classes or table.read_column(name).categories
     words = {text: re.sub(r"^[01]:", "", text.strip().casefold()) for text in categories}  # cBioPortal: "1:DECEASED"
     events = [text for text, word in words.items() if word in _EVENTS]
-    if len({words[text] for text in events}) > 1 or not set(words.values()) <= _EVENTS | _NON_EVENTS:
+    has_several_events = len({words[text] for text in events}) > 1
+    has_unknown_words = not set(words.values()) <= _EVENTS | _NON_EVENTS
+    if has_several_events or has_unknown_words:
         raise ColumnError(
             f"which value of the column '{name}' is the event? Set event_value",
             f"its values include {', '.join(map(repr, categories[:6]))}",

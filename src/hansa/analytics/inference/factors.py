@@ -12,7 +12,7 @@ No later sum covers a level with fewer than ``min_rows`` rows, and such a level 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import ClassVar, Final, Literal
 
@@ -36,6 +36,7 @@ THREAT_MODEL: Final = ThreatModel(
 MAX_LEVELS: Final = 256
 """The maximum number of discovered levels per column."""
 _HASH_BYTES: Final = 4
+_BYTE_VALUES: Final = 256
 _LABEL_BYTES: Final = 256
 _RECOUNTS: Final = 8
 PREPARATION_ROUNDS: Final = 2 + _HASH_BYTES + _RECOUNTS
@@ -111,21 +112,24 @@ class FactorQuery(Query):
 
     def first(self) -> State:
         """Return the initial public state."""
-        declared = self._declare_levels()
-        design = Design("types", {name: list(map(_to_plain, levels)) for name, levels in declared.items()})
-        return (design if self._list_undeclared() else self._start_discovery(design)).to_state()
+        levels = {name: list(map(_to_plain, labels)) for name, labels in self._declare_levels().items()}
+        design = Design(stage="types", levels=levels)
+        if not self._list_undeclared():
+            design = self._start_discovery(design)
+        return design.to_state()
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         design = self._read_design(state)
-        prefixes = sum(map(len, design.prefixes.values()))
         if design.stage == "query":
             return self._get_shapes(design, state)
 
+        prefixes = sum(map(len, design.prefixes.values()))
+        levels = sum(map(len, design.levels.values()))
         shapes: dict[str, dict[str, tuple[int, ...]]] = {
             "types": {"types": (len(self._list_undeclared()), 2)},
-            "prefix": {"level rows": (prefixes, 256)},
+            "prefix": {"level rows": (prefixes, _BYTE_VALUES)},
             "spell": {"level rows": (prefixes,), "bytes": (prefixes, _LABEL_BYTES)},
-            "count": {"level rows": (sum(map(len, design.levels.values())),), "unlisted": (len(design.levels),)},
+            "count": {"level rows": (levels,), "unlisted": (len(design.levels),)},
         }
         return shapes[design.stage]
 
@@ -136,19 +140,13 @@ class FactorQuery(Query):
 
         self._read_numbers(table)  # invalid values fail in the first round, not after the discovery
         if design.stage == "types":
-            kinds = [(holds_text(table, name), table.read_column(name).valid.any()) for name in self._list_undeclared()]
-            return {"types": np.array([(text and present, present and not text) for text, present in kinds], float)}
-
+            return self._flag_types(table)
         if design.stage == "count":
-            complete = self._find_complete_rows(table, design)
-            codes = [encode_levels(table, name, levels)[complete] for name, levels in design.levels.items()]
-            listed = np.min(codes, axis=0) >= 0
-            sizes = map(len, design.levels.values())
-            counts = [np.bincount(code[listed], minlength=size) for code, size in zip(codes, sizes, strict=True)]
-            return {"level rows": np.concatenate(counts), "unlisted": np.array([(code < 0).any() for code in codes])}
+            return self._count_levels(table, design)
 
-        parts = [_count_hashes(table, name, design) for name in self._list_candidates() if name in design.prefixes]
-        return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+        sum_column = _sum_spellings if design.stage == "spell" else _count_prefixes
+        columns = [sum_column(table, name, design) for name in self._list_candidates() if name in design.prefixes]
+        return {name: np.concatenate([sums[name] for sums in columns]) for name in columns[0]}
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
@@ -164,15 +162,39 @@ class FactorQuery(Query):
         }
         return steps[design.stage](design, total).to_state()
 
+    def _flag_types(self, table: Table) -> Sums:
+        """Flag for each undeclared covariate whether this party holds strings in it, and whether it holds numbers."""
+        flags = []
+        for name in self._list_undeclared():
+            is_text = holds_text(table, name)
+            has_values = table.read_column(name).valid.any()
+            flags.append((has_values and is_text, has_values and not is_text))
+        return {"types": np.array(flags, float)}
+
+    def _count_levels(self, table: Table, design: Design) -> Sums:
+        """Count the complete rows of each level, and flag the columns that have a value outside their levels."""
+        is_complete = self._find_complete_rows(table, design)
+        codes = {name: encode_levels(table, name, levels)[is_complete] for name, levels in design.levels.items()}
+        is_listed = np.min(list(codes.values()), axis=0) >= 0  # in every column
+
+        counts = [np.bincount(codes[name][is_listed], minlength=len(levels)) for name, levels in design.levels.items()]
+        has_unlisted = [(column_codes < 0).any() for column_codes in codes.values()]
+        return {"level rows": np.concatenate(counts), "unlisted": np.array(has_unlisted)}
+
     def _select_rows(self, table: Table, design: Design) -> tuple[Array, dict[str, Array], Array]:
         """Return the mask of the rows that the query covers, with their level indices by column and their weights."""
         codes = {name: encode_levels(table, name, levels) for name, levels in design.levels.items()}
-        mask = np.all([self._find_complete_rows(table, design), *(code >= 0 for code in codes.values())], axis=0)
+        mask = self._find_complete_rows(table, design)
+        for column_codes in codes.values():
+            mask = mask & (column_codes >= 0)
+
+        selected_codes = {name: column_codes[mask] for name, column_codes in codes.items()}
         weights = table.weights
-        selected = {name: code[mask] for name, code in codes.items()}
-        return mask, selected, np.ones(mask.sum()) if weights is None else weights[mask]
+        selected_weights = np.ones(mask.sum()) if weights is None else weights[mask]
+        return mask, selected_codes, selected_weights
 
     def _find_complete_rows(self, table: Table, design: Design) -> Array:
+        """Return the mask of the rows that have every value that the query reads, and a positive weight."""
         numeric = table.columns([name for name in self._list_covariates() if name not in design.levels])
         complete: Array = np.isfinite(np.hstack([numeric, self._read_numbers(table)])).all(axis=1)
         for name in design.levels:
@@ -183,12 +205,16 @@ class FactorQuery(Query):
 
     def _read_design(self, state: State) -> Design:
         # A checkpoint of 0.2.0 has no design, and its query starts again.
-        return msgspec.json.decode((state if "design" in state else self.first())["design"].tobytes(), type=Design)
+        if "design" not in state:
+            state = self.first()
+        return msgspec.json.decode(state["design"].tobytes(), type=Design)
 
     def _list_undeclared(self) -> list[str]:
+        """Return the covariates that the plan does not declare as factors."""
         return [name for name in self._list_covariates() if name not in self._declare_levels()]
 
     def _list_candidates(self) -> list[str]:
+        """Return the columns that are or may turn out to be categorical."""
         return [*self._declare_levels(), *self._list_undeclared()]
 
     def _start_discovery(self, design: Design) -> Design:
@@ -198,23 +224,30 @@ class FactorQuery(Query):
         return self._start_counting(design)
 
     def _start_counting(self, design: Design) -> Design:
-        return replace(design, stage="count" if design.levels and self._counts_levels else "query", prefixes={})
+        if design.levels and self._counts_levels:
+            return replace(design, stage="count", prefixes={})
+        return replace(design, stage="query", prefixes={})
 
     def _settle_types(self, design: Design, total: Sums) -> Design:
-        texts = []
-        for name, (text, numeric) in zip(self._list_undeclared(), np.rint(total["types"]), strict=True):
-            if text and numeric:
+        """Make a factor of each covariate that holds strings."""
+        levels = dict(design.levels)
+        for name, party_counts in zip(self._list_undeclared(), np.rint(total["types"]), strict=True):
+            with_strings, with_numbers = party_counts
+            if with_strings and with_numbers:
                 raise RunError(
-                    f"the column '{name}' holds strings at {text:.0f} of the parties and numbers at {numeric:.0f}",
+                    f"the column '{name}' holds strings at {with_strings:.0f} of the parties"
+                    f" and numbers at {with_numbers:.0f}",
                     remedy="correct the strings, or add the column to factors",
                 )
-            texts += [name] * bool(text)
+            if with_strings:
+                levels[name] = []
 
-        levels = design.levels | {name: [] for name in texts}
         return self._start_discovery(replace(design, levels=levels))
 
     def _spell_levels(self, design: Design, total: Sums) -> Design:
-        spellings = iter(np.rint(total["bytes"] / total["level rows"][:, None]).astype(np.uint8))
+        """Recover the level under each hash: the sum of its rows' bytes, divided by their number."""
+        mean_bytes = np.rint(total["bytes"] / total["level rows"][:, None])
+        spellings = iter(mean_bytes.astype(np.uint8))
         levels = dict(design.levels)
         for name, hashes in design.prefixes.items():
             labels = [next(spellings).tobytes().rstrip(b"\0").decode(errors="replace") for _ in hashes]
@@ -228,24 +261,30 @@ class FactorQuery(Query):
         return self._start_counting(replace(design, levels=levels))
 
     def _drop_small_levels(self, design: Design, total: Sums) -> Design:
+        """Drop the empty levels and the small cells, whose counts are NaN, and count again if that may make more."""
         counts = iter(np.rint(total["level rows"]))
         declared = self._declare_levels()
 
-        kept = dict[str, list[float | str]]()
-        remarks = list[str]()
+        kept: dict[str, list[float | str]] = {}
+        remarks: list[str] = []
         recount = False
-        for (name, levels), unlisted in zip(design.levels.items(), np.rint(total["unlisted"]), strict=True):
-            kept[name] = []
-            if unlisted and name in self._list_covariates() and list(declared.get(name, ())) == levels:
+        for (name, levels), has_unlisted in zip(design.levels.items(), np.rint(total["unlisted"]), strict=True):
+            has_declared_levels = list(declared.get(name, ())) == levels
+            if has_unlisted and has_declared_levels and name in self._list_covariates():
                 remarks.append(f"Rows whose {name} is not among its levels are excluded.")
 
-            for level, count in zip(levels, counts, strict=False):
+            kept[name] = []
+            for level in levels:
+                count = next(counts)
                 if count > 0:
                     kept[name].append(level)
-                    continue
-                reason = "no complete rows" if count == 0 else "fewer than min_rows complete rows"
-                remarks.append(f"{name} = {format_level(level)} has {reason} and is excluded.")
-                recount |= count != 0 and len(design.levels) > 1  # its rows also leave the other columns' levels
+                elif count == 0:
+                    remarks.append(f"{name} = {format_level(level)} has no complete rows and is excluded.")
+                else:
+                    remarks.append(
+                        f"{name} = {format_level(level)} has fewer than min_rows complete rows and is excluded."
+                    )
+                    recount = len(design.levels) > 1  # its rows also leave the other columns' levels
 
             if not kept[name]:
                 raise RunError(
@@ -264,36 +303,49 @@ def _hash(label: str) -> int:
     return int.from_bytes(sha256(label.encode()).digest()[:_HASH_BYTES], "big")
 
 
-def _count_hashes(table: Table, name: str, design: Design) -> Sums:
-    """Return one column's sums for a ``prefix`` or ``spell`` round."""
+def _count_rows_by_label(table: Table, name: str) -> Iterable[tuple[str, int]]:
+    """Return a column's distinct values, each with its number of rows."""
     labels, codes = factorize(table.read_column(name))
     rows = np.bincount(codes[codes >= 0], minlength=len(labels))
+    return zip(labels, rows.tolist(), strict=True)
+
+
+def _count_prefixes(table: Table, name: str, design: Design) -> Sums:
+    """Count a column's rows by the byte that follows each kept prefix in their value's hash."""
     indices = {prefix: index for index, prefix in enumerate(design.prefixes[name])}
+    later_bits = 8 * (_HASH_BYTES - design.depth - 1)
 
-    spells = design.stage == "spell"
-    counts = np.zeros((len(indices), 256))
-    spellings = np.zeros((len(indices), _LABEL_BYTES))
-    for label, count in zip(labels, rows.tolist(), strict=True):
-        digest = _hash(label)
-        shift = 0 if spells else 8 * (_HASH_BYTES - design.depth)
-        index = indices.get(digest >> shift)
-        if index is not None:
-            counts[index, 0 if spells else digest >> (shift - 8) & 255] += count
-            encoded = np.frombuffer(label.encode()[:_LABEL_BYTES], np.uint8)
-            spellings[index, : len(encoded)] += float(count) * encoded
-
-    if spells:
-        return {"level rows": counts[:, 0], "bytes": spellings}
+    counts = np.zeros((len(indices), _BYTE_VALUES))
+    for label, rows in _count_rows_by_label(table, name):
+        prefix, next_byte = divmod(_hash(label) >> later_bits, _BYTE_VALUES)
+        if prefix in indices:
+            counts[indices[prefix], next_byte] += rows
     return {"level rows": counts}
 
 
+def _sum_spellings(table: Table, name: str, design: Design) -> Sums:
+    """Count a column's rows under each kept hash, and sum the UTF-8 bytes of their values."""
+    indices = {digest: index for index, digest in enumerate(design.prefixes[name])}
+
+    counts = np.zeros(len(indices))
+    spellings = np.zeros((len(indices), _LABEL_BYTES))
+    for label, rows in _count_rows_by_label(table, name):
+        index = indices.get(_hash(label))
+        if index is not None:
+            encoded = np.frombuffer(label.encode()[:_LABEL_BYTES], np.uint8)
+            counts[index] += rows
+            spellings[index, : len(encoded)] += float(rows) * encoded
+    return {"level rows": counts, "bytes": spellings}
+
+
 def _extend_prefixes(design: Design, total: Sums) -> Design:
-    extended = dict[str, list[int]]()
+    """Extend each prefix by the bytes whose counts are neither zero nor suppressed."""
+    extended: dict[str, list[int]] = {}
     start = 0
     for name, prefixes in design.prefixes.items():
         counts = total["level rows"][start : start + len(prefixes)]
         start += len(prefixes)
-        extended[name] = [256 * prefixes[row] + byte for row, byte in np.argwhere(counts > 0.5).tolist()]
+        extended[name] = [_BYTE_VALUES * prefixes[row] + byte for row, byte in np.argwhere(counts > 0.5).tolist()]
         if not 0 < len(extended[name]) <= MAX_LEVELS:
             problem = f"more than {MAX_LEVELS} distinct values" if extended[name] else "no value in min_rows rows"
             raise RunError(

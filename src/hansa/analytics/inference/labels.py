@@ -18,6 +18,7 @@ Label: TypeAlias = bool | int | float | str | date
 """A value of a column, as a plan gives it."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECONDS_PER_DAY: Final = 86_400_000
 
 
 def normalize_label(setting: str, value: object) -> float | str:
@@ -45,8 +46,10 @@ def normalize_labels(setting: str, values: Iterable[object], minimum: int = 1) -
         ConfigError: a label is invalid or repeated, or there are some but fewer than ``minimum``.
     """
     labels = tuple(normalize_label(setting, value) for value in values)
-    if len(set(map(format_level, labels))) < len(labels) or 0 < len(labels) < minimum:
-        raise ConfigError(f"{setting} must be {'at least two ' * (minimum > 1)}different numbers, strings or dates")
+    has_duplicates = len(set(map(format_level, labels))) < len(labels)
+    if has_duplicates or 0 < len(labels) < minimum:
+        quantity = "at least two " if minimum > 1 else ""
+        raise ConfigError(f"{setting} must be {quantity}different numbers, strings or dates")
     return labels
 
 
@@ -81,13 +84,22 @@ def factorize(column: Column) -> tuple[list[str], Array]:
     values, inverse = np.unique(column.values[column.valid], return_inverse=True)
     codes = np.full(len(column), -1)
     codes[column.valid] = inverse
-    if column.kind == "string":
-        return [column.categories[code] for code in values], codes
 
-    if column.kind == "date":
-        moments = (_EPOCH + timedelta(milliseconds=round(days * 86_400_000)) for days in values.tolist())
-        return [moment.replace(tzinfo=None).isoformat().removesuffix("T00:00:00") for moment in moments], codes
-    return list(map(str if column.kind == "integer" else format_number, values.tolist())), codes
+    if column.kind == "string":
+        labels = [column.categories[code] for code in values]
+    elif column.kind == "date":
+        labels = [_format_date(days) for days in values.tolist()]
+    elif column.kind == "integer":
+        labels = [str(value) for value in values.tolist()]
+    else:
+        labels = [format_number(value) for value in values.tolist()]
+    return labels, codes
+
+
+def _format_date(days: float) -> str:
+    """Format days since 1970 in ISO 8601, without the time at midnight."""
+    moment = _EPOCH + timedelta(milliseconds=round(days * _MILLISECONDS_PER_DAY))
+    return moment.replace(tzinfo=None).isoformat().removesuffix("T00:00:00")
 
 
 def encode_levels(table: Table, name: str, levels: Sequence[Label]) -> Array:
@@ -95,19 +107,28 @@ def encode_levels(table: Table, name: str, levels: Sequence[Label]) -> Array:
     column = table.read_column(name)
     texts, codes = factorize(column)
     indices = {text: index for index, text in enumerate(texts)}
+
     encoded = np.full(len(column), -1)
     for index, level in enumerate(levels):
-        if isinstance(level, str):
-            mask = codes == indices[level] if level in indices else table.matches(name, level)
-        elif (words := {text.lower() for text in column.categories}) and words <= {"false", "true"}:
+        if isinstance(level, str) and level in indices:
+            mask = codes == indices[level]
+        elif isinstance(level, str):
+            mask = table.matches(name, level)
+        elif _holds_booleans(column):  # the levels 1 and 0 stand for true and false
             mask = np.isin(codes, [code for text, code in indices.items() if (text.lower() == "true") == level])
         elif holds_text(table, name):  # a code among words, such as 1, 2 and "other"
-            mask = codes == indices.get(format_level(level), len(texts))
+            unused_code = len(texts)
+            mask = codes == indices.get(format_level(level), unused_code)
         else:
             mask = table.matches(name, level if isinstance(level, float) else str(level))
-        encoded[mask & (encoded < 0)] = index
+        encoded[mask & (encoded < 0)] = index  # the first level that matches a row wins
 
     return encoded
+
+
+def _holds_booleans(column: Column) -> bool:
+    words = {text.lower() for text in column.categories}
+    return bool(words) and words <= {"false", "true"}
 
 
 def holds_text(table: Table, name: str) -> bool:

@@ -43,7 +43,11 @@ class Maximum(NamedTuple):
 
 
 def start(beta: Array) -> State:
-    """Return the initial public state at the coefficients ``beta``."""
+    """Return the initial public state at the coefficients ``beta``.
+
+    Its entry ``at`` holds the coefficients at which the next sums are taken, and ``before`` those of the last accepted
+    step, whose ``likelihood`` and ``decrement`` it also keeps.
+    """
     return {
         "at": beta,
         "before": beta,
@@ -85,8 +89,10 @@ def step(state: State, total: Sums, names: Sequence[str], *, may_diverge: bool =
         )
 
     previous_likelihood = float(state["likelihood"])
-    if not likelihood >= previous_likelihood - 1e-9 * (1 + abs(previous_likelihood)):  # also true for NaN
-        return {**state, "at": (beta + state["before"]) / 2, "steps": np.array(steps)}
+    tolerance = 1e-9 * (1 + abs(previous_likelihood))
+    if not likelihood >= previous_likelihood - tolerance:  # also true for NaN
+        halfway = (beta + state["before"]) / 2
+        return {**state, "at": halfway, "steps": np.array(steps)}
 
     covariance = _invert(total["information"])
     if covariance is None:
@@ -97,14 +103,22 @@ def step(state: State, total: Sums, names: Sequence[str], *, may_diverge: bool =
 
     delta = covariance @ total["gradient"]
     decrement = float(delta @ total["gradient"])
-    stalled = float(state["decrement"]) < _FLAT and decrement > 0.1 * float(state["decrement"])
-    if stalled and may_diverge and np.abs(delta).max() > 1e-5 * (1 + np.abs(beta).max()):
+    previous_decrement = float(state["decrement"])
+    is_stalled = previous_decrement < _FLAT and decrement > 0.1 * previous_decrement
+    # A stalled fit whose coefficients still move is diverging. Otherwise only rounding noise is left.
+    if is_stalled and may_diverge and np.abs(delta).max() > 1e-5 * (1 + np.abs(beta).max()):
         raise build_separation_error(delta, names)
-    if steps > 1 and (stalled or decrement < _TOLERANCE):
+    if steps > 1 and (is_stalled or decrement < _TOLERANCE):
         return Maximum(beta + delta, covariance, likelihood, steps)
 
-    progress = {"likelihood": likelihood, "decrement": decrement, "steps": steps}
-    return {**state, "at": beta + delta, "before": beta, **{name: np.array(value) for name, value in progress.items()}}
+    return {
+        **state,
+        "at": beta + delta,
+        "before": beta,
+        "likelihood": np.array(likelihood),
+        "decrement": np.array(decrement),
+        "steps": np.array(steps),
+    }
 
 
 def _invert(information: Array) -> Array | None:
@@ -118,14 +132,17 @@ def _invert(information: Array) -> Array | None:
 
 def _scale(information: Array) -> Array:
     """Return the divisors that scale a matrix to unit diagonal. A diagonal entry that is rounding noise stays small."""
-    root = np.sqrt(np.where(np.diag(information) > 1e-12, np.diag(information), 1e6))
+    diagonal = np.diag(information)
+    root = np.sqrt(np.where(diagonal > 1e-12, diagonal, 1e6))
     return np.outer(root, root)
 
 
 def _build_collinearity_error(information: Array, names: Sequence[str]) -> RunError:
     """Build the error that names the columns in the null space."""
     values, vectors = np.linalg.eigh(information / _scale(information))
-    loadings = np.linalg.norm(vectors[:, values <= max(values[0], _SINGULAR_RATIO * values[-1])], axis=1)
+    threshold = max(values[0], _SINGULAR_RATIO * values[-1])
+    null_space = vectors[:, values <= threshold]
+    loadings = np.linalg.norm(null_space, axis=1)
     collinear = [name for name, loading in zip(names, loadings, strict=True) if loading > 1e-4 and name != INTERCEPT]
 
     return RunError(
@@ -135,8 +152,10 @@ def _build_collinearity_error(information: Array, names: Sequence[str]) -> RunEr
 
 def _name_largest(direction: Array, names: Sequence[str], fraction: float = 1.0) -> str:
     """Name the covariates whose entries are at least ``fraction`` of the largest, largest first."""
-    sizes = np.where([name == INTERCEPT and len(names) > 1 for name in names], -1.0, np.abs(direction))
-    return ", ".join(f"'{names[index]}'" for index in np.argsort(-sizes) if sizes[index] >= fraction * sizes.max())
+    is_ignored = [name == INTERCEPT and len(names) > 1 for name in names]
+    sizes = np.where(is_ignored, -1.0, np.abs(direction))
+    threshold = fraction * sizes.max()
+    return ", ".join(f"'{names[index]}'" for index in np.argsort(-sizes) if sizes[index] >= threshold)
 
 
 def build_separation_error(direction: Array, names: Sequence[str]) -> RunError:

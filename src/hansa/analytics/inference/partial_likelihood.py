@@ -37,6 +37,23 @@ class RiskSets(NamedTuple):
     ties: Array
 
 
+class _TieSums(NamedTuple):
+    """The sums over the fractions f that the derivatives need.
+
+    Attributes:
+        log_risk: the sum of (W / d) log P0, also over all times.
+        a0, a1: per time, the sum of (W / d) f^k / P0 for k = 0 and 1.
+        b0, b1, b2: per time, the sum of (W / d) f^k / P0^2 for k = 0, 1 and 2.
+    """
+
+    log_risk: float
+    a0: Array
+    a1: Array
+    b0: Array
+    b1: Array
+    b2: Array
+
+
 def count_packed(size: int) -> int:
     """Return the length of one time's packed sums for ``size`` coefficients."""
     return (size + 1) * (size + 2) // 2
@@ -52,10 +69,14 @@ def pack_sums(x: Array, risk: Array, bins: Array, length: int) -> Array:
 def differentiate(sets: RiskSets, event_sum: Array, beta: Array) -> Sums:
     """Return the log-likelihood, the gradient and the information at ``beta``."""
     size = len(beta)
-    log_risk, (a0, a1), (b0, b1, b2) = _sum_over_ties(sets)
+    log_risk, a0, a1, b0, b1, b2 = _sum_over_ties(sets)
+
+    # Unpack sum (W / d) P / P0 into a symmetric matrix. Its first row holds P1, and its lower right block P2.
     first_order = np.zeros((size + 1, size + 1))
     first_order[np.triu_indices(size + 1)] = a0 @ sets.at_risk - a1 @ sets.tied
     first_order += np.triu(first_order, 1).T
+
+    # With P1 = S1 - f D1, the product P1 P1^T expands into four terms.
     s1 = sets.at_risk[:, 1 : size + 1]
     d1 = sets.tied[:, 1 : size + 1]
     cross = (s1.T * b1) @ d1
@@ -73,28 +94,39 @@ def tabulate_hazards(sets: RiskSets, size: int) -> Array:
     With z = (1, P1 / P0), these are per time: the cumulative sum of z dH for the hazard increments dH = (W / d) / P0,
     the part f z dH to which a tied event is not exposed, and the mean of z over the ties.
     """
-    _, (a0, a1), (b0, b1, b2) = _sum_over_ties(sets)
+    _, a0, a1, b0, b1, b2 = _sum_over_ties(sets)
     s = sets.at_risk[:, : size + 1].T
     d = sets.tied[:, : size + 1].T
-    return np.stack([(b0 * s - b1 * d).cumsum(axis=1).T, (b1 * s - b2 * d).T, ((a0 * s - a1 * d) / sets.weight).T])
+
+    cumulative = (b0 * s - b1 * d).cumsum(axis=1)
+    unexposed = b1 * s - b2 * d
+    means = (a0 * s - a1 * d) / sets.weight
+    return np.stack([cumulative.T, unexposed.T, means.T])
 
 
 def compute_score_residuals(x: Array, beta: Array, bins: Array, died: Array, hazards: Array) -> Array:
     """Return the unweighted score residuals of rows whose last event time at risk has the index ``bins``."""
-    exposed = hazards[0, bins] - died[:, None] * hazards[1, bins]
+    cumulative, unexposed, means = hazards
+    exposed = cumulative[bins] - died[:, None] * unexposed[bins]
+    observed = died[:, None] * (x - means[bins, 1:])
     expected = np.exp(x @ beta)[:, None] * (x * exposed[:, :1] - exposed[:, 1:])
-    return died[:, None] * (x - hazards[2, bins, 1:]) - expected
+    residuals: Array = observed - expected
+    return residuals
 
 
-def _sum_over_ties(sets: RiskSets) -> tuple[float, list[Array], list[Array]]:
-    """Return sum (W / d) log P0, and per time the sums of (W / d) f^k / P0 for k < 2 and (W / d) f^k / P0^2 for k < 3."""
-    limit = np.inf if sets.ties.sum() <= _MAX_TERMS else max(64, _MAX_TERMS // len(sets.ties))
-    terms = np.minimum(sets.ties, limit).astype(np.int64)
-    time = np.repeat(np.arange(len(terms)), terms)
-    position = np.arange(len(time)) - (terms.cumsum() - terms)[time]
-    f = (position + 0.5) / terms[time] - 0.5 / sets.ties[time]
-    weight = (sets.weight / terms)[time]
+def _sum_over_ties(sets: RiskSets) -> _TieSums:
+    """Sum over each time's fractions f. The terms of all times lie in one flat array."""
+    max_terms_per_time = np.inf if sets.ties.sum() <= _MAX_TERMS else max(64, _MAX_TERMS // len(sets.ties))
+    term_counts = np.minimum(sets.ties, max_terms_per_time).astype(np.int64)
+    time = np.repeat(np.arange(len(term_counts)), term_counts)
+    first_terms = term_counts.cumsum() - term_counts
+    position = np.arange(len(time)) - first_terms[time]
+
+    # With one term per event this is position / d. With fewer, it is the midpoint of the term's events.
+    f = (position + 0.5) / term_counts[time] - 0.5 / sets.ties[time]
+    weight = (sets.weight / term_counts)[time]
     p0 = sets.at_risk[time, 0] - f * sets.tied[time, 0]
-    first, second = ([np.bincount(time, weight * f**k / p0**power) for k in range(power + 1)] for power in (1, 2))
 
-    return float(weight @ np.log(p0)), first, second
+    a0, a1 = (np.bincount(time, weight * f**k / p0) for k in range(2))
+    b0, b1, b2 = (np.bincount(time, weight * f**k / p0**2) for k in range(3))
+    return _TieSums(float(weight @ np.log(p0)), a0, a1, b0, b1, b2)

@@ -46,6 +46,11 @@ _MAX_SUM: Final = 2.0**39
 _ROWS_PER_COEFFICIENT: Final = 10
 """With p coefficients each round reveals about p^2 / 2 sums, and most fits converge within 10 rounds."""
 
+# The pooled moments, and the state's centres and scales, cover the covariates, then the response, then the offset.
+_COVARIATES: Final = slice(None, -2)
+_RESPONSE: Final = -2
+_OFFSET: Final = -1
+
 
 @final
 @dataclass(frozen=True)
@@ -126,54 +131,68 @@ class Regression(RegressionQuery):
                 raise DataError(f"the exposure '{self.exposure}' must be positive, or zero in a row without events")
             offset = offset + np.log(np.where(exposure > 0, exposure, np.nan))
 
-        return np.column_stack([y - offset, np.zeros(len(y))] if self.family == "linear" else [y, offset])
+        if self.family == "linear":  # with the identity link, the offset can move into the response
+            return np.column_stack([y - offset, np.zeros(len(y))])
+        return np.column_stack([y, offset])
 
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
         size = 1 + len(self._name_coefficients(design))
-        if "at" not in state:
+        if "at" not in state:  # the round before the fit
             moments = (size + 1, *MOMENTS_SHAPE)
             return {"rows": (), "bad": (), "moments": moments, "weighted": (2,), "event": events.SPELLING_SHAPE}
 
-        shapes = {"rows": (), "overflow": (), "likelihood": (), "saturated": (), "gradient": (size,)}
-        return {**shapes, "information": (size, size), **({"meat": (size, size)} if self.robust else {})}
+        shapes: dict[str, tuple[int, ...]] = {
+            "rows": (),
+            "overflow": (),
+            "likelihood": (),
+            "saturated": (),
+            "gradient": (size,),
+            "information": (size, size),
+        }
+        if self.robust:
+            shapes["meat"] = (size, size)
+        return shapes
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         x, numbers, weights = self._build_matrix(table, design)
         if "at" in state:
             return self._compute_derivatives(x, numbers, weights, state)
 
-        y = numbers[:, 0]
-        invalid = {"linear": False, "logistic": not np.isin(y, (0, 1)).all(), "poisson": (y < 0).any()}[self.family]
-
+        is_invalid = not _is_valid_response(self.family, numbers[:, 0])
         return {
             "rows": np.asarray(len(x)),
-            "bad": np.asarray(invalid),  # counts parties, since a row count could be a small cell
+            "bad": np.asarray(is_invalid),  # counts parties, since a row count could be a small cell
             "moments": np.array([encode_moments(column, weights) for column in (*x.T, *numbers.T)]),
             "weighted": flag_weights(table, weights),
             "event": events.spell_event(table, self.target, self.event_value),
         }
 
     def _compute_derivatives(self, x: Array, numbers: Array, weights: Array, state: State) -> Sums:
+        """Return the log-likelihood and its derivatives on standardized columns; zeros if they overflow."""
         centre = state["centre"]
         scale = state["scale"]
-        x = np.column_stack([np.ones(len(x)), (x - centre[:-2]) / scale[:-2]])
-
-        y, offset = ((numbers - centre[-2:]) / scale[-2:]).T
+        x = np.column_stack([np.ones(len(x)), (x - centre[_COVARIATES]) / scale[_COVARIATES]])
+        y = (numbers[:, 0] - centre[_RESPONSE]) / scale[_RESPONSE]
+        offset = (numbers[:, 1] - centre[_OFFSET]) / scale[_OFFSET]
         weights = weights / state["unit"]
+
         eta = x @ state["at"] + offset
         with np.errstate(all="ignore"):
-            residual, variance, likelihood = _evaluate(self.family, y, eta, bool(state["steps"] == 0))
+            residual, variance, likelihood = _evaluate(self.family, y, eta, is_first=bool(state["steps"] == 0))
             scores = x * (weights * residual)[:, None]
+            saturated = weights @ _compute_saturated_likelihood(numbers[:, 0]) if self.family == "poisson" else 0.0
             sums = {
                 "likelihood": np.asarray(weights @ likelihood),
-                "saturated": np.asarray(weights @ _saturate(numbers[:, 0]) if self.family == "poisson" else 0.0),
+                "saturated": np.asarray(saturated),
                 "gradient": scores.sum(axis=0),
                 "information": (x * (weights * variance)[:, None]).T @ x,
-                **({"meat": scores.T @ scores} if self.robust else {}),
             }
+            if self.robust:
+                sums["meat"] = scores.T @ scores
 
         overflow = not all((np.abs(value) < _MAX_SUM).all() for value in sums.values())
-        sums = {name: np.zeros_like(value) if overflow else value for name, value in sums.items()}
+        if overflow:
+            sums = {name: np.zeros_like(value) for name, value in sums.items()}
         return {"rows": np.asarray(len(x)), "overflow": np.asarray(overflow), **sums}
 
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
@@ -182,11 +201,16 @@ class Regression(RegressionQuery):
             return self._start_fit(design, total, len(names))
 
         # The sums are those of the log-likelihood divided by `multiplier`.
-        multiplier = float(state["unit"] * (state["scale"][-2] if self.family == "poisson" else 1.0))
-        penalties = np.append(0.0, self.ridge / state["scale"][:-2] ** 2 / multiplier)
-        sums = {**total, "likelihood": np.array(np.nan)} if total["overflow"] > 0.5 else total
+        response_scale = state["scale"][_RESPONSE] if self.family == "poisson" else 1.0
+        multiplier = float(state["unit"] * response_scale)
+        penalties = np.append(0.0, self.ridge / state["scale"][_COVARIATES] ** 2 / multiplier)
+        sums = total
+        if total["overflow"] > 0.5:
+            sums = {**total, "likelihood": np.array(np.nan)}  # NaN halves the step
+
+        penalized = newton.penalize(sums, state["at"], penalties)
         may_diverge = self.family != "linear" and not self.ridge
-        result = newton.step(state, newton.penalize(sums, state["at"], penalties), names, may_diverge=may_diverge)
+        result = newton.step(state, penalized, names, may_diverge=may_diverge)
         if isinstance(result, newton.Maximum):
             return self._report(design, state, total, result, multiplier)
 
@@ -196,31 +220,32 @@ class Regression(RegressionQuery):
         return {**result, "likelihood": np.array(-np.inf), "decrement": np.array(np.inf)}
 
     def _start_fit(self, design: Design, total: Sums, size: int) -> State:
+        """Check the pooled summary, choose how to standardize each column, and return the state of the first step."""
         rows = np.nan_to_num(total["rows"]).item()
         require_rows(rows, size + 1)
-        parties = round(total["bad"].item())
-        if parties:
+        invalid_parties = round(total["bad"].item())
+        if invalid_parties:
             raise RunError(
-                f"at {parties} of the parties, rows have a target that is invalid for {self.family} regression",
+                f"at {invalid_parties} of the parties, rows have a target that is invalid for {self.family} regression",
                 remedy="set event_value to the code or codes of the event" if self.family == "logistic" else "",
             )
 
         moments = decode_moments(total["moments"])
+        mean = float(moments.mean[_RESPONSE])
+        self._require_mixed_outcomes(mean)
+
+        # The offset is only centred. A binary response stays as it is, and a count is divided by its mean.
         beta = np.zeros(size)
         centre = moments.mean.copy()
         scale = moments.scale
-        mean = float(moments.mean[-2])
-        scale[-1] = 1.0
-
-        if self.family != "linear":
-            if mean == 0 or (mean == 1 and self.family == "logistic"):
-                raise RunError(
-                    f"{'every' if mean else 'no'} row has the event in '{self.target}'",
-                    remedy="check the column, and event_value",
-                )
-            centre[-2] = 0.0
-            scale[-2] = mean if self.family == "poisson" else 1.0
-            beta[0] = math.log(mean / (1 - mean)) if self.family == "logistic" else 0.0
+        scale[_OFFSET] = 1.0
+        if self.family == "logistic":
+            centre[_RESPONSE] = 0.0
+            scale[_RESPONSE] = 1.0
+            beta[0] = math.log(mean / (1 - mean))
+        elif self.family == "poisson":
+            centre[_RESPONSE] = 0.0
+            scale[_RESPONSE] = mean
 
         design = design.add_remarks(
             *events.describe_event(self.target, self.event_value, total["event"]),
@@ -228,15 +253,26 @@ class Regression(RegressionQuery):
             *describe_errors(total["weighted"], self.robust),
         )
         weight = float(moments.weight[0])
-        arrays = {"centre": centre, "scale": scale, "weight": weight, "unit": choose_weight_unit(weight, rows)}
-        return design.to_state({**newton.start(beta), **{name: np.asarray(value) for name, value in arrays.items()}})
+        arrays = {
+            **newton.start(beta),
+            "centre": centre,
+            "scale": scale,
+            "weight": np.asarray(weight),
+            "unit": np.asarray(choose_weight_unit(weight, rows)),
+        }
+        return design.to_state(arrays)
+
+    def _require_mixed_outcomes(self, mean: float) -> None:
+        """Raise if the response's mean shows that the intercept would be infinite."""
+        remedy = "check the column, and event_value"
+        if mean == 0 and self.family != "linear":
+            raise RunError(f"no row has the event in '{self.target}'", remedy=remedy)
+        if mean == 1 and self.family == "logistic":
+            raise RunError(f"every row has the event in '{self.target}'", remedy=remedy)
 
     def _report(self, design: Design, state: State, total: Sums, fit: newton.Maximum, multiplier: float) -> Answer:
         """Build the answer, in the columns' own units."""
         names = [newton.INTERCEPT, *self._name_coefficients(design)]
-        centre = state["centre"]
-        scale = state["scale"]
-
         dof = math.inf
         covariance = fit.covariance / multiplier
         remarks = design.remarks
@@ -247,19 +283,41 @@ class Regression(RegressionQuery):
             if dof <= 0:
                 dof = math.nan
                 remarks = [*remarks, "The weights sum to too little for standard errors; set robust."]
-            covariance = fit.covariance * (-2 * total["likelihood"].item() / dof)
+            residual_variance = -2 * total["likelihood"].item() / dof
+            covariance = fit.covariance * residual_variance
 
-        transform = np.diag(np.append(1.0, 1 / scale[:-2]))
-        transform[0, 1:] = -centre[:-2] / scale[:-2]
-        transform *= scale[-2] if self.family == "linear" else 1.0
-        beta = transform @ fit.coefficients
-        beta[0] += centre[-2] if self.family == "linear" else math.log(scale[-2]) - centre[-1]
-        errors = np.sqrt(np.maximum(np.diag(transform @ covariance @ transform.T), 0.0))
+        beta, covariance = self._undo_standardization(fit.coefficients, covariance, state)
+        errors = np.sqrt(np.maximum(np.diag(covariance), 0.0))
+
         notes = {"rows": float(np.rint(total["rows"])), "rounds": float(fit.steps)}
         if self.family != "linear":
             notes["log_likelihood"] = fit.likelihood * multiplier + float(total["saturated"] * state["unit"])
 
         return Answer.of(names, tabulate_coefficients(beta, errors, dof), notes, remarks=remarks)
+
+    def _undo_standardization(self, beta: Array, covariance: Array, state: State) -> tuple[Array, Array]:
+        """Convert the coefficients and their covariance to the columns' own units."""
+        centre = state["centre"]
+        scale = state["scale"]
+        transform = np.diag(np.append(1.0, 1 / scale[_COVARIATES]))
+        transform[0, 1:] = -centre[_COVARIATES] / scale[_COVARIATES]
+        if self.family == "linear":
+            transform *= scale[_RESPONSE]
+            intercept_shift = centre[_RESPONSE]
+        else:
+            intercept_shift = math.log(scale[_RESPONSE]) - centre[_OFFSET]
+
+        beta = transform @ beta
+        beta[0] += intercept_shift
+        return beta, transform @ covariance @ transform.T
+
+
+def _is_valid_response(family: str, y: Array) -> bool:
+    if family == "logistic":
+        return bool(np.isin(y, (0, 1)).all())
+    if family == "poisson":
+        return not (y < 0).any()
+    return True
 
 
 def _evaluate(family: str, y: Array, eta: Array, is_first: bool) -> tuple[Array, Array, Array]:
@@ -272,25 +330,36 @@ def _evaluate(family: str, y: Array, eta: Array, is_first: bool) -> tuple[Array,
         return y - eta, np.ones_like(eta), -((y - eta) ** 2) / 2
 
     if is_first:
-        mu = (y + (1.0 if family == "poisson" else 0.5)) / 2
-        variance, link = (mu, np.log(mu)) if family == "poisson" else (mu * (1 - mu), np.log(mu / (1 - mu)))
+        if family == "poisson":
+            mu = (y + 1.0) / 2
+            variance = mu
+            link = np.log(mu)
+        else:
+            mu = (y + 0.5) / 2
+            variance = mu * (1 - mu)
+            link = np.log(mu / (1 - mu))
         return y - mu + variance * (link - eta), variance, np.zeros_like(eta)
 
     if family == "poisson":
         mu = np.exp(eta)
-        return y - mu, mu, y * (eta - np.log(np.where(y > 0, y, 1.0))) + y - mu
+        log_y = np.log(np.where(y > 0, y, 1.0))
+        return y - mu, mu, y * (eta - log_y) + y - mu
 
+    # The logarithms of p = sigmoid(eta) and q = 1 - p keep their precision where p is close to 0 or 1.
     log_p = -np.logaddexp(0, -eta)
     log_q = -np.logaddexp(0, eta)
-    return np.where(y == 1, np.exp(log_q), -np.exp(log_p)), np.exp(log_p + log_q), np.where(y == 1, log_p, log_q)
+    residual = np.where(y == 1, np.exp(log_q), -np.exp(log_p))
+    variance = np.exp(log_p + log_q)
+    return residual, variance, np.where(y == 1, log_p, log_q)
 
 
-def _saturate(counts: Array) -> Array:
+def _compute_saturated_likelihood(counts: Array) -> Array:
     """Return the Poisson log-likelihood of each count at the mean that equals it."""
     values, inverse = np.unique(counts, return_inverse=True)
-    terms = [
-        # Stirling's series avoids the cancellation at large counts.
-        -math.log(2 * math.pi * y) / 2 - 1 / (12 * y) if y > 1e4 else y * math.log(y or 1.0) - y - math.lgamma(y + 1)
-        for y in values.tolist()
-    ]
+    terms = []
+    for y in values.tolist():
+        if y > 1e4:  # Stirling's series avoids the cancellation at large counts
+            terms.append(-math.log(2 * math.pi * y) / 2 - 1 / (12 * y))
+        else:
+            terms.append(y * math.log(y or 1.0) - y - math.lgamma(y + 1))
     return np.array(terms)[inverse]

@@ -8,6 +8,9 @@ The rows are counted at each time of the axis and in the open intervals between.
 within an interval is unknown, so its censored rows count as half at risk (the actuarial estimator). The curve is exact
 if no interval has both.
 
+With k times there are 2k + 1 bins: bin 2j is the open interval before time j, bin 2j + 1 is time j itself, and the last
+bin is everything after the last time.
+
 References: Kaplan and Meier, "Nonparametric Estimation from Incomplete Observations", Journal of the American
 Statistical Association 53, 1958; Greenwood, "The Natural Duration of Cancer", 1926 (the variance); Mantel, "Evaluation
 of survival data and two new rank order statistics", Cancer Chemotherapy Reports 50, 1966 (the log-rank test).
@@ -42,6 +45,11 @@ THREAT_MODEL: Final = ThreatModel(
 )
 
 _Z: Final = 1.959963984540054
+"""The 97.5% quantile of the standard normal distribution."""
+
+_BEFORE_TIMES: Final = slice(None, -1, 2)
+_AT_TIMES: Final = slice(1, None, 2)
+"""The bins of the intervals before the times, and those of the times themselves."""
 
 
 @final
@@ -89,7 +97,9 @@ class Survival(FactorQuery):
 
     @property
     def rounds(self) -> int:
-        return PREPARATION_ROUNDS * (self.by is not None) + event_times.MAX_ATTEMPTS * (not self.grid) + 2
+        preparation_rounds = 0 if self.by is None else PREPARATION_ROUNDS
+        search_rounds = 0 if self.grid else event_times.MAX_ATTEMPTS
+        return preparation_rounds + search_rounds + 2
 
     @property
     def exposes_rows(self) -> bool:
@@ -110,92 +120,127 @@ class Survival(FactorQuery):
             return [""]
         return [f"{self.by} {format_level(level)} " for level in design.levels[self.by]]
 
-    def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
+    def _get_phase(self, state: State) -> Literal["summary", "times", "counts"]:
+        """Return what the next round pools: the rows' number and weight, the event times, or the counts per bin."""
         if "unit" not in state:
-            shapes = {"rows": (), "weight": wide_sums.MOMENTS_SHAPE, "weighted": (), "event": events.SPELLING_SHAPE}
-            return {**shapes, **({} if self.grid else {"distinct": ()})}
-
+            return "summary"
         if not self.grid and "times" not in state:
+            return "times"
+        return "counts"
+
+    def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
+        phase = self._get_phase(state)
+        if phase == "summary":
+            shapes = {"rows": (), "weight": wide_sums.MOMENTS_SHAPE, "weighted": (), "event": events.SPELLING_SHAPE}
+            return shapes if self.grid else {**shapes, "distinct": ()}
+        if phase == "times":
             return {"times": event_times.get_shape(state)}
 
         groups = len(self._name_groups(design))
         times = len(self.grid or state["times"])
-        return {"died": (groups, 2 * times + 1), "left": (groups, 2 * times + 1), "at risk": (groups, times)}
+        bins = 2 * times + 1
+        return {"died": (groups, bins), "left": (groups, bins), "at risk": (groups, times)}
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         mask, codes, weights = self._select_rows(table, design)
         time, indicator = self._read_numbers(table)[mask].T
         died = indicator == 1
-        if "unit" not in state:
-            return {
+
+        phase = self._get_phase(state)
+        if phase == "summary":
+            summary = {
                 "rows": np.asarray(len(time)),
                 "weight": wide_sums.encode_moments(np.zeros(len(time)), weights),
                 "weighted": np.asarray(table.weights is not None),
                 "event": events.spell_event(table, self.event, self.event_value),
-                **({} if self.grid else {"distinct": np.asarray(len(np.unique(time[died])))}),
             }
-        if not self.grid and "times" not in state:
+            if not self.grid:
+                summary["distinct"] = np.asarray(len(np.unique(time[died])))
+            return summary
+        if phase == "times":
             return {"times": event_times.encode_times(time[died], state)}
 
+        # The two searches agree between the axis's times and differ by one at a time, so their sum is the bin.
         axis = table.round(self.grid, self.time) if self.grid else state["times"]
-
-        # Bin 2k is the open interval before time k, and bin 2k + 1 is time k itself.
         bins = np.searchsorted(axis, time) + np.searchsorted(axis, time, side="right")
         groups = len(self._name_groups(design))
         width = 2 * len(axis) + 1
-        bins += 0 if self.by is None else codes[self.by] * width
-        dead, left, rows = (
-            np.bincount(bins, part, groups * width).reshape(groups, width)
-            for part in (weights / state["unit"] * died, weights / state["unit"] * ~died, None)
-        )
+        if self.by is not None:
+            bins += codes[self.by] * width
 
-        return {"died": dead, "left": left, "at risk": self._pick_at_risk(_reverse_cumsum(rows))}
+        def sum_by_bin(values: Array | None) -> Array:
+            return np.bincount(bins, values, groups * width).reshape(groups, width)
+
+        weights = weights / state["unit"]
+        remaining_rows = _reverse_cumsum(sum_by_bin(None))
+        return {
+            "died": sum_by_bin(weights * died),
+            "left": sum_by_bin(weights * ~died),
+            "at risk": self._pick_at_risk(remaining_rows),
+        }
 
     def _pick_at_risk(self, remaining: Array) -> Array:
         """Return the rows at risk per time; on a grid, those that enter the interval before it."""
-        return remaining[:, :-1:2] if self.grid else remaining[:, 1::2]
+        return remaining[:, _BEFORE_TIMES] if self.grid else remaining[:, _AT_TIMES]
 
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
-        if "unit" not in state:
+        phase = self._get_phase(state)
+        if phase == "summary":
             return self._start(design, total)
-
-        if not self.grid and "times" not in state:
+        if phase == "times":
             decoded = event_times.decode_times(total["times"], state)
             return {**state, **{name: value for name, value in decoded.items() if name != "counts"}}
+        return self._report(design, state, total)
 
-        died, left = (_round_counts(total[name] * state["unit"]) for name in ("died", "left"))
-        remaining = _reverse_cumsum(died + left)
+    def _report(self, design: Design, state: State, total: Sums) -> Answer:
+        """Build the answer from the pooled events and censored rows per group and bin."""
         axis = np.array(self.grid) if self.grid else state["times"]
-        at_risk = remaining[:, :-1] - np.where(np.arange(2 * len(axis)) % 2, 0.0, left[:, :-1] / 2)
-        survival, low, high = (curve[:, 1::2] for curve in _estimate_curves(died[:, :-1], at_risk, self.interval))
-        suppressed = np.isnan(total["at risk"]).cumsum(axis=1) > 0
-        ended = (remaining[:, 1::2] == 0) & (survival > 0)
+        died = _round_counts(total["died"] * state["unit"])
+        censored = _round_counts(total["left"] * state["unit"])
+        remaining = _reverse_cumsum(died + censored)
+
+        # The rows that are censored between two times count as half at risk. The last bin is past the curve's end.
+        is_time_bin = np.arange(2 * len(axis)) % 2 == 1
+        at_risk = remaining[:, :-1] - np.where(is_time_bin, 0.0, censored[:, :-1] / 2)
+        curves = _estimate_curves(died[:, :-1], at_risk, self.interval)
+        survival, low, high = (curve[:, _AT_TIMES] for curve in curves)
 
         # The test uses all rows, while the curve is suppressed where too few are at risk.
         notes = _log_rank(died[:, :-1], at_risk) if len(died) > 1 else {}
-        shown = np.full(len(axis), True) if self.grid else (total["at risk"] > 0.5).any(axis=0)
+        is_suppressed = np.isnan(total["at risk"]).cumsum(axis=1) > 0
+        has_ended = (remaining[:, _AT_TIMES] == 0) & (survival > 0)
+        is_hidden = is_suppressed | has_ended
+        series = {
+            "at_risk": np.where(is_suppressed, np.nan, self._pick_at_risk(remaining)),
+            "survival": np.where(is_hidden, np.nan, survival),
+            "low": np.where(is_hidden, np.nan, low),
+            "high": np.where(is_hidden, np.nan, high),
+        }
 
-        columns = dict[str, list[float]]()
-        entering = np.where(suppressed, np.nan, self._pick_at_risk(remaining))
-        survival, low, high = (np.where(suppressed | ended, np.nan, curve) for curve in (survival, low, high))
-        for k, group in enumerate(self._name_groups(design)):
-            for name, values in (("at_risk", entering), ("survival", survival), ("low", low), ("high", high)):
-                columns[f"{group}{name}"] = values[k, shown].tolist()
-            notes[f"{group}median"] = float(next(iter(axis[survival[k] <= 0.5 + 1e-12]), np.nan))
+        # An exact event time is listed only if some group's count at risk is shown there.
+        is_listed = np.full(len(axis), True) if self.grid else (total["at risk"] > 0.5).any(axis=0)
+        columns: dict[str, list[float]] = {}
+        for index, group in enumerate(self._name_groups(design)):
+            for name, values in series.items():
+                columns[f"{group}{name}"] = values[index, is_listed].tolist()
+            notes[f"{group}median"] = _find_median(axis, series["survival"][index])
 
-        remarks = [*design.remarks, *_describe_grid(died, left)]
-        if suppressed.any():
+        remarks = [*design.remarks, *_describe_grid(died, censored)]
+        if is_suppressed.any():
             remarks.append("A curve is suppressed from the time at which fewer than min_rows rows are at risk.")
-        if ended.any():
+        if has_ended.any():
             remarks.append("A curve ends at its group's last follow-up.")
         if self.event_value is not None and not died.any():
             remarks.append("No row has the event; check event_value.")
 
-        labels = map(format_level if self.grid else format_number, axis[shown].tolist())
-        return Answer.of(list(labels), columns, notes, remarks=remarks)
+        format_time = format_level if self.grid else format_number
+        labels = [format_time(time) for time in axis[is_listed].tolist()]
+        return Answer.of(labels, columns, notes, remarks=remarks)
 
     def _start(self, design: Design, total: Sums) -> State:
-        if not total["rows"] > 0.5 or len(self._name_groups(design)) < min(2, len(self.groups)):
+        """Check the pooled summary, and return the state of the search for event times or of the counts."""
+        min_groups = min(2, len(self.groups))
+        if not total["rows"] > 0.5 or len(self._name_groups(design)) < min_groups:
             raise RunError(f"Survival: a group has too few rows. {' '.join(design.remarks)}".rstrip(" ."))
 
         design = design.add_remarks(*events.describe_event(self.event, self.event_value, total["event"]))
@@ -203,7 +248,8 @@ class Survival(FactorQuery):
             design = design.add_remarks("Weights count as frequencies, also in the intervals and the log-rank test.")
 
         weight = wide_sums.decode_moments(total["weight"][None]).weight[0]
-        state = design.to_state({"unit": np.array(wide_sums.choose_weight_unit(weight, total["rows"].item()))})
+        unit = wide_sums.choose_weight_unit(weight, total["rows"].item())
+        state = design.to_state({"unit": np.array(unit)})
         if self.grid:
             return state
         if not total["distinct"] > 0.5:
@@ -228,27 +274,40 @@ def _estimate_curves(died: Array, at_risk: Array, interval: str) -> tuple[Array,
     """Return the product-limit estimates and their confidence limits, each of shape (groups, bins)."""
     with np.errstate(divide="ignore", invalid="ignore", over="ignore"):
         survival = np.where(at_risk > 0, 1 - died / at_risk, 1.0).cumprod(axis=1)
-        margin = _Z * np.sqrt(np.where(at_risk > died, died / (at_risk * (at_risk - died)), 0.0).cumsum(axis=1))
+        greenwood_terms = np.where(at_risk > died, died / (at_risk * (at_risk - died)), 0.0)
+        margin = _Z * np.sqrt(greenwood_terms.cumsum(axis=1))
         if interval == "linear":
-            return survival, (survival * (1 - margin)).clip(0, 1), (survival * (1 + margin)).clip(0, 1)
-        exponent = np.where(survival < 1, np.exp(-margin / np.log(survival)), 1.0)
-        return survival, survival**exponent, survival ** (1 / exponent)
+            low = (survival * (1 - margin)).clip(0, 1)
+            high = (survival * (1 + margin)).clip(0, 1)
+        else:
+            exponent = np.where(survival < 1, np.exp(-margin / np.log(survival)), 1.0)
+            low = survival**exponent
+            high = survival ** (1 / exponent)
+    return survival, low, high
 
 
-def _describe_grid(died: Array, left: Array) -> list[str]:
+def _find_median(times: Array, survival: Array) -> float:
+    """Return the first time at which a curve is at most one half; NaN if there is none."""
+    reached = times[survival <= 0.5 + 1e-12]
+    return float(reached[0]) if len(reached) else np.nan
+
+
+def _describe_grid(died: Array, censored: Array) -> list[str]:
     """Return the remarks on what the grid has changed."""
-    between = died[:, :-1:2] > 0
-    remarks = []
-    if between.any():
-        test = ", the log-rank test ties the events between them" * (len(died) > 1)
-        remarks.append(f"The grid is coarser than the times: medians are rounded up to grid times{test}.")
+    has_test = len(died) > 1
+    has_events_between = died[:, _BEFORE_TIMES] > 0
+    has_censoring_between = censored[:, _BEFORE_TIMES] > 0
 
-    if (between & (left[:, :-1:2] > 0)).any():
+    remarks = []
+    if has_events_between.any():
+        effect_on_test = ", the log-rank test ties the events between them" if has_test else ""
+        remarks.append(f"The grid is coarser than the times: medians are rounded up to grid times{effect_on_test}.")
+    if (has_events_between & has_censoring_between).any():
         remarks.append(
             "Rows censored between grid times count as half at risk (actuarial estimate), so the curve only approximates"
             " Kaplan-Meier; use a finer grid, or none for the exact times."
         )
-    if len(died) > 1 and died[:, -1].any():
+    if has_test and died[:, -1].any():
         remarks.append("The log-rank test counts events after the end of the grid as censored.")
 
     return remarks
@@ -259,12 +318,15 @@ def _log_rank(died: Array, at_risk: Array) -> dict[str, float]:
     has_events = died.sum(axis=0) > 0
     died = died[:, has_events]
     at_risk = at_risk[:, has_events]
+
+    # Under equal hazards, the d events among n rows at risk fall on the groups hypergeometrically.
     d = died.sum(axis=0)
     n = at_risk.sum(axis=0)
     fraction = at_risk / n
-    excess = (died - fraction * d).sum(axis=1)[1:]
+    excess = (died - fraction * d).sum(axis=1)
     variance = d * np.divide(n - d, n - 1, out=np.ones_like(n), where=n > 1)
     covariance = np.diag(fraction @ variance) - (fraction * variance) @ fraction.T
-    statistic = float(excess @ np.linalg.pinv(covariance[1:, 1:]) @ excess)
 
+    # The excesses sum to zero, so the first group is left out.
+    statistic = float(excess[1:] @ np.linalg.pinv(covariance[1:, 1:]) @ excess[1:])
     return run_chi_squared_test(statistic, len(died) - 1)

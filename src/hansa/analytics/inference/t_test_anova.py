@@ -48,7 +48,7 @@ class GroupComparison(FactorQuery):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        object.__setattr__(self, "groups", normalize_labels("GroupComparison: groups", self.groups, 2))
+        object.__setattr__(self, "groups", normalize_labels("GroupComparison: groups", self.groups, minimum=2))
 
     @property
     def rounds(self) -> int:
@@ -79,7 +79,8 @@ class GroupComparison(FactorQuery):
             )
 
         count, mean, squares, shifted_mean = decode_moments(total["moments"])
-        test = _run_welch_test if len(levels) == 2 else _run_anova
+        has_two_groups = len(levels) == 2
+        test = _run_welch_test if has_two_groups else _run_anova
         with np.errstate(divide="ignore", invalid="ignore"):
             deviation = np.sqrt(squares / np.where(count > 1, count - 1, np.nan))
             notes = test(count, shifted_mean, squares)
@@ -87,14 +88,15 @@ class GroupComparison(FactorQuery):
         if total["weighted"] > 0.5:
             remarks.append("Weights count as frequencies, also in the test.")
 
-        if (count <= 1).any() if len(levels) == 2 else count.sum() <= len(levels):
+        is_undefined = (count <= 1).any() if has_two_groups else count.sum() <= len(levels)
+        if is_undefined:
             notes = dict.fromkeys(notes, np.nan)
             remarks.append("The test is undefined, because a group's count is at most 1.")
         elif not squares.any():
             notes["p_value"] = 0.0 if shifted_mean.any() else np.nan
             remarks.append(f"{self.column} is constant within every group, so the test is degenerate.")
 
-        if len(levels) == 2 < len(self.groups):
+        if has_two_groups and len(self.groups) > 2:
             remarks.append("Two groups are left, so the test is Welch's t-test.")
 
         columns = {"count": count.tolist(), "mean": mean.tolist(), "deviation": deviation.tolist()}
@@ -104,23 +106,18 @@ class GroupComparison(FactorQuery):
 def _run_welch_test(count: Array, mean: Array, squares: Array) -> dict[str, float]:
     mean_variances = squares / (count - 1) / count
     statistic = float((mean[0] - mean[1]) / np.sqrt(mean_variances.sum()))
-    dof = float(mean_variances.sum() ** 2 / (mean_variances**2 / (count - 1)).sum())
-
-    return {
-        "t": statistic,
-        "degrees_of_freedom": dof,
-        "p_value": 2 * float(import_scipy_stats().t.sf(abs(statistic), dof)),
-    }
+    dof = float(mean_variances.sum() ** 2 / (mean_variances**2 / (count - 1)).sum())  # Welch-Satterthwaite
+    p_value = 2 * float(import_scipy_stats().t.sf(abs(statistic), dof))
+    return {"t": statistic, "degrees_of_freedom": dof, "p_value": p_value}
 
 
 def _run_anova(count: Array, mean: Array, squares: Array) -> dict[str, float]:
     rows = float(count.sum())
     groups = len(count)
-    between = float((count * (mean - count @ mean / rows) ** 2).sum())
-    statistic = float(between / (groups - 1) / (squares.sum() / (rows - groups)))
+    grand_mean = count @ mean / rows
+    between_squares = float((count * (mean - grand_mean) ** 2).sum())
+    within_variance = squares.sum() / (rows - groups)
 
-    return {
-        "f": statistic,
-        "degrees_of_freedom": groups - 1.0,
-        "p_value": float(import_scipy_stats().f.sf(statistic, groups - 1, rows - groups)),
-    }
+    statistic = float(between_squares / (groups - 1) / within_variance)
+    p_value = float(import_scipy_stats().f.sf(statistic, groups - 1, rows - groups))
+    return {"f": statistic, "degrees_of_freedom": groups - 1.0, "p_value": p_value}

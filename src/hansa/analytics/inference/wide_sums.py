@@ -59,12 +59,14 @@ def encode_moments(values: Array, weights: Array) -> Array:
     if not 0 <= np.abs(values).max() < 1e50 or not weights.max() < 1e50:
         raise DataError("a column of the query has values above 1e50; recode them as missing, or rescale the column")
 
-    pivot = float(values[np.abs(values - values.mean()).argmin()])
+    pivot = float(values[np.abs(values - values.mean()).argmin()])  # the value nearest to the mean
     deviations = values - pivot
-    centre = Fraction(pivot)
     s0, s1, s2 = (Fraction(float(weights @ deviations**power)) for power in range(3))
 
-    return np.array([_split(total) for total in (s0, s0 * centre + s1, s0 * centre**2 + 2 * centre * s1 + s2)])
+    centre = Fraction(pivot)
+    value_sum = s0 * centre + s1
+    square_sum = s0 * centre**2 + 2 * centre * s1 + s2
+    return np.array([_split(s0), _split(value_sum), _split(square_sum)])
 
 
 def decode_moments(limbs: Array) -> Moments:
@@ -74,15 +76,22 @@ def decode_moments(limbs: Array) -> Moments:
     >>> decode_moments(sum(parts)[None]).squares.tolist()
     [5.0]
     """
-    sums = [[_join(total) for total in column] for column in limbs]
-    means = [s1 / s0 if s0 else Fraction(0) for s0, s1, _ in sums]
-    squares = np.array([s2 - mean * s1 for (_, s1, s2), mean in zip(sums, means, strict=True)], np.float64)
+    weights = []
+    means = []
+    squares = []
+    for column in limbs:
+        weight, value_sum, square_sum = map(_join, column)
+        mean = value_sum / weight if weight else Fraction(0)
+        weights.append(weight)
+        means.append(mean)
+        squares.append(square_sum - mean * value_sum)
 
+    rounded_squares = np.array(squares, np.float64)
     return Moments(
-        np.array([s0 for s0, _, _ in sums], np.float64),
-        np.array(means, np.float64),
-        np.where(squares > 1e-105, squares, 0.0),
-        np.array([mean - means[0] for mean in means], np.float64),
+        weight=np.array(weights, np.float64),
+        mean=np.array(means, np.float64),
+        squares=np.where(rounded_squares > 1e-105, rounded_squares, 0.0),
+        shifted_mean=np.array([mean - means[0] for mean in means], np.float64),
     )
 
 
@@ -106,6 +115,7 @@ def join_floats(limbs: Array) -> Array:
 
 
 def _split(value: Fraction) -> list[int]:
+    """Round a number to fixed point, and split it into signed limbs, least significant first."""
     remainder = round(value * _UNIT)
     half = 1 << (_LIMB_BITS - 1)
     limbs = []
@@ -119,4 +129,6 @@ def _split(value: Fraction) -> list[int]:
 
 
 def _join(limbs: Array) -> Fraction:
-    return Fraction(sum(round(limb) << (_LIMB_BITS * index) for index, limb in enumerate(limbs.tolist())), _UNIT)
+    """Invert :func:`_split`, also for a sum of its results."""
+    scaled = sum(round(limb) << (_LIMB_BITS * index) for index, limb in enumerate(limbs.tolist()))
+    return Fraction(scaled, _UNIT)

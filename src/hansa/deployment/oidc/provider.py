@@ -190,7 +190,7 @@ class Provider:
         keys = self.fetch_keys()
         client_id = self.settings.client_id
         registry = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)  # providers add their own headers
-        required_claims = {
+        required_claims: dict[str, Any] = {
             "iss": {"essential": True, "value": self.settings.issuer},
             "aud": {"essential": True, "value": client_id},
             "exp": {"essential": True},

@@ -203,9 +203,11 @@ async def _select(protocol: FeatureSelection, me: Party) -> SelectedColumns:
 
     # Step 1: keep the features with enough information value.
     iv_step = protocol.value()
+    evidence_by_party: Mapping[str, Evidence] = {}  # only the guest learns it
     if is_guest:
         all_evidence = await information_value.run_guest(iv_step, me, rows)
-        evidence = all_evidence.parties[me.name]
+        evidence_by_party = all_evidence.parties
+        evidence = evidence_by_party[me.name]
     else:
         evidence = await information_value.run_host(iv_step, me, rows.x)
     informative = _filter_by_iv(protocol, evidence)
@@ -218,7 +220,7 @@ async def _select(protocol: FeatureSelection, me: Party) -> SelectedColumns:
 
     # Step 2: of those, drop the collinear ones.
     if is_guest:
-        is_kept = await _eliminate_at_guest(protocol, me, x, all_evidence.parties)
+        is_kept = await _eliminate_at_guest(protocol, me, x, evidence_by_party)
     else:
         is_kept = await _eliminate_at_host(protocol, me, x)
 
