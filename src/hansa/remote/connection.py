@@ -28,4 +28,5 @@ def connect(home: str | Path | None = None) -> Federation:
     require("hansa.connect", [Need("net", ("grpc", "cryptography"))])
     from hansa.remote.federation import Federation
 
-    return Federation(Path(home or os.environ.get("HANSA_HOME") or "~/.hansa").expanduser().absolute())
+    folder = Path(home or os.environ.get("HANSA_HOME") or "~/.hansa")
+    return Federation(folder.expanduser().absolute())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,7 @@ from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.data.signature.from_codebook import reconstruct_from_columns
+from hansa.data.signature.signature import Signature
 from hansa.deployment import client, fetching
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.node import local_models
@@ -52,19 +54,24 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
     """
     local_params: Mapping[str, Params] = {}
     tables: Mapping[str, Message] = {}
-
     unshared: Mapping[str, Mapping[str, Array]] = {}
-    is_node = credentials.identity.kind == "node"
     here = ""
+
+    is_node = credentials.identity.kind == "node"
     if is_node:
         try:
             local_params, tables = local_models.models(home, run), local_models.tables(home, run)
-            unshared, here = local_models.read_unshared(home, run), credentials.identity.name
+            unshared = local_models.read_unshared(home, run)
+            here = credentials.identity.name
         except Unreachable as error:
             notify(f"fetching from the hub only: {error}")
 
     files = fetching.fetch(credentials, run, folder, local_params, tables, unshared=unshared)
-    files += _write_local_files(home, run, folder, notify) if is_node else _complete_signature(credentials, folder)
+    if is_node:
+        files += _write_local_files(home, run, folder, notify)
+    else:
+        files += _complete_signature(credentials, folder)
+
     return Download(files, tables, here)
 
 
@@ -92,7 +99,8 @@ def _complete_signature(credentials: Credentials, folder: Path) -> list[Path]:
 
     try:
         saved = read_tail(folder)
-        signature, codebook = saved.signature, tables_of(saved.plan).get("codebook", {})
+        signature = saved.signature
+        codebook = tables_of(saved.plan).get("codebook", {})
         nodes = client.list_nodes(credentials) if signature.digest and not signature.recipe else []
     except HansaError:  # an older hub, or a member who may not list the data
         return []
@@ -109,17 +117,25 @@ def _complete_signature(credentials: Credentials, folder: Path) -> list[Path]:
 
         found = reconstruct_from_columns(codebook, [column.name for column in columns], [declared], signature.digest)
         if found is not None:
-            signature = structs.replace(signature, features=found[0], classes=found[1], recipe=found[2], withheld="")
-            for model in (folder / model_file.FILE, folder / model_file.BEST):
-                if model.is_file():
-                    model_file.update_metadata(model, model_file.serialize_signature(signature))
-            (folder / prediction.FILE).write_bytes(prediction.serialize_schema(signature))
-            return [folder / prediction.FILE]
+            features, classes, recipe = found
+            completed = structs.replace(signature, features=features, classes=classes, recipe=recipe, withheld="")
+            return [_write_signature(completed, folder)]
 
     return []
 
 
+def _write_signature(signature: Signature, folder: Path) -> Path:
+    """Store a signature in the folder's model files, write the prediction schema, and return the schema's path."""
+    for model in (folder / model_file.FILE, folder / model_file.BEST):
+        if model.is_file():
+            model_file.update_metadata(model, model_file.serialize_signature(signature))
+
+    schema_file = folder / prediction.FILE
+    schema_file.write_bytes(prediction.serialize_schema(signature))
+    return schema_file
+
+
 def to_folder_name(name: str) -> str:
     """Return a safe folder name for a run's name, which may contain any characters."""
-    safe = "".join(c if c.isascii() and (c.isalnum() or c in "-_") else "-" for c in name[:60]).strip("-")
+    safe = re.sub(r"[^A-Za-z0-9_-]", "-", name[:60]).strip("-")
     return safe or "run"

@@ -110,7 +110,9 @@ class Federation:
         """Return the newest runs that this member may see; all of them if ``limit`` is None."""
         if limit is not None and limit < 1:
             raise ConfigError(f"limit must be at least 1, or None for all runs, not {limit}")
-        return Jobs(Job(self.home, view) for view in client.list_runs(client.credentials_at(self.home), limit)[0])
+
+        views, _ = client.list_runs(client.credentials_at(self.home), limit)
+        return Jobs(Job(self.home, view) for view in views)
 
     def job(self, run: str, *, trust_code: bool = False) -> Job:
         """Reopen a run by its ID, or a unique prefix of it.
@@ -244,11 +246,14 @@ class Federation:
 
 def _read(plan: Plan | str | Path, overrides: Mapping[str, Any] | None, code: str | Path | None) -> PlanSource:
     if not isinstance(plan, Plan | str | Path):
-        raise ConfigError(f"expected a plan or its path, not {shown(plan)}" + "; use ask" * isinstance(plan, Query))
+        hint = "; use ask" if isinstance(plan, Query) else ""
+        raise ConfigError(f"expected a plan or its path, not {shown(plan)}{hint}")
 
-    changes = [
-        f"{key}={inline(str(value) if isinstance(value, Path) else value)}" for key, value in (overrides or {}).items()
-    ]
+    changes = []
+    for key, value in (overrides or {}).items():
+        literal = inline(str(value) if isinstance(value, Path) else value)
+        changes.append(f"{key}={literal}")
+
     changes = override_code(changes, None if code is None else Path(code))
     return read_source(plan if isinstance(plan, Plan) else Path(plan), changes, notify)
 
@@ -271,4 +276,6 @@ def _to_reference(value: Input, scratch: Path) -> str:
         raise ConfigError(f"an input must be a run or the path of a model file, not {shown(value)}")
     if isinstance(value, str) and value.startswith("run:"):
         return value
-    return f"file:{Path(str(value).removeprefix('file:')).absolute()}"
+
+    path = Path(str(value).removeprefix("file:"))
+    return f"file:{path.absolute()}"

@@ -246,7 +246,8 @@ class Job:
 
     def __repr__(self) -> str:
         run, name, status, progress, _, detail = self.to_row()
-        return f"<Job {run} {name}: {'; '.join(filter(None, [status, progress and f'round {progress}', detail]))}>"
+        parts = [status, f"round {progress}" if progress else "", detail]
+        return f"<Job {run} {name}: {'; '.join(filter(None, parts))}>"
 
     def _repr_html_(self) -> str:
         return render_table(HEADS, [self.to_row()])
@@ -291,8 +292,11 @@ class _Display:
         self._show(f"the hub is unreachable ({reason}); retrying")
 
     def _begin(self) -> None:
+        if self._has_begun:
+            return
+
         view = self._job.view
-        for bar in () if self._has_begun else self._bars:
+        for bar in self._bars:
             bar.begin(RunInfo(name=view.name, plan="", digest=view.digest, rounds=view.rounds, parties=0, parameters=0))
         self._has_begun = True
 

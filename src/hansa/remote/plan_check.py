@@ -7,7 +7,7 @@ A node that publishes nothing is not checked, and a fault that the catalogue can
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, final
 
@@ -73,7 +73,8 @@ def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *
     """
     by_name = {node.name: node for node in nodes}
     named = [*request.parties, request.server, *(name for role in request.roles.values() for name in role.nodes)]
-    if nodes and (unknown := [name for name in dict.fromkeys(named) if name not in by_name and name != HUB]):
+    unknown = [name for name in dict.fromkeys(named) if name not in by_name and name != HUB]
+    if nodes and unknown:
         return Findings([f"unknown node {name!r}; {nearest(name, by_name)}" for name in unknown])
 
     seats = _assign_seats(plan, request, by_name)
@@ -83,15 +84,26 @@ def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *
         faults += _check_tables(plan, tables)
 
     # With min_parties, the run can start without some of the nodes that would refuse it.
-    refusing = {seat.node.name: seat.role for seat, _, is_certain in faults if is_certain}
-    is_tolerated = 0 < request.least <= len(seats) - len(refusing) and len({seat.role for seat in seats}) == 1
+    refusing = {seat.node.name for seat, _, is_certain in faults if is_certain}
+    has_one_role = len({seat.role for seat in seats}) == 1
+    is_tolerated = has_one_role and 0 < request.least <= len(seats) - len(refusing)
+    return _group_faults(faults, is_tolerated)
+
+
+def _group_faults(faults: Sequence[_Fault], is_tolerated: bool) -> Findings:
+    """Report each fault once, with all the nodes that have it. If ``is_tolerated``, all are only warnings."""
     grouped: dict[tuple[str, bool], list[str]] = {}
     for seat, message, is_certain in faults:
-        grouped.setdefault((message, is_certain and not is_tolerated), []).append(seat.node.name)
+        is_error = is_certain and not is_tolerated
+        grouped.setdefault((message, is_error), []).append(seat.node.name)
 
     findings = Findings()
     for (message, is_error), names in grouped.items():
-        (findings.errors if is_error else findings.warnings).append(printable(f"{join_names(names)}: {message}", 2000))
+        line = printable(f"{join_names(names)}: {message}", 2000)
+        if is_error:
+            findings.errors.append(line)
+        else:
+            findings.warnings.append(line)
 
     return findings
 
@@ -101,9 +113,9 @@ def _assign_seats(plan: Plan | None, request: Submit, nodes: Mapping[str, NodeEn
     named = {name for role in request.roles.values() for name in role.nodes}
     unassigned = [name for name in dict.fromkeys(request.parties or nodes) if name not in named]
     if plan is None:
-        return [
-            _Seat(nodes[name], "", request.data, False) for name in unassigned if name in nodes and not request.roles
-        ]
+        if request.roles:
+            return []
+        return [_Seat(nodes[name], "", request.data, is_named_in_role=False) for name in unassigned if name in nodes]
 
     seats = []
     for name, role in plan.protocol.roles(plan.learner, plan.aggregation).items():
@@ -112,10 +124,10 @@ def _assign_seats(plan: Plan | None, request: Submit, nodes: Mapping[str, NodeEn
         if role.multi_party and not hosts:
             hosts = unassigned
             unassigned = []
-        data = placement.data or request.data
-        seats += [
-            _Seat(nodes[host], name, data, bool(placement.data)) for host in hosts if role.owns_data and host in nodes
-        ]
+
+        if role.owns_data:
+            data = placement.data or request.data
+            seats += [_Seat(nodes[host], name, data, bool(placement.data)) for host in hosts if host in nodes]
 
     return seats
 
@@ -124,7 +136,10 @@ def _check_names(seats: Sequence[_Seat], is_default_data: bool) -> Iterator[_Fau
     published = {
         seat.node.name: {dataset.name for dataset in seat.node.datasets} for seat in seats if seat.node.datasets
     }
-    for seat in (seat for seat in seats if seat.node.datasets and seat.dataset is None):
+    for seat in seats:
+        if not seat.node.datasets or seat.dataset is not None:
+            continue
+
         # The remedy must suit every node that is asked for the same name.
         peers = [published[other.node.name] for other in seats if other.data == seat.data and other.node.datasets]
         names = set.intersection(*peers) or published[seat.node.name]
@@ -148,7 +163,8 @@ def _check_tables(plan: Plan, tables: Sequence[tuple[_Seat, DatasetEntry]]) -> I
         if is_vertical:
             yield from ((seat, fault, True) for fault in _check_vertical(plan, seat.role, dataset))
             continue
-        yield from ((seat, *fault) for fault in _check_codebook(plan, dataset))
+
+        yield from ((seat, fault, is_certain) for fault, is_certain in _check_codebook(plan, dataset))
         if plan.protocol.question is not None:
             yield from ((seat, fault, True) for fault in _check_query(plan, dataset))
         elif trains and not dataset.target:
@@ -174,8 +190,12 @@ def _check_vertical(plan: Plan, role: str, dataset: DatasetEntry) -> Iterator[st
 
 
 def _check_codebook(plan: Plan, dataset: DatasetEntry) -> Iterator[tuple[str, bool]]:
+    """Yield each fault of the plan's codebook for a dataset without its own, and whether it is certain."""
+    if dataset.has_codebook:
+        return
+
     columns = {fold(column.name): column for column in dataset.columns}
-    for name, code in () if dataset.has_codebook else plan.codebook.items():
+    for name, code in plan.codebook.items():
         column = columns.get(fold(name))
         if column is None:
             hint = nearest(name, [column.name for column in dataset.columns])
@@ -220,32 +240,45 @@ def _compare_features(plan: Plan, tables: Sequence[tuple[_Seat, DatasetEntry]]) 
     if not schemas:
         return
 
-    usual = Counter(schemas).most_common(1)[0][0]
-    reference = tables[schemas.index(usual)][0].node.name
+    usual, _ = Counter(schemas).most_common(1)[0]
+    reference_seat, _ = tables[schemas.index(usual)]
+    reference = reference_seat.node.name
     expected = dict(usual)
     coded = {fold(name) for name in plan.codebook}
     for (seat, dataset), schema in zip(tables, schemas, strict=True):
         types = dict(schema)
         prefix = f"{dataset.name!r} differs from that of {reference}"
-        differences = [
-            f"{what} {_list_columns(names)}"
-            for what, names in (
-                ("lacks", [name for name in expected if name not in types]),
-                ("also has", [name for name in types if name not in expected]),
-            )
-            if names
-        ]
+        differences = _describe_differences(types, expected)
         if differences:
             remedy = "horizontal training needs the same features at all parties: drop the others in node.toml"
             yield seat, f"{prefix}: it {', and '.join(differences)}; {remedy}", True
         elif list(types) != list(expected):
             yield seat, f"{prefix} in the order of its columns", False
 
-        for name in (name for name in types if name in expected and name not in coded and not dataset.has_codebook):
+        if dataset.has_codebook:
+            continue
+
+        uncoded = [name for name in types if name in expected and name not in coded]
+        for name in uncoded:
             if {types[name], expected[name]} == {"number", "string"}:
                 yield seat, f"{prefix}: its column {name!r} holds {types[name]}s, not {expected[name]}s", True
 
 
+def _describe_differences(actual: Collection[str], expected: Collection[str]) -> list[str]:
+    """Return a phrase for the missing columns and one for the extra columns, where there are any."""
+    missing = [name for name in expected if name not in actual]
+    extra = [name for name in actual if name not in expected]
+
+    differences = []
+    if missing:
+        differences.append(f"lacks {_list_columns(missing)}")
+    if extra:
+        differences.append(f"also has {_list_columns(extra)}")
+    return differences
+
+
 def _list_columns(names: Sequence[str]) -> str:
     more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
-    return f"the column{'s' * (len(names) > 1)} {', '.join(map(repr, names[:_MAX_LISTED]))}{more}"
+    noun = "columns" if len(names) > 1 else "column"
+    listed = ", ".join(map(repr, names[:_MAX_LISTED]))
+    return f"the {noun} {listed}{more}"

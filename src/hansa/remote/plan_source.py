@@ -87,9 +87,11 @@ class PlanSource:
         placed = dict(self.deployment.roles)
         for role, value in (roles or {}).items():
             fields = dict(value) if isinstance(value, Mapping) else {"nodes": value}
-            fields |= {"nodes": _list_names(fields["nodes"])} if "nodes" in fields else {}
+            if "nodes" in fields:
+                fields["nodes"] = _list_names(fields["nodes"])
             read: Placement = schema.read(Placement, fields, f"roles.{role}", _reject_setting)
-            placed[role] = replace(placed.get(role, read), **{key: getattr(read, key) for key in fields})
+            changes = {key: getattr(read, key) for key in fields}
+            placed[role] = replace(placed.get(role, read), **changes)
 
         settings = {key: getattr(parsed, key) for key in table}
         return replace(self, deployment=replace(self.deployment, roles=placed, **settings))
@@ -133,7 +135,7 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
 
     deployment: Deployment = schema.read(Deployment, table.get("deployment", {}), "deployment", reject)
     plan = None
-    others = dict[str, Any]()
+    others: dict[str, Any] = {}
     missing = None
     try:
         plan, others = plans.parse(text, {"simulation": Simulation} if table.get("code") else {}, label, folder)
@@ -178,8 +180,10 @@ def _to_tables(plan: Plan) -> dict[str, Any]:
 
 
 def _find_main_references(value: Any) -> Iterator[str]:
-    if isinstance(value, Mapping | list):
-        for item in value.values() if isinstance(value, Mapping) else value:
+    if isinstance(value, Mapping):
+        yield from _find_main_references(list(value.values()))
+    elif isinstance(value, list):
+        for item in value:
             yield from _find_main_references(item)
     elif isinstance(value, str) and value.startswith("__main__:"):
         yield value.removeprefix("__main__:")
@@ -199,16 +203,17 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
 
     plan = source.plan
     inputs = dict(source.table.get("inputs", {}))
-    bundled = dict[str, Path]()
-    if plan and plan.code and scratch:
-        bundled = _write_bundle(plan, source.settings, scratch, notify)
-        inputs |= {"model": f"file:{bundled.pop('model')}"} if "model" in bundled else {}
-    elif (
-        plan and scratch and "model" not in inputs and (build_model or not getattr(plan.learner, "server_builds", True))
-    ):
-        notify("building the initial model")
-        save_initial_model(plan, source.label, scratch / "initial.safetensors")
-        inputs["model"] = f"file:{scratch / 'initial.safetensors'}"
+    bundled: dict[str, Path] = {}
+    if plan and scratch:
+        if plan.code:
+            bundled = _write_bundle(plan, source.settings, scratch, notify)
+            if "model" in bundled:
+                inputs["model"] = f"file:{bundled.pop('model')}"
+        elif "model" not in inputs and (build_model or not getattr(plan.learner, "server_builds", True)):
+            notify("building the initial model")
+            initial_model = scratch / "initial.safetensors"
+            save_initial_model(plan, source.label, initial_model)
+            inputs["model"] = f"file:{initial_model}"
 
     inputs, files = replace_files_by_digest(inputs, source.folder)
     for path in files.values():
@@ -221,7 +226,8 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
     if "programs" in canonical.get("simulation", {}):  # command lines and their environment stay on this machine
         canonical["simulation"] = {key: value for key, value in canonical["simulation"].items() if key != "programs"}
 
-    return source.text if canonical == source.table else plans.to_toml(canonical), files | bundled
+    text = source.text if canonical == source.table else plans.to_toml(canonical)
+    return text, files | bundled
 
 
 def _write_bundle(plan: Plan, settings: Simulation, scratch: Path, notify: Notify) -> dict[str, Path]:

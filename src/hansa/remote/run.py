@@ -41,7 +41,8 @@ def build_error(view: RunView) -> RunError:
     """Return the error for a run that has not completed, with the hub's cause and remedy."""
     cause = printable(view.cause, 4000) or "no cause was recorded"
     remedy = printable(view.remedy, 4000) or ("Job.resume() continues it" if view.status == "stopped" else "")
-    what = f"run {view.run} {'was ' * (view.status == 'stopped')}{view.status}: {cause}"
+    ending = "was stopped" if view.status == "stopped" else view.status
+    what = f"run {view.run} {ending}: {cause}"
     return RunError(what, party=printable(view.party), round=view.round, remedy=remedy)
 
 
@@ -158,7 +159,10 @@ class RemoteRun(Run):
         frame = self.saved.table("answer").get("frame")
         result = decode(b64decode(frame), Answer) if frame else self.params
         has_server = any(member.party == "server" for member in self._view.participants)
-        own = {} if result is None else {"server" if has_server else self._here: result}  # else a peer's own model
+
+        # Without a server, the fetched model is that of this node's own peer.
+        owner = "server" if has_server else self._here
+        own = {} if result is None else {owner: result}
         return _Results({**own, **self._tables}, self._location)
 
     @property
@@ -272,14 +276,17 @@ class RemoteRun(Run):
         """Return a short summary of the run's status, metrics, answer and guarantee. It imports none of the plan's code."""
         rounds = max((record.round for record in self.history), default=0)
         sent = total(self.traffic.values())
-        lines = [f"cause: {self.cause}"] * bool(self.cause)
+
+        lines = [f"cause: {self.cause}"] if self.cause else []
         lines += [f"{name:<24} {value:.4f}" for name, value in self.saved.metrics.items() if _is_headline(name)]
         lines += result_table.get_answer(self.saved.status, "text").splitlines()
-        lines += self.saved.statement.summarize() if self.saved.statement else []
+        if self.saved.statement:
+            lines += self.saved.statement.summarize()
         lines += [*self._elsewhere, f"{sent.messages:,} messages, {sent.nbytes / 1e6:,.1f} MB through the hub"]
-        lines += [] if self.folder is None else [f"report: {self.folder / 'report.html'}"]
-        head = f"{printable(self._view.name)} ({self.id}): {self.status} after {rounds} rounds in {self.seconds:.1f} s"
+        if self.folder is not None:
+            lines.append(f"report: {self.folder / 'report.html'}")
 
+        head = f"{printable(self._view.name)} ({self.id}): {self.status} after {rounds} rounds in {self.seconds:.1f} s"
         return printable_lines("\n  ".join([head, *lines]))
 
     def _repr_html_(self) -> str:

@@ -26,8 +26,13 @@ def check_source(credentials: Credentials, source: PlanSource) -> list[str]:
     findings = check_plan(source.plan, request, nodes, is_default_data=is_default_data)
     if findings.errors:
         offline = [node.name for node in nodes if node.datasets and not node.connected]
-        stale = f"the entries of offline nodes may be out of date ({join_names(offline)}); --no-check (check=False) skips this check"
-        raise PlanError([*findings.errors, *([stale] if offline else [])], source.label)
+        errors = list(findings.errors)
+        if offline:
+            errors.append(
+                f"the entries of offline nodes may be out of date ({join_names(offline)}); "
+                "--no-check (check=False) skips this check"
+            )
+        raise PlanError(errors, source.label)
 
     return findings.warnings
 

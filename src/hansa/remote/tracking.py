@@ -85,10 +85,12 @@ class TrackerFeed:
             self._start_time = self._previous_time = min(self._start_time or event.time, event.time)
 
         progress = decode_progress(event.progress)
-        if progress.round < self._round or (progress.round == self._round and self._reported >= set(progress.metrics)):
+        metrics = set(progress.metrics)
+        is_same_round = progress.round == self._round
+        if progress.round < self._round or (is_same_round and metrics <= self._reported):
             return
 
-        self._reported = set(progress.metrics) | (self._reported if progress.round == self._round else set())
+        self._reported = (self._reported | metrics) if is_same_round else metrics
         elapsed = event.time - self._start_time
         duration = event.time - self._previous_time
         self._round = progress.round
@@ -125,7 +127,8 @@ class TrackerFeed:
 
         view = client.find_run(self._credentials, self._run)
         self._start_time = state.number("began") or 0.0
-        parties, parameters = (int(state.number(name) or 0) for name in ("parties", "parameters"))
+        parties = int(state.number("parties") or 0)
+        parameters = int(state.number("parameters") or 0)
 
         info = RunInfo(
             view.name,
