@@ -13,7 +13,7 @@ PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-install: $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/packaging/.linters ## install what the tests and checks need
+install: $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model $(VENV)/packaging/.linters ## install what the tests and checks need
 
 demo: $(VENV)/.hansa-base ## train a model with a hub and four hospitals as local processes
 	@$(BIN)/hansa demo
@@ -31,7 +31,7 @@ quick: $(VENV)/.hansa-dev ## run the tests that break most often, in under a min
 test: $(VENV)/.hansa-dev ## run all tests except the slow ones, and the doctests
 	@$(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "not slow"
 
-SLOW_NEEDS  := $(VENV)/.hansa-dev $(VENV)/flower/.installed
+SLOW_NEEDS  := $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model
 WITH_FLOWER := PYTHONPATH=$(abspath $(VENV)/flower)
 
 slow: $(SLOW_NEEDS) ## run the slow tests, and the property tests with many examples
@@ -99,6 +99,13 @@ $(VENV)/flower/.installed: Makefile | $(VENV)/.hansa-dev
 	@echo "installing Flower into $(VENV)/flower"
 	@$(PIP) --no-deps --upgrade --target $(VENV)/flower flwr==1.42.0 iterators==0.0.2
 	@touch $@
+
+# Tests contact no other host, so the one pretrained model that they use is downloaded here. Without it, that test skips.
+$(VENV)/.model: | $(VENV)/.hansa-dev
+	@echo "downloading the base model of examples/triage_notes.py (91 MB)"
+	@HF_HUB_DISABLE_TELEMETRY=1 HF_HUB_DISABLE_PROGRESS_BARS=1 $(BIN)/python -c "from huggingface_hub import snapshot_download; \
+	  snapshot_download('sentence-transformers/all-MiniLM-L6-v2', allow_patterns=['config.json', 'model.safetensors', 'tokenizer*.json'])" \
+	  && touch $@ || echo "the model could not be downloaded, so that example will not be tested"
 
 $(VENV)/packaging/.linters: packaging/linters.txt constraints.txt | $(BIN)/python
 	@echo "installing the linters of packaging/ into $(VENV)/packaging"

@@ -230,7 +230,7 @@ def test_lora_update_is_under_one_percent_of_model(tmp_path: Path) -> None:
     command = [sys.executable, str(EXAMPLES / "triage_notes.py")]
     process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
     if "cannot be loaded" in process.stderr:
-        pytest.skip("no model hub can be reached from here")
+        pytest.skip("the base model is not cached; `make install` downloads it")
     assert process.returncode == 0, process.stderr
     match = re.search(r"accuracy ([0-9.]+).*\n.* ([0-9.]+)% of the model", process.stdout)
     assert match is not None and float(match[1]) > 0.8 and 0 < float(match[2]) < 1, process.stdout

@@ -11,6 +11,7 @@ SUBMISSION_SECONDS = 4 * 3600
 """A fresh clone does not say where a series of commits began, so those made this long before the last one count."""
 OTHER_MIRRORS = {
     "README.md": ["tests/test_documents.py"],
+    "bench/quality/": ["tests/quality/test_*.py"],
     "bench/": ["tests/bench/test_*.py"],
     "docs/": ["tests/docs/test_*.py", "tests/test_documents.py"],
     "examples/": ["tests/test_*examples.py"],

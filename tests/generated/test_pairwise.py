@@ -33,7 +33,7 @@ from tests.generated.pairwise_components import (
     write_table,
 )
 
-SAMPLED_ROWS = 4
+SAMPLED_ROWS = 30
 MIN_ACCURACY = 0.85
 """FedAvg reaches 1.0 with every classifier here, and chance is 0.5."""
 SOURCES = {

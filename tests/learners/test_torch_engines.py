@@ -398,6 +398,7 @@ def test_compiled_matches_reference() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_compile_cache_separates_models_of_equal_shape() -> None:
     datas, rngs = make_cohort(sizes=(18, 18)), make_keys(2)
     for activation in (nn.ReLU, nn.Sigmoid):

@@ -31,6 +31,7 @@ def test_bucketing_prevents_geometric_median_collapse(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rule", "attack"), [("cclip", "mimic"), ("rfa", "label_flip")])
+@pytest.mark.extended
 def test_training_resumes_from_checkpoint(
     rule: str, attack: str, real_data: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -46,6 +47,7 @@ def test_training_resumes_from_checkpoint(
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_compiled_gradients_match_pytorch() -> None:
     if compile_kernels(8) is None:
         pytest.skip("no C compiler is installed")

@@ -85,6 +85,7 @@ def test_accuracy_matches_published(name: str, data: heart.Hospitals, table: Map
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_true_cyclic_differs_from_published(data: heart.Hospitals, table: Mapping[str, heart.Row]) -> None:
     real = heart.mean_over_seeds(table["cyclic"].train, data)
     published = table["cyclic-as-programmed"].published

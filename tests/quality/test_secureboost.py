@@ -14,6 +14,7 @@ from hansa.learners.metrics import roc_auc
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_trees_match_xgboost_on_joined_table(real_data: Callable[[str], Path]) -> None:
     data: dict[str, Any] = split_learning.read_tables(
         real_data("fate-vertical-and-horizontal") / "fate_examples.tar.xz"

@@ -76,8 +76,8 @@ def find_problems(outcome: Outcome, like: Outcome | None = None) -> list[object]
     return [*flaws, *outcome.troubles, *outcome.leftovers.items(), *outcome.cluster.errors]
 
 
-def enumerate_faults(name: str, baseline: Outcome, step: int) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield every ``step``-th fault of one kind, over all machines."""
+def enumerate_faults(name: str, baseline: Outcome, step: int, first: int) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield every ``step``-th fault of one kind from number ``first`` on, over all machines."""
     faults: list[tuple[str, dict[str, Any]]] = []
     if name == "kills":
         for machine, commits in baseline.cluster.commits.items():
@@ -97,13 +97,13 @@ def enumerate_faults(name: str, baseline: Outcome, step: int) -> Iterator[tuple[
                 for received in (False, True):
                     kill_worker = KillWorker(party, number, received)
                     faults.append((str(kill_worker), {"kill_worker": kill_worker}))
-    yield from faults[::step]
+    yield from faults[first::step]
 
 
-def check(homes: Homes, tmp_path: Path, name: str, kind: str, step: int) -> int:
+def check(homes: Homes, tmp_path: Path, name: str, kind: str, step: int, first: int = 0) -> int:
     baseline = run_baseline(homes, tmp_path, name)
     flaws, count = {}, 0
-    for what, fault in enumerate_faults(kind, baseline, step):
+    for what, fault in enumerate_faults(kind, baseline, step, first):
         count += 1
         outcome = memory_cluster.run_plan(homes, tmp_path / "faulty", testbed.plan(PLANS[name]), **fault)
         if kind == "workers":
@@ -121,14 +121,11 @@ def test_fault_free_run_leaves_no_garbage(homes: Homes, tmp_path: Path, name: st
 
 
 @pytest.mark.slow
-def test_recovers_from_sampled_crash_points(homes: Homes, tmp_path: Path) -> None:
-    assert check(homes, tmp_path, "scaffold", "kills", 47) > 2
-
-
-@pytest.mark.slow
-def test_recovers_from_every_crash_point(homes: Homes, tmp_path: Path) -> None:
+@pytest.mark.parametrize("first", range(7))
+def test_recovers_from_every_crash_point(homes: Homes, tmp_path: Path, first: int) -> None:
+    """Each case takes every seventh crash point. The step is odd, so that it has kills before and after commits."""
     # SCAFFOLD covers FedAvg's steps, and adds client state.
-    assert check(homes, tmp_path, "scaffold", "kills", 1) > 100
+    assert check(homes, tmp_path, "scaffold", "kills", step=7, first=first) >= 14
 
 
 @pytest.mark.slow

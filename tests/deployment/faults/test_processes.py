@@ -108,6 +108,7 @@ def test_graceful_shutdown_leaves_no_orphans_and_run_resumes(homes: Homes, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_node_keeps_work_while_hub_is_down(homes: Homes, tmp_path: Path) -> None:
     baseline = run_baseline(homes, tmp_path)
 
