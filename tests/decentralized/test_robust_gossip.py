@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hansa import DecentralizedSGD, Plan, simulate
+from hansa import Plan, simulate
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
-from hansa.decentralized import Complete, PeerModel
+from hansa.decentralized import Complete, DecentralizedSGD, PeerModel
 from hansa.errors import ConfigError
 from hansa.testing import LeastSquares, laws, regression
 from hansa.testing.interception import tampered

@@ -69,7 +69,7 @@ def test_composition_is_associative() -> None:
 
 
 INVALID: list[tuple[list[Any], str]] = [
-    ([WeightedMean(), Clip(1.0)], "'clip' cannot follow 'averaging'.*one client's influence"),
+    ([WeightedMean(), Clip(1.0)], "'clip' cannot follow 'weightedmean'.*one client's influence"),
     ([LocalNoise(), Clip(1.0), WeightedMean()], "'localnoise' cannot follow the learner.*clip first"),
     (
         [Clip(1.0), SecureSum(), Krum(1)],
@@ -77,9 +77,9 @@ INVALID: list[tuple[list[Any], str]] = [
     ),
     ([Clip(1.0), Krum(1), Mechanism()], "'mechanism' cannot follow 'krum'.*no bound.*clip before the aggregation"),
     ([SecureSum()], "'securesum' cannot follow the learner.*must have a bound"),
-    ([WeightedMean(), Mechanism()], "'mechanism' cannot follow 'averaging'.*no bound"),
-    ([Clip(1.0), WeightedMean(), WeightedMean()], "'averaging' cannot follow 'averaging'.*once"),
-    ([Clip(1.0), WeightedMean(), SecureSum()], "'securesum' cannot follow 'averaging'"),
+    ([WeightedMean(), Mechanism()], "'mechanism' cannot follow 'weightedmean'.*no bound"),
+    ([Clip(1.0), WeightedMean(), WeightedMean()], "'weightedmean' cannot follow 'weightedmean'.*once"),
+    ([Clip(1.0), WeightedMean(), SecureSum()], "'securesum' cannot follow 'weightedmean'"),
     ([Clip(1.0), Clip(2.0), WeightedMean()], "'clip' cannot follow 'clip'"),
     ([Clip(1.0), Mechanism(), WeightedMean()], "'mechanism' cannot follow 'clip'"),
     ([Clip(1.0)], "no stage aggregates.*'mean'"),

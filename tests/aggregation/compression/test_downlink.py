@@ -126,7 +126,7 @@ def test_runs_over_network() -> None:
 
 
 def test_broadcast_must_be_a_codec() -> None:
-    with pytest.raises(ConfigError, match="broadcast must be a codec such as quantize, not Averaging"):
+    with pytest.raises(ConfigError, match="broadcast must be a codec such as quantize, not WeightedMean"):
         plan(broadcast=hs.mean())
     read, _ = hs.plan.parse(hs.Plan(plan().protocol, hs.learners.Linear()).to_toml(), {})
     assert read.protocol == plan().protocol

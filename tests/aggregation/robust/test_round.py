@@ -139,7 +139,7 @@ def test_invalid_byzantine_setting_is_rejected(byzantine: Any) -> None:
     ("parts", "reason"),
     [
         ([Clip(1.0), SecureSum(), Krum(1)], "'krum' cannot follow 'securesum'.*compares individual updates"),
-        ([NNM(1), WeightedMean()], "'averaging' cannot follow 'nnm'.* mixes with others"),
+        ([NNM(1), WeightedMean()], "'weightedmean' cannot follow 'nnm'.* mixes with others"),
         ([Clip(1.0), NNM(1), SecureSum()], "'securesum' cannot follow 'nnm'"),
         ([NNM(1), Clip(1.0), Krum(1)], "'clip' cannot follow 'nnm'"),
         ([Krum(1), NNM(1)], "'nnm' cannot follow 'krum'.*just before a robust rule"),

@@ -127,7 +127,7 @@ def test_unsupported_queries_are_rejected() -> None:
     setup = run_setup(data, most=3)
     aligned = hs.simulate(hs.Plan(PSI()), data)
     for run, pattern in [
-        (run_query(data, setup), "more than the 3 ids that UnbalancedPSI.most"),
+        (run_query(data, setup), "more than the 3 ids that UnbalancedPSI.max_queries"),
         (run_query(parties(BANK, [*PHONE, "zoe"]), setup), "ids have changed since the PSI setup"),
         (
             run_query(parties(BANK, PHONE, SHOP), run_setup(parties(BANK, PHONE, SHOP)), PSI(output="count")),

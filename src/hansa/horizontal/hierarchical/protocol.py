@@ -296,7 +296,8 @@ class Hierarchical(Protocol):
         client = self._make_client_role(algorithm, learner, aggregation)
 
         # The runtime withdraws an absent client from the server's evaluation.
-        server_receives = {**from_children(SERVER), Scores: ("client",)}
+        server_receives = dict(from_children(SERVER))
+        server_receives[Scores] = ("client",)
         server_receives[Withdraw] = (*server_receives[Withdraw], "client")
         roles = {
             SERVER: Role(
@@ -309,7 +310,8 @@ class Hierarchical(Protocol):
             )
         }
         for name in tree.depths:
-            edge_receives = {**from_children(name), TrainTask: (tree.get_parent(name),)}
+            edge_receives = dict(from_children(name))
+            edge_receives[TrainTask] = (tree.get_parent(name),)
             roles[name] = Role(edge, edge_receives, invitations=(TrainTask,), saves=RoundState)
         roles["client"] = client
 
