@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 import hansa
-from hansa import Cyclic, DecentralizedSGD, FedAvg, FedBuff, Plan
+from hansa import Cyclic, FedAvg, FedBuff, Plan
 from hansa.artifacts import party_states
-from hansa.decentralized.d_psgd import PeerModel
+from hansa.decentralized.d_psgd import DecentralizedSGD, PeerModel
 from hansa.errors import ConfigError, PlanError
 from hansa.horizontal.engine.client import PartyState
 from hansa.horizontal.engine.evaluation import Evaluation

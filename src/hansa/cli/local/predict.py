@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import numpy as np
 import typer
@@ -86,7 +86,7 @@ def predict(
 def _predict_table(artifact: ModelArtifact, table: Path, *, probabilities: bool, out: Path | None, json: bool) -> None:
     """Print or write a table with the model's predictions in added columns."""
     result = artifact.infer(table, with_probabilities=probabilities)
-    added_columns = {"prediction": result.values}
+    added_columns: dict[str, list[Any]] = {"prediction": result.values}
     for label, column in result.probabilities.items():
         added_columns[f"probability_{label}"] = column
 
