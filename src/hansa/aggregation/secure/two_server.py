@@ -193,8 +193,8 @@ class TwoServerSum(SecureSumBase[S]):
             Withdraw: senders,
         }
 
-        server = protocol[collector]
-        client = protocol[contributor]
+        server: Role = protocol[collector]
+        client: Role = protocol[contributor]
         return {
             **protocol,
             collector: replace(server, receives={**server.receives, **server_receives}),
