@@ -7,26 +7,23 @@ text; the keys of an instance's ``__dict__``, and with it pickles; and the param
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import functools
 import inspect
-import itertools
 import reprlib
-import traceback
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar, cast, final
 
 from hansa.config.signatures import with_both_spellings
 from hansa.config.spellings import COMPONENTS, Renames, given_twice, renames_in, renames_of
+from hansa.core.renames.classes import list_former_fields
+from hansa.core.renames.keywords import accept_former_keywords
 from hansa.errors import ConfigError
 
 T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 _IS_ADAPTED: Final = "__hansa_adapted__"
-_FRAMES_TO_CALLER: Final = 4
-"""How far up the stack a constructor's caller can be, with this module's functions and an adapter for 0.1.0 between."""
 
 
 def accepts_former_spellings(cls: type[T]) -> type[T]:
@@ -93,10 +90,7 @@ class _Alias:
 
 def _rename_fields(cls: Any, renames: Renames) -> None:
     """Give a dataclass's fields their former names, and make the standard names aliases of them."""
-    fields = [copy.copy(field) for field in cls.__dataclass_fields__.values()]
-    for field in fields:
-        field.name = renames.former(field.name)
-    cls.__dataclass_fields__ = {field.name: field for field in fields}
+    list_former_fields(cls, renames.settings)
 
     for standard, former in renames.settings.items():
         cls.__annotations__[former] = cls.__annotations__[standard]
@@ -213,40 +207,10 @@ def _accept_keywords(
         title: the name of the class or function in errors.
         fields: for a constructor, the names of the dataclass's fields.
     """
-    signature = inspect.signature(function)
-    parameter_of = {}
-    for standard, former in renames.settings.items():
-        for name in {standard, former} & signature.parameters.keys():
-            parameter_of[standard] = name
-            parameter_of[former] = name
 
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        arguments = {}
-        for keyword, value in kwargs.items():
-            if keyword not in parameter_of:
-                arguments[keyword] = value
-                continue
+    def make_error(standard: str, former: str) -> ConfigError:
+        return ConfigError(f"{title}: {given_twice(standard, former)}")
 
-            standard = renames.standard(keyword)
-            if keyword == standard or standard not in kwargs:
-                arguments[parameter_of[keyword]] = value
-            elif not _is_added_by_replace(keyword, list(kwargs), fields):
-                raise ConfigError(f"{title}: {given_twice(standard, keyword)}")
-        return function(*args, **arguments)
-
-    vars(call)["__signature__"] = with_both_spellings(signature, renames)
+    call = accept_former_keywords(function, renames.settings, fields=fields, make_error=make_error)
+    vars(call)["__signature__"] = with_both_spellings(inspect.signature(function), renames)
     return call
-
-
-def _is_added_by_replace(keyword: str, keywords: Sequence[str], fields: Sequence[str]) -> bool:
-    """Return whether :func:`dataclasses.replace`, and not its caller, passed ``keyword``.
-
-    ``replace`` passes the caller's keywords first, and then all remaining fields in their order.
-    """
-    callers = itertools.islice(traceback.walk_stack(inspect.currentframe()), _FRAMES_TO_CALLER)
-    if not any(frame.f_globals.get("__name__") == "dataclasses" for frame, _ in callers):
-        return False
-
-    tail = list(keywords[keywords.index(keyword) :])
-    return tail == [name for name in fields if name in tail]

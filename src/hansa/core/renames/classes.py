@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import functools
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from types import MemberDescriptorType
 from typing import Any, Final, TypeVar, final
 
-from hansa.core.renames.signatures import Function, accept_former_keywords, given_twice, with_former_names
+from hansa.core.renames.keywords import accept_former_keywords
 from hansa.core.renames.table import FormerNames
 
 T = TypeVar("T")
@@ -124,12 +123,12 @@ def _keep_former_fields(base: Any, former_names: Mapping[str, str]) -> None:
     ``dataclasses.fields``, and with it ``asdict``, go on listing the former names, because programs read them as keys.
     """
     list_former_fields(base, former_names)
-    base.__init__ = accept_both_field_names(base, former_names)
+    _accept_both_field_names(base, former_names)
 
     # @dataclass generates a subclass's __init__ after __init_subclass__ has run, so it is wrapped on first use.
     def new(kind: Any, /, *args: Any, **kwargs: Any) -> Any:
         if not hasattr(kind.__init__, "__signature__"):
-            kind.__init__ = accept_both_field_names(kind, former_names)
+            _accept_both_field_names(kind, former_names)
         return object.__new__(kind)
 
     def set_state(self: object, state: Mapping[str, Any]) -> None:
@@ -149,44 +148,6 @@ def list_former_fields(kind: Any, former_names: Mapping[str, str]) -> None:
     kind.__dataclass_fields__ = {field.name: field for field in fields}
 
 
-def accept_both_field_names(
-    kind: Any, former_names: Mapping[str, str], make_error: Callable[[str, str, str], Exception] = given_twice
-) -> Function:
-    """Return the ``__init__`` of a dataclass, wrapped so that it takes each renamed field under either name.
-
-    Args:
-        kind: a dataclass that :func:`list_former_fields` has changed, or a subclass of one.
-        former_names: the former name of each renamed field.
-        make_error: maps the names of the class and of a field that was given twice to the exception to raise.
-    """
-    original = kind.__init__
-    signature = inspect.signature(original)
+def _accept_both_field_names(kind: Any, former_names: Mapping[str, str]) -> None:
     fields = [field.name for field in dataclasses.fields(kind) if field.init]
-
-    @functools.wraps(original)
-    def init(self: object, /, *args: Any, **kwargs: Any) -> None:
-        keywords = list(kwargs)
-        for standard, former in former_names.items():
-            if standard in kwargs and former in kwargs:
-                if not _is_added_by_replace(former, keywords, fields):
-                    raise make_error(kind.__name__, standard, former)
-                del kwargs[former]
-
-            # The __init__ of a subclass has the former names, since it is generated from the listed fields.
-            if former in kwargs and former not in signature.parameters and standard in signature.parameters:
-                kwargs[standard] = kwargs.pop(former)
-            elif standard in kwargs and standard not in signature.parameters and former in signature.parameters:
-                kwargs[former] = kwargs.pop(standard)
-        original(self, *args, **kwargs)
-
-    vars(init)["__signature__"] = with_former_names(signature, former_names)
-    return init
-
-
-def _is_added_by_replace(keyword: str, keywords: Sequence[str], fields: Sequence[str]) -> bool:
-    """Return whether :func:`dataclasses.replace`, and not its caller, passed ``keyword``.
-
-    ``replace`` passes the caller's keywords first, and then all remaining fields in their order.
-    """
-    tail = keywords[keywords.index(keyword) :]
-    return set(fields) <= set(keywords) and tail == [name for name in fields if name in tail]
+    kind.__init__ = accept_former_keywords(kind.__init__, former_names, fields=fields)

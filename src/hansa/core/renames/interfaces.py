@@ -10,7 +10,7 @@ from abc import ABCMeta
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, final
 from weakref import WeakKeyDictionary
 
-from hansa.core.renames.signatures import Function, accept_former_keywords
+from hansa.core.renames.keywords import Function, accept_former_keywords
 from hansa.core.renames.table import LEARNER
 
 if TYPE_CHECKING:

@@ -1,13 +1,10 @@
-"""Functions that accept the former names of their parameters, and the signatures that describe them."""
+"""Signatures that have the former names of their parameters for programs, and print the standard ones."""
 
 from __future__ import annotations
 
-import functools
 import inspect
-from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias, final
-
-Function: TypeAlias = Callable[..., Any]
+from collections.abc import Mapping
+from typing import Any, final
 
 
 @final
@@ -45,25 +42,3 @@ def with_former_names(signature: inspect.Signature, former_names: Mapping[str, s
             parameter = as_released(parameter, former_names[standard], parameter.default)
         parameters.append(parameter)
     return signature.replace(parameters=parameters)
-
-
-def given_twice(function: str, standard: str, former: str) -> TypeError:
-    """Return the error for a call that passes one argument under both names."""
-    return TypeError(f"{function}() got both {standard!r} and its former name {former!r}")
-
-
-def accept_former_keywords(function: Function, former_names: Mapping[str, str]) -> Function:
-    """Return a wrapper of ``function`` that also accepts the former names of its parameters."""
-
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        if kwargs:  # Hansa's own calls are positional
-            for standard, former in former_names.items():
-                if former in kwargs and standard in kwargs:
-                    raise given_twice(function.__qualname__, standard, former)
-                if former in kwargs:
-                    kwargs[standard] = kwargs.pop(former)
-        return function(*args, **kwargs)
-
-    vars(call)["__signature__"] = with_former_names(inspect.signature(function), former_names)
-    return call

@@ -1,0 +1,76 @@
+"""Functions and constructors that accept each renamed parameter under either name."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import itertools
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+from hansa.core.renames.signatures import with_former_names
+
+Function: TypeAlias = Callable[..., Any]
+
+_FRAMES_TO_CALLER: Final = 4
+"""How far up the stack a constructor's caller can be, with this module's functions and an adapter for 0.1.0 between."""
+
+
+def accept_former_keywords(
+    function: Function,
+    former_names: Mapping[str, str],
+    *,
+    fields: Sequence[str] = (),
+    make_error: Callable[[str, str], Exception] | None = None,
+) -> Function:
+    """Return a wrapper of ``function`` that accepts each renamed parameter under either name.
+
+    Args:
+        function: a function, method or constructor. Its parameters may have either name, because the constructor of a derived
+            dataclass is generated from fields that have the former ones.
+        former_names: the former name of each renamed parameter.
+        fields: for a constructor, the names of the dataclass's fields.
+        make_error: maps both names of a parameter that was given twice to the exception to raise; by default a ``TypeError``.
+    """
+    signature = inspect.signature(function)
+    standard_names = {former: standard for standard, former in former_names.items()}
+
+    parameter_of = {}
+    for standard, former in former_names.items():
+        for name in {standard, former} & signature.parameters.keys():
+            parameter_of[standard] = name
+            parameter_of[former] = name
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if not kwargs:  # as in Hansa's own calls of stages, for every client and round
+            return function(*args)
+
+        arguments = {}
+        for keyword, value in kwargs.items():
+            is_given_twice = keyword in parameter_of and standard_names.get(keyword) in kwargs
+            if not is_given_twice:
+                arguments[parameter_of.get(keyword, keyword)] = value
+            elif not _is_added_by_replace(keyword, list(kwargs), fields):
+                standard = standard_names[keyword]
+                if make_error is not None:
+                    raise make_error(standard, keyword)
+                raise TypeError(f"{function.__qualname__}() got both {standard!r} and its former name {keyword!r}")
+        return function(*args, **arguments)
+
+    vars(call)["__signature__"] = with_former_names(signature, former_names)
+    return call
+
+
+def _is_added_by_replace(keyword: str, keywords: Sequence[str], fields: Sequence[str]) -> bool:
+    """Return whether :func:`dataclasses.replace`, and not its caller, passed ``keyword``.
+
+    ``replace`` passes the caller's keywords first, and then all remaining fields in their order.
+    """
+    callers = itertools.islice(traceback.walk_stack(inspect.currentframe()), _FRAMES_TO_CALLER)
+    if not any(frame.f_globals.get("__name__") == "dataclasses" for frame, _ in callers):
+        return False
+
+    tail = list(keywords[keywords.index(keyword) :])
+    return tail == [name for name in fields if name in tail]
