@@ -35,7 +35,8 @@ def install_command(extras: Sequence[str]) -> str:
     try:
         distribution = metadata.distribution("hansa")
     except metadata.PackageNotFoundError:
-        return f"{join_command(['pip', 'install', '.[' + ','.join(extras) + ']'])}, in a clone of Hansa"
+        target = f".[{','.join(extras)}]"
+        return f"{join_command(['pip', 'install', target])}, in a clone of Hansa"
 
     requirements = _requirements(distribution.requires or (), extras)
     if _paths_hidden:
@@ -46,24 +47,27 @@ def install_command(extras: Sequence[str]) -> str:
         return join_command(["pipx", "inject", prefix.name, *requirements])
 
     installer = (distribution.read_text("INSTALLER") or "").strip()
-
     # A conda package records the directory in which it was built.
     origin = {} if installer == "conda" else json.loads(distribution.read_text("direct_url.json") or "{}")
 
     # uv rebuilds a tool's environment from the command alone, so the earlier extras are named again.
-    earlier = _uv_tool_extras(prefix)
-    if earlier is not None and (source := _source(origin, [*earlier, *extras], uv=True)):
-        return join_command(["uv", "tool", "install", *source])
+    earlier_extras = _uv_tool_extras(prefix)
+    if earlier_extras is not None:
+        source = _source(origin, [*earlier_extras, *extras], uv=True)
+        if source:
+            return join_command(["uv", "tool", "install", *source])
 
     has_pip = importlib.util.find_spec("pip") is not None
     if not has_pip and (installer == "uv" or shutil.which("uv")):
         arguments = _source(origin, extras, uv=True) or requirements
         return join_command(["uv", "pip", "install", "--python", sys.executable, *arguments])
 
-    command = join_command([sys.executable, "-m", "pip", "install", *(_source(origin, extras) or requirements)])
+    arguments = _source(origin, extras) or requirements
+    command = join_command([sys.executable, "-m", "pip", "install", *arguments])
     if has_pip:
         return command
-    return f"{join_command([sys.executable, '-m', 'ensurepip'])} && {command}"
+    install_pip = join_command([sys.executable, "-m", "ensurepip"])
+    return f"{install_pip} && {command}"
 
 
 def join_command(words: Iterable[str]) -> str:
@@ -94,8 +98,9 @@ def _source(origin: dict[str, Any], extras: Sequence[str], uv: bool = False) -> 
 
     if vcs is not None:
         url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
-
-    return [f"hansa{suffix} @ {url}" + (f"#subdirectory={subdirectory}" if subdirectory else "")]
+    if subdirectory:
+        url += f"#subdirectory={subdirectory}"
+    return [f"hansa{suffix} @ {url}"]
 
 
 def _requirements(declared: Sequence[str], extras: Sequence[str]) -> list[str]:
@@ -105,9 +110,13 @@ def _requirements(declared: Sequence[str], extras: Sequence[str]) -> list[str]:
         marker = _EXTRA_MARKER.search(line)
         if marker is None or marker[1] not in extras:
             continue
+
         requirement = _EXTRA_MARKER.sub("", line).rstrip("; ")
-        nested = re.fullmatch(r"hansa\[(.*)\]", requirement)
-        requirements += _requirements(declared, re.split(r", *", nested[1])) if nested else [requirement]
+        self_reference = re.fullmatch(r"hansa\[(?P<extras>.*)\]", requirement)
+        if self_reference:
+            requirements += _requirements(declared, re.split(r", *", self_reference["extras"]))
+        else:
+            requirements.append(requirement)
 
     return list(dict.fromkeys(requirements))
 

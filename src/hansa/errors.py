@@ -124,8 +124,12 @@ class MissingExtra(ConfigError):
 
         self.extra = extra
         self.extras = (extra, *more)
-        *others, last = (f"'{name}'" for name in self.extras)
-        self.reason = f"{what} needs the " + (f"{', '.join(others)} and {last} extras" if others else f"{last} extra")
+
+        *others, last = [f"'{name}'" for name in self.extras]
+        if others:
+            self.reason = f"{what} needs the {', '.join(others)} and {last} extras"
+        else:
+            self.reason = f"{what} needs the {last} extra"
         super().__init__(f"{self.reason}: {install_command(self.extras)}")
 
 
@@ -179,8 +183,14 @@ class RunError(HansaError):
         self.round = round
         self.remedy = remedy
         self.missing = missing
-        location = ", ".join(filter(None, [party, "" if round is None else f"round {round}"]))
-        super().__init__(f"{location + ': ' if location else ''}{what}{'; ' + remedy if remedy else ''}")
+
+        location = [party] if party else []
+        if round is not None:
+            location.append(f"round {round}")
+        message = f"{', '.join(location)}: {what}" if location else what
+        if remedy:
+            message += f"; {remedy}"
+        super().__init__(message)
 
     def is_caused_by(self, error_class: type[BaseException]) -> bool:
         """Return whether a missing party withdrew because its program raised an error of this class."""
@@ -292,5 +302,8 @@ def join_names(names: Iterable[str], limit: int = 100) -> str:
     >>> join_names("abc", 2)
     'a, b and 1 more'
     """
-    listed = list(names)
-    return ", ".join(listed[:limit]) + (f" and {len(listed) - limit:,} more" if len(listed) > limit else "")
+    all_names = list(names)
+    text = ", ".join(all_names[:limit])
+    if len(all_names) > limit:
+        text += f" and {len(all_names) - limit:,} more"
+    return text

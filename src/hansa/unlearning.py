@@ -100,7 +100,13 @@ class WithoutParty(FederatedData):
     def central_test(self) -> Examples:
         central = self.data.central_test
         party_test = self.data.shard(self.index).test
-        if central.rows is None or party_test.rows is None or central.base[0] is not party_test.base[0]:
+        if central.rows is None or party_test.rows is None:
+            return central
+
+        # Row indices are comparable only if both sets are subsets of the same arrays.
+        central_features, _ = central.base
+        party_features, _ = party_test.base
+        if central_features is not party_features:
             return central
         return central.subset(~np.isin(central.rows, party_test.rows))
 
@@ -188,10 +194,10 @@ def unlearn_party(
             rows contributed to global standardization, or a round misses its quorum without it.
     """
     old_run = read_run(folder)
-
     # Relative paths refer to the original plan file, not to its copy in the run folder.
-    plan = plans.parse(old_run.plan, {}, str(folder / "plan.toml"), Path())[0]
+    plan, _ = plans.parse(old_run.plan, {}, str(folder / "plan.toml"), Path())
     _require_repeatable(old_run, plan)
+
     full_data = split_for_plan(plan, load_data(plan) if data is None else data)
     if full_data.standardize == "global":
         raise ConfigError(
@@ -200,11 +206,11 @@ def unlearn_party(
         )
 
     retained = WithoutParty(full_data, party)
-    since = 0
-    inputs = dict[str, SavedStates]()
     if holds_run(out):
         raise ConfigError(f"{out} already holds a run; choose another output folder")
 
+    since = 0
+    inputs: dict[str, SavedStates] = {}
     if epochs is None:
         since = _copy_checkpoint(folder, out, _find_first_round(plan, full_data, party))
     else:
@@ -214,7 +220,8 @@ def unlearn_party(
     run = simulate(plan, retained, inputs=inputs, settings=settings, folder=out, resume=bool(since), progress=False)
     if isinstance(run.error, QuorumNotReached):
         raise ConfigError(
-            f"without {party}, round {run.error.round} misses its quorum; retrain from scratch with a lower quorum, or missed_quorum = 'skip'"
+            f"without {party}, round {run.error.round} misses its quorum; retrain from scratch with a lower quorum, "
+            "or missed_quorum = 'skip'"
         )
 
     if run.statement.dp:  # the remaining parties' data are now in two released models
@@ -224,19 +231,13 @@ def unlearn_party(
 
     run.raise_if_failed()
     assert run.params is not None
-    before = old_run.params
-    after = run.params
-    party_shard = full_data.shard(retained.index)
-
     return UnlearningResult(
         party=party,
         run=run,
         since=since,
         exact=epochs is None,
-        distance=float(np.linalg.norm(after.flat.astype(np.float64) - before.flat))
-        if after.layout == before.layout
-        else None,
-        found=_compute_membership_auc(plan, party_shard, before, after),
+        distance=_measure_distance(old_run.params, run.params),
+        found=_compute_membership_auc(plan, full_data.shard(retained.index), old_run.params, run.params),
     )
 
 
@@ -268,13 +269,16 @@ def _prepare_calibration(folder: Path, plan: Plan, party: str, epochs: int) -> t
 
 
 def _require_repeatable(old: SavedRun, plan: Plan) -> None:
-    settings = old.status.get("settings", {})
-    ideal = json.loads(json.dumps(asdict(FaultPlan())))
+    """Raise ``ConfigError`` unless the run has completed, and its plan and data alone reproduce it."""
     if old.status.get("status") != "completed":
         raise ConfigError(f"the run in {old.folder} has not completed; resume it first")
     if plan.inputs:
         raise ConfigError("this run starts from an earlier run, which may depend on the party; unlearn it there first")
-    if settings.get("attacks") or any(ideal.get(name) != value for name, value in settings.get("faults", {}).items()):
+
+    settings = old.status.get("settings", {})
+    no_faults = json.loads(json.dumps(asdict(FaultPlan())))  # as status.json stores them, with lists for tuples
+    had_faults = any(no_faults.get(name) != value for name, value in settings.get("faults", {}).items())
+    if had_faults or settings.get("attacks"):
         raise ConfigError(
             "this run had faults or attacks, which retraining would not reproduce; rerun its plan without the party"
         )
@@ -283,8 +287,8 @@ def _require_repeatable(old: SavedRun, plan: Plan) -> None:
 def _find_first_round(plan: Plan, data: FederatedData, party: str) -> int:
     """Return the first round that sampled a party, or 1 if that cannot be determined from the plan."""
     protocol: Any = plan.protocol
-    secret = any(isinstance(stage, Mechanism) for stage in stages(plan.aggregation))
-    if not isinstance(protocol, Synchronous) or secret:
+    uses_dp = any(isinstance(stage, Mechanism) for stage in stages(plan.aggregation))
+    if not isinstance(protocol, Synchronous) or uses_dp:
         return 1
 
     # Early stopping and per-party evaluation can depend on the party before it is first sampled.
@@ -299,13 +303,22 @@ def _find_first_round(plan: Plan, data: FederatedData, party: str) -> int:
     return protocol.rounds + 1
 
 
-def _compute_membership_auc(plan: Plan, shard: Shard, *models: Params) -> tuple[float, float] | None:
+def _measure_distance(before: Params, after: Params) -> float | None:
+    """Return the L2 distance between two models; None if their layouts differ."""
+    if after.layout != before.layout:
+        return None
+    return float(np.linalg.norm(after.flat.astype(np.float64) - before.flat))
+
+
+def _compute_membership_auc(plan: Plan, shard: Shard, before: Params, after: Params) -> tuple[float, float] | None:
     """Return the ROC AUC of loss-based membership inference on a party's rows, for each of two models."""
     if min(len(shard.train), len(shard.test)) < 2:
         return None
 
     members = np.repeat([True, False], [len(shard.train), len(shard.test)])
-    before, after = (
-        roc_auc(members, -compute_example_losses(plan.learner, model, [shard.train, shard.test])) for model in models
-    )
-    return before, after
+
+    def attack(model: Params) -> float:
+        losses = compute_example_losses(plan.learner, model, [shard.train, shard.test])
+        return roc_auc(members, -losses)
+
+    return attack(before), attack(after)
