@@ -220,7 +220,7 @@ def _is_large_integer(values: Array) -> Array:
     return is_large
 
 
-def _restore_integer(nearest: float, remainder_code: int) -> int:
+def _restore_integer(nearest: Array, remainder_code: Array) -> int:
     return int(nearest) + int(remainder_code) - _NO_REMAINDER
 
 
