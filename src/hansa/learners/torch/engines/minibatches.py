@@ -53,18 +53,20 @@ class PaddedBatches:
         width: int,
         trim: bool = False,
     ) -> None:
-        table = padded_batches(schedules, rngs, width)
+        table = padded_batches(schedules, rngs, width)  # example indices, shape (parties, steps, width); -1 is padding
         self.parties, self.steps, _ = table.shape
         self._cached = cached
         self._loss = loss
         self._x, self._y, self._rows = _gather(datas, table)
         self.has_integer_targets = self._y.dtype.kind != "f"
-        mask = table >= 0
-        self.sizes = mask.sum(2)
+
+        is_example = table >= 0
+        self.sizes = is_example.sum(2)
         self.widths: list[int] = self.sizes.max(0).tolist() if trim else [width] * self.steps
         self._columns = np.arange(width) < np.array(self.widths)[:, None]
+
         sample_weights = factors(datas, table)
-        self._loss_weights = mask if sample_weights is None else mask * sample_weights
+        self._loss_weights = is_example if sample_weights is None else is_example * sample_weights
         self.example_weights = self._loss_weights / np.maximum(self.sizes, 1)[:, :, None]
         self.rates = rate_table(optimizer, works, schedules, self.steps)
 
@@ -96,11 +98,18 @@ def _gather(datas: Sequence[Examples], table: npt.NDArray[np.int64]) -> tuple[Ar
     """Return features, targets and the row index of each entry of ``table``; shared arrays are not copied."""
     x, y = datas[0].base
     selected = [data.rows for data in datas if data.rows is not None]
-    counts = list(map(len, selected if len(selected) == len(datas) else datas))
+    all_select_rows = len(selected) == len(datas)
+
+    # Turn each party's own indices into indices of all parties' examples in sequence. Padding takes its first example.
+    counts = list(map(len, selected if all_select_rows else datas))
     indices = np.maximum(table, 0)
     indices += np.array([0, *accumulate(counts[:-1])])[:, None, None]
-    if len(selected) == len(datas) and not [a for a, b in [data.base for data in datas] if a is not x or b is not y]:
-        return x, y, np.concatenate(selected)[indices]
+
+    if all_select_rows:
+        bases = [data.base for data in datas]
+        other_bases = [base_x for base_x, base_y in bases if base_x is not x or base_y is not y]
+        if not other_bases:
+            return x, y, np.concatenate(selected)[indices]
 
     for kind, arrays in (("features", [data.base[0] for data in datas]), ("targets", [data.base[1] for data in datas])):
         shapes = {array.shape[1:] for array in arrays}

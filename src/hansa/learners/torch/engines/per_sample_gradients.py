@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, NamedTuple, final
 
 import torch
 import torch.nn.functional as F
@@ -43,11 +43,27 @@ from hansa.learners.torch.model.fx_graph import trace
 from hansa.learners.torch.model.loading import find_hook
 from hansa.learners.torch.model.module import CachedModule
 
-LayerGradients: TypeAlias = tuple[torch.Tensor, Callable[[torch.Tensor], list[torch.Tensor]]]
-"""A layer's per-sample squared gradient norms, and a function from clip factors to its weighted gradient sums."""
+_CONV_WEIGHT_GRADS: Final[dict[int, Callable[..., torch.Tensor]]] = {
+    3: conv1d_weight,
+    4: conv2d_weight,
+    5: conv3d_weight,
+}
+"""The weight gradient of a convolution, by the number of its input's axes."""
 
 _MAX_GRADIENT_ELEMENTS: Final = 4_000_000
 """The maximum number of per-sample gradient elements held at once; more miss the CPU cache and triple the time."""
+
+
+class LayerGradients(NamedTuple):
+    """A layer's per-sample gradients, which need not be materialized.
+
+    Args:
+        squared_norms: each example's squared gradient norm, shape (n,).
+        weighted_sums: maps each example's clip factor to the weighted sum of the gradients of each parameter.
+    """
+
+    squared_norms: torch.Tensor
+    weighted_sums: Callable[[torch.Tensor], list[torch.Tensor]]
 
 
 @final
@@ -104,6 +120,7 @@ def clip_batch(
     errors: list[str] = []
 
     def add(methods: Sequence[Method], x: torch.Tensor, y: torch.Tensor) -> None:
+        """Add a microbatch by the first method. If that fails, add its examples singly, and then by the next method."""
         try:
             # A microbatch shares its NumPy and Python random draws. All get the same ones, so that it does not matter
             # how the other examples shift the microbatch boundaries.
@@ -120,9 +137,10 @@ def clip_batch(
             else:
                 errors.append(f"{type(error).__name__}: {error}")
 
+    methods = [LOOP] if method is LOOP else [method, LOOP]
     for first in range(0, len(x), method.microbatch_size):
         rows = slice(first, first + method.microbatch_size)
-        add([LOOP] if method is LOOP else [method, LOOP], x[rows], y[rows])
+        add(methods, x[rows], y[rows])
 
     return total, errors
 
@@ -156,10 +174,9 @@ def _clip_by_vmap(
         output = functional_call(cached.module, dict(zip(names, weights, strict=True)), (x[None],))
         return example_loss(output, y[None])
 
+    compute_example_gradients = vmap(grad(compute_loss), in_dims=(None, 0, 0), randomness="different")
     with _ignore_vmap_warnings():
-        gradients = vmap(grad(compute_loss), in_dims=(None, 0, 0), randomness="different")(
-            [part.detach() for part in cached.trained], x, y
-        )
+        gradients = compute_example_gradients([part.detach() for part in cached.trained], x, y)
 
     return _clip_rows([part.reshape(len(x), -1) for part in gradients], bound)
 
@@ -184,8 +201,9 @@ def make_layer_method(objective: Objective, example: torch.Tensor) -> Method | N
         objective: the model.
         example: a synthetic batch of one example, from which the layers' output shapes are taken.
     """
+    # Tracing runs the forward pass, which may change the module.
     objective.restore()
-    layers = _layers(objective.cached)
+    layers = _find_layers(objective.cached)
     objective.restore()
     if layers is None:
         return None
@@ -194,7 +212,7 @@ def make_layer_method(objective: Objective, example: torch.Tensor) -> Method | N
     with torch.no_grad(), _hooked(layers, lambda layer, _, output: shapes.update({layer: output.shape})):
         objective.cached.module(example.clone())
 
-    if len(shapes) < len(layers):
+    if len(shapes) < len(layers):  # the forward skips a layer
         return None
 
     # A linear layer on a single vector is the only one whose per-sample gradients are not materialized.
@@ -218,6 +236,7 @@ def _clip_by_layers(
     def compute_loss(
         x: torch.Tensor, y: torch.Tensor, offsets: list[torch.Tensor]
     ) -> tuple[torch.Tensor, list[torch.Tensor]]:
+        """Return one example's loss and each layer's input, with an offset added to each layer's output."""
         pending = dict(zip(layers, offsets, strict=True))
         inputs = {}
 
@@ -250,16 +269,17 @@ def _clip_layer_gradients(
     bound: float,
 ) -> torch.Tensor:
     """Clip and sum the gradients that follow from each layer's inputs and output gradients, of shape (n, 1, ...)."""
-    parts = []
+    layer_gradients = []
     for layer, activation, grad_output in zip(layers, activations, grad_outputs, strict=True):
         if type(layer) not in (nn.Linear, nn.LayerNorm) and activation.shape[1] != 1:
             raise RuntimeError("the forward splits an example along the batch axis")
         if activation.ndim > 2:
             activation = activation.squeeze(1)
             grad_output = grad_output.squeeze(1)
-        parts.append(_RULES[type(layer)](layer, activation, grad_output))
+        layer_gradients.append(_RULES[type(layer)](layer, activation, grad_output))
 
-    squared_norms = torch.stack([part for part, _ in parts]).sum(0)
+    # An example without a finite norm is removed, since even the factor 0 would leave its NaN in the sums.
+    squared_norms = torch.stack([gradients.squared_norms for gradients in layer_gradients]).sum(0)
     finite = squared_norms.to(cached.flat).isfinite()
     if not finite.any():
         return cached.flat.new_zeros(cached.trained_size)
@@ -269,11 +289,9 @@ def _clip_layer_gradients(
         )
 
     factors = (bound / squared_norms.sqrt().clamp(min=bound)).to(cached.flat)
-    sums: dict[torch.Tensor, torch.Tensor] = {
-        parameter: value
-        for layer, (_, weighted) in zip(layers, parts, strict=True)
-        for parameter, value in zip(layer.parameters(), weighted(factors), strict=True)
-    }
+    sums: dict[torch.Tensor, torch.Tensor] = {}
+    for layer, gradients in zip(layers, layer_gradients, strict=True):
+        sums.update(zip(layer.parameters(), gradients.weighted_sums(factors), strict=True))
     return torch.cat([sums[parameter].reshape(-1) for parameter in cached.trained])
 
 
@@ -300,49 +318,60 @@ def _microbatch_size(size: int) -> int:
     return max(1, _MAX_GRADIENT_ELEMENTS // max(size, 1))
 
 
-def _layers(cached: CachedModule) -> list[nn.Module] | None:
+def _find_layers(cached: CachedModule) -> list[nn.Module] | None:
     """Return the layers that own all trainable parameters; None if one is unsupported, shared or used indirectly."""
     if find_hook(cached.module):
         return None
 
     traced = trace(cached.module)
-    if isinstance(traced, str):
+    if isinstance(traced, str):  # the reason why it cannot be traced
         return None
 
     graph, root = traced
-    calls = Counter(str(node.target) for node in graph.nodes if node.op == "call_module")
-    parameters = {name for name, _ in root.named_parameters(remove_duplicate=False)}
-    if any(node.op == "get_attr" and str(node.target) in parameters for node in graph.nodes):
+    parameter_names = {name for name, _ in root.named_parameters(remove_duplicate=False)}
+    if any(node.op == "get_attr" and str(node.target) in parameter_names for node in graph.nodes):
         return None
 
+    calls = Counter(str(node.target) for node in graph.nodes if node.op == "call_module")
     layers = []
-    for name, part in root.named_modules(remove_duplicate=False):
-        layer_params = list(part.parameters(recurse=False))
-        if any(parameter.requires_grad for parameter in layer_params):
-            supported = type(part) in _RULES and str(getattr(part, "padding_mode", "zeros")) == "zeros"
-            if not supported or calls[name] != 1 or isinstance(getattr(part, "padding", 0), str):
+    for name, module in root.named_modules(remove_duplicate=False):
+        if any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
+            if not _has_rule(module) or calls[name] != 1:
                 return None
-            layers.append(part)
+            layers.append(module)
 
+    # The lists differ if two layers share a parameter, or a layer has a frozen one.
     owned_ids = [id(parameter) for layer in layers for parameter in layer.parameters()]
-
-    # The sets differ if two layers share a parameter, or a layer has a frozen one.
     return layers if sorted(owned_ids) == sorted(map(id, cached.trained)) else None
+
+
+def _has_rule(layer: nn.Module) -> bool:
+    """Return whether ``_RULES`` covers a layer. A convolution must pad with zeros, by a number and not by a name."""
+    pads_with_zeros = str(getattr(layer, "padding_mode", "zeros")) == "zeros"
+    has_named_padding = isinstance(getattr(layer, "padding", 0), str)
+    return type(layer) in _RULES and pads_with_zeros and not has_named_padding
 
 
 def _dense(layer: nn.Linear, activation: torch.Tensor, grad_output: torch.Tensor) -> LayerGradients:
     has_bias = layer.bias is not None
-    if activation.ndim > 2:
-        activation, grad_output = activation.flatten(1, -2), grad_output.flatten(1, -2)
-        return _from_per_sample_gradients(
-            [grad_output.transpose(1, 2) @ activation, *([grad_output.sum(1)] if has_bias else [])]
-        )
+    if activation.ndim > 2:  # an example has several positions, and its gradient is the sum over them
+        activation = activation.flatten(1, -2)
+        grad_output = grad_output.flatten(1, -2)
+        gradients = [grad_output.transpose(1, 2) @ activation]
+        if has_bias:
+            gradients.append(grad_output.sum(1))
+        return _from_per_sample_gradients(gradients)
 
-    def weighted(factors: torch.Tensor) -> list[torch.Tensor]:
+    def weighted_sums(factors: torch.Tensor) -> list[torch.Tensor]:
         scaled = grad_output * factors[:, None]
-        return [scaled.t() @ activation, *([scaled.sum(0)] if has_bias else [])]
+        sums = [scaled.t() @ activation]
+        if has_bias:
+            sums.append(scaled.sum(0))
+        return sums
 
-    return _squared_norms(grad_output) * (_squared_norms(activation) + has_bias), weighted
+    # The norm of an outer product is the product of the norms. A bias is a weight whose input is always 1.
+    squared_input_norms = _squared_norms(activation) + (1 if has_bias else 0)
+    return LayerGradients(_squared_norms(grad_output) * squared_input_norms, weighted_sums)
 
 
 def _convolution(
@@ -351,22 +380,20 @@ def _convolution(
     """Compute a convolution's per-sample gradients as those of one grouped convolution, with a group per example."""
     weight = layer.weight
     count = len(activation)
-    conv_weight_grad: Callable[..., torch.Tensor] = {3: conv1d_weight, 4: conv2d_weight, 5: conv3d_weight}[
-        activation.ndim
-    ]
-    weight_grads = conv_weight_grad(
+    weight_grads = _CONV_WEIGHT_GRADS[activation.ndim](
         activation.flatten(0, 1)[None],
         (count * len(weight), *weight.shape[1:]),
         grad_output.flatten(0, 1)[None],
-        layer.stride,
-        layer.padding,
-        layer.dilation,
-        count * layer.groups,
+        stride=layer.stride,
+        padding=layer.padding,
+        dilation=layer.dilation,
+        groups=count * layer.groups,
     )
 
-    return _from_per_sample_gradients(
-        [weight_grads.view(count, *weight.shape), *([grad_output.flatten(2).sum(2)] if layer.bias is not None else [])]
-    )
+    gradients = [weight_grads.view(count, *weight.shape)]
+    if layer.bias is not None:
+        gradients.append(grad_output.flatten(2).sum(2))
+    return _from_per_sample_gradients(gradients)
 
 
 def _group_norm(layer: nn.GroupNorm, activation: torch.Tensor, grad_output: torch.Tensor) -> LayerGradients:
@@ -378,7 +405,8 @@ def _layer_norm(layer: nn.LayerNorm, activation: torch.Tensor, grad_output: torc
     normalized = F.layer_norm(activation, layer.normalized_shape, eps=layer.eps)
     rows = (len(activation), -1, *layer.normalized_shape)
     gradients = [(normalized * grad_output).reshape(rows).sum(1), grad_output.reshape(rows).sum(1)]
-    return _from_per_sample_gradients(gradients[: len(list(layer.parameters()))])
+    n_parameters = len(list(layer.parameters()))  # the bias is optional
+    return _from_per_sample_gradients(gradients[:n_parameters])
 
 
 def _squared_norms(rows: torch.Tensor) -> torch.Tensor:
@@ -388,9 +416,9 @@ def _squared_norms(rows: torch.Tensor) -> torch.Tensor:
 
 
 def _from_per_sample_gradients(gradients: list[torch.Tensor]) -> LayerGradients:
-    """Return a layer's :data:`LayerGradients` from its materialized per-sample gradients, each of shape (n, ...)."""
-    squares = torch.stack([_squared_norms(part.flatten(1)) for part in gradients]).sum(0)
-    return squares, lambda factors: [factors @ part.flatten(1) for part in gradients]
+    """Return a layer's :class:`LayerGradients` from its materialized per-sample gradients, each of shape (n, ...)."""
+    squared_norms = torch.stack([_squared_norms(part.flatten(1)) for part in gradients]).sum(0)
+    return LayerGradients(squared_norms, lambda factors: [factors @ part.flatten(1) for part in gradients])
 
 
 _RULES: Final[dict[type, Callable[[Any, torch.Tensor, torch.Tensor], LayerGradients]]] = {

@@ -92,20 +92,22 @@ class ModelTraits:
 def unsupported_reason(engine: EngineName, traits: ModelTraits, work: LocalWork) -> str:
     """Return why ``engine`` does not support ``work``; empty if it does."""
     if engine in ("low_rank", "layerwise"):
-        frozen_reason = "the algorithm freezes some tensors" if work.trainable is not None else ""
-        return (
-            (traits.no_low_rank if engine == "low_rank" else traits.no_layerwise)
-            or frozen_reason
-            or ("the algorithm adds a linear term" if work.gradient_correction is not None else "")
-        )
+        model_reason = traits.no_low_rank if engine == "low_rank" else traits.no_layerwise
+        if model_reason:
+            return model_reason
+        if work.trainable is not None:
+            return "the algorithm freezes some tensors"
+        if work.gradient_correction is not None:
+            return "the algorithm adds a linear term"
 
-    if engine == "vectorized":
+    if engine in ("vectorized", "compiled") and traits.no_vmap:
         return traits.no_vmap
 
     if engine == "compiled":
         if not traits.compiler:
-            return traits.no_vmap or "no C++ compiler is installed; install g++ or clang++"
-        return traits.no_vmap or ("a full batch has no fixed shape" if work.full_batch else "")
+            return "no C++ compiler is installed; install g++ or clang++"
+        if work.full_batch:
+            return "a full batch has no fixed shape"
 
     return ""
 
@@ -123,18 +125,17 @@ def select_engine(
         parties: the number of parties in the call.
     """
     if not unsupported_reason("low_rank", traits, work):
-        if schedule.steps * schedule.batch * traits.widths <= traits.size:
-            return "low_rank"
-        if traits.size <= SMALL_MODEL_SIZE and schedule.steps * schedule.batch <= SMALL_RANK:
+        rank = schedule.steps * schedule.batch  # each example that a party processes adds one outer product
+        has_smaller_factors = rank * traits.widths <= traits.size
+        is_small = traits.size <= SMALL_MODEL_SIZE and rank <= SMALL_RANK
+        if has_smaller_factors or is_small:
             return "low_rank"
 
-    is_vectorizable = traits.size <= (GPU_SIZE if traits.gpu else SMALL_MODEL_SIZE) and not traits.no_vmap
+    max_vectorized_size = GPU_SIZE if traits.gpu else SMALL_MODEL_SIZE
+    is_vectorizable = traits.size <= max_vectorized_size and not traits.no_vmap
     worth_merging = parties >= MIN_VECTORIZED_PARTIES and schedule.batch * traits.activation <= MAX_LAYERWISE_ACTIVATION
-    if (
-        worth_merging
-        and (traits.has_convolution or not is_vectorizable)
-        and not unsupported_reason("layerwise", traits, work)
-    ):
+    prefers_layerwise = traits.has_convolution or not is_vectorizable
+    if worth_merging and prefers_layerwise and not unsupported_reason("layerwise", traits, work):
         return "layerwise"
 
     worth_compiling = (

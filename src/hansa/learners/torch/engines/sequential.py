@@ -50,6 +50,7 @@ def fit_sequential(
     losses = []
     cached.set_training(True)
 
+    # Each party's example indices in the order of training; -1 is padding.
     if all(schedule is schedules[0] for schedule in schedules):
         orders = list(padded_batches(schedules, rngs, schedules[0].batch))
     else:  # a table for all would be as long as the largest party's
@@ -88,6 +89,7 @@ def _train(
     schedule: Minibatches,
     order: npt.NDArray[np.int64],
 ) -> float:
+    """Train the loaded module on the examples in ``order``, and return the mean training loss."""
     loss = config.loss
     x_all = cached.features(data.x)
     y_all = cached.targets(loss, tuple(x_all.shape[1:]), data.y)
@@ -102,16 +104,22 @@ def _train(
         mean = loss.mean if sample_weights is None else weighted(loss, sample_weights[rows.cpu()])
         return mean(cached.module(x).to(cached.loss_dtype), y)
 
+    batches_x = torch.split(x_all[indices], sizes)
+    batches_y = torch.split(y_all[indices], sizes)
+    batches_rows = torch.split(indices, sizes)
+    step_rates = rates(config.optimizer, work, schedule)
+
     losses = []
-    steps = zip(*(torch.split(column, sizes) for column in (x_all[indices], y_all[indices], indices)), strict=True)
-    for rate, batch in zip(rates(config.optimizer, work, schedule), steps, strict=True):
+    for rate, x, y, rows in zip(step_rates, batches_x, batches_y, batches_rows, strict=True):
         if config.accumulate == 1:
-            value, gradients = compute_gradients(config, cached, trainable, partial(compute_loss, *batch))
+            value, gradients = compute_gradients(config, cached, trainable, partial(compute_loss, x, y, rows))
         else:
             accumulator = GradientAccumulator(loss.is_sum)
-            for x, y, rows in zip(*(column.split(config.batch_size) for column in batch), strict=True):
-                value, gradients = compute_gradients(config, cached, trainable, partial(compute_loss, x, y, rows))
-                accumulator.add(value, gradients, count_terms(loss, y))
+            size = config.batch_size
+            for micro_x, micro_y, micro_rows in zip(x.split(size), y.split(size), rows.split(size), strict=True):
+                compute_micro_loss = partial(compute_loss, micro_x, micro_y, micro_rows)
+                value, gradients = compute_gradients(config, cached, trainable, compute_micro_loss)
+                accumulator.add(value, gradients, count_terms(loss, micro_y))
             value, gradients = accumulator.compute_mean()
 
         if trainable:
@@ -119,6 +127,7 @@ def _train(
 
         losses.append(value)
 
+    # On a GPU, one transfer of all losses avoids a synchronization for each.
     values = torch.stack(losses).tolist() if cached.device.type != "cpu" else [value.item() for value in losses]
     total: float = sum(value * size for value, size in zip(values, sizes, strict=True))
     return total / max(1, schedule.total_examples)
@@ -222,6 +231,8 @@ class _FlatOptimizerStep:
 
         frozen = make_frozen_mask(cached.layout, work.trainable)
         self.frozen_mask = None if frozen is None else torch.from_numpy(frozen).to(cached.device)
+
+        # The flat gradient, and its views for the tensors that this work trains.
         self.gradient = torch.zeros_like(self.weights)
         parts = torch.split(self.gradient, [part.numel() for part in cached.trained])
         trainable_ids = {id(part) for part in cached.select_trainable(work.trainable)}
@@ -230,16 +241,18 @@ class _FlatOptimizerStep:
             for part, parameter in zip(parts, cached.trained, strict=True)
             if id(parameter) in trainable_ids
         ]
+
         self.first_moment: torch.Tensor | None = None
         self.second_moment: torch.Tensor | None = None
         self.count = 0
-        self.factors: torch.Tensor | None = None
 
+        # Each element's multiplier on the learning rate, if layers have their own.
+        self.factors: torch.Tensor | None = None
         if config.rates:
             names = cached.layout.names[: len(cached.trained)]
             factors = resolve_per_tensor(names, dict(config.rates), 1.0)
             multipliers = [
-                torch.full((part.numel(),), factors[n]) for n, part in zip(names, cached.trained, strict=True)
+                torch.full((part.numel(),), factors[name]) for name, part in zip(names, cached.trained, strict=True)
             ]
             self.factors = torch.cat(multipliers).to(self.weights)
 
@@ -273,8 +286,15 @@ class _FlatOptimizerStep:
             g.add_(self.weights, alpha=sgd.weight_decay)
 
         if sgd.momentum:
-            self.first_moment = g.clone() if self.first_moment is None else self.first_moment.mul_(sgd.momentum).add_(g)
-            g = g.add_(self.first_moment, alpha=sgd.momentum) if sgd.nesterov else self.first_moment
+            if self.first_moment is None:
+                self.first_moment = g.clone()
+            else:
+                self.first_moment.mul_(sgd.momentum).add_(g)
+
+            if sgd.nesterov:
+                g.add_(self.first_moment, alpha=sgd.momentum)
+            else:
+                g = self.first_moment
 
         self.weights.add_(g, alpha=-rate)
 
@@ -288,13 +308,17 @@ class _FlatOptimizerStep:
             g.add_(self.weights, alpha=adam.weight_decay)
 
         if self.first_moment is None or self.second_moment is None:
-            self.first_moment, self.second_moment = torch.zeros_like(g), torch.zeros_like(g)
+            self.first_moment = torch.zeros_like(g)
+            self.second_moment = torch.zeros_like(g)
 
         beta_1, beta_2 = adam.betas
         self.first_moment.lerp_(g, 1.0 - beta_1)
         self.second_moment.mul_(beta_2).addcmul_(g, g, value=1.0 - beta_2)
-        denominator = self.second_moment.sqrt().div_((1.0 - beta_2**self.count) ** 0.5).add_(adam.eps)
-        self.weights.addcdiv_(self.first_moment, denominator, value=-rate / (1.0 - beta_1**self.count))
+
+        first_correction = 1.0 - beta_1**self.count
+        second_correction = 1.0 - beta_2**self.count
+        denominator = self.second_moment.sqrt().div_(second_correction**0.5).add_(adam.eps)
+        self.weights.addcdiv_(self.first_moment, denominator, value=-rate / first_correction)
 
 
 class _PlainSGDStep:

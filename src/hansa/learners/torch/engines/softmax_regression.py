@@ -43,39 +43,46 @@ def fit_softmax_regression(chain: Chain, start: torch.Tensor, data: PaddedBatche
     origin = start.numpy()
     parties = data.parties
     classes = layer.outputs
-    size = layer.outputs * layer.inputs
+    size = layer.outputs * layer.inputs  # of the weight matrix, which the bias follows
     x, y = (tensor.numpy() for tensor in data.batch())
     x = x.reshape(parties, -1, layer.inputs)
     step_sizes = data.pack(data.example_weights * -data.rates[:, :, None]).astype(origin.dtype)
     deltas = np.empty((parties, len(origin)), origin.dtype)
 
     losses = np.empty(y.shape, origin.dtype)
-    models = origin[None]
-    total = None
+    models = origin[None]  # shared by all parties until the first step
+    total = None  # the sum of the steps so far
     with np.errstate(all="ignore"):  # a diverged party's update is rejected later
         for first, last in pairwise([0, *accumulate(data.widths)]):
             features = x[:, first:last]
             scales = step_sizes[:, first:last]
-            z = np.empty((classes, *scales.shape), origin.dtype)  # classes first: NumPy reduces short last axes slowly
-            np.matmul(
-                models[:, :size].reshape(-1, classes, layer.inputs), features.swapaxes(1, 2), out=z.swapaxes(0, 1)
-            )
+
+            # The logits. The classes come first, because NumPy reduces short last axes slowly.
+            z = np.empty((classes, *scales.shape), origin.dtype)
+            weights = models[:, :size].reshape(-1, classes, layer.inputs)
+            np.matmul(weights, features.swapaxes(1, 2), out=z.swapaxes(0, 1))
             if layer.bias is not None:
                 z += models[:, size:].T[:, :, None]
 
+            # The cross-entropy. ``labels`` holds the flat index in z of each example's true class.
             z -= z.max(0)
             labels = y[:, first:last] * scales.size + np.arange(scales.size).reshape(scales.shape)
             label_logits = z.take(labels)
             partition = np.exp(z, out=z).sum(0)
             losses[:, first:last] = np.log(partition) - label_logits
+
+            # z becomes its own gradient times each example's step size, from which this step's deltas follow.
             z *= scales / partition
             z.ravel()[labels] -= scales
             np.matmul(z.swapaxes(0, 1), features, out=deltas[:, :size].reshape(parties, classes, -1))
             if layer.bias is not None:
                 deltas[:, size:] = (z @ np.ones(last - first, origin.dtype)).T
 
-            total = deltas.copy() if total is None else np.add(total, deltas, out=total)
-            if last < y.shape[1]:
+            if total is None:
+                total = deltas.copy()
+            else:
+                total += deltas
+            if last < y.shape[1]:  # another step follows, whose models can use the buffer of the deltas
                 models = np.add(total, origin, out=deltas)
 
     assert total is not None

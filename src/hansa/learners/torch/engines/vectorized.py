@@ -55,9 +55,15 @@ class Terms:
     @staticmethod
     def of(sgd: SGD, works: Sequence[LocalWork], clip: float | None) -> Terms:
         """Return the terms that ``works`` need, which train the same tensors."""
-        proximal = any(w.proximal for w in works)
-        linear = any(w.gradient_correction is not None for w in works)
-        return Terms(sgd.momentum, sgd.nesterov, sgd.weight_decay, proximal, linear, clip, works[0].trainable)
+        return Terms(
+            momentum=sgd.momentum,
+            nesterov=sgd.nesterov,
+            weight_decay=sgd.weight_decay,
+            proximal=any(work.proximal for work in works),
+            linear=any(work.gradient_correction is not None for work in works),
+            clip=clip,
+            trains=works[0].trainable,
+        )
 
 
 def fit_vectorized(
@@ -101,7 +107,8 @@ def fit_vectorized(
     for index in range(data.steps):
         x, y = data.batch(index)
         last = index == data.steps - 1
-        weights, velocity, losses = make(shared and index == 0, last)(
+        step = make(shared and index == 0, last)
+        weights, velocity, losses = step(
             weights,
             velocity,
             origin if terms.proximal or last else [],
@@ -162,14 +169,8 @@ class StackedUpdates(Rows):
     def norms(self, size: int | None = None) -> npt.NDArray[np.float64]:
         size = self.size if size is None else size
         if size not in self._norms:
-            squares = [
-                sum(
-                    move_for_float64(part[:, : max(0, size - span.start)]).double().square().sum(1)
-                    for part, span in self._spans(group)
-                )
-                for group in self._groups
-            ]
-            self._norms[size] = np.sqrt(torch.cat([torch.as_tensor(part) for part in squares]).cpu().numpy())
+            squares = [self._sum_squares(group, size) for group in self._groups]
+            self._norms[size] = np.sqrt(torch.cat(squares).cpu().numpy())
 
         return self._norms[size]
 
@@ -192,7 +193,13 @@ class StackedUpdates(Rows):
             self._finite = bounded if bounded.all() else self.norms() <= MAX_NORM
         return self._finite
 
+    def _sum_squares(self, group: Sequence[torch.Tensor], size: int) -> torch.Tensor:
+        """Return the squared norm of the first ``size`` elements of each update of a group, in float64."""
+        heads = (part[:, : max(0, size - span.start)] for part, span in self._spans(group))
+        return torch.as_tensor(sum(move_for_float64(head).double().square().sum(1) for head in heads))
+
     def _spans(self, group: Sequence[torch.Tensor]) -> Iterator[tuple[torch.Tensor, slice]]:
+        """Yield each tensor of a group with its place in a flat update."""
         offset = 0
         for part in group:
             yield part, slice(offset, offset + part.shape[1])
@@ -210,19 +217,20 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
     names = cached.layout.names[: len(cached.trained)]
     module = cached.module
     each = loss.each
-    frozen = [] if terms.trains is None else [name not in terms.trains for name in names]
     assert each is not None
-    trainable = [index for index in range(len(names)) if not (frozen and frozen[index])]
+    frozen = [terms.trains is not None and name not in terms.trains for name in names]
+    trainable = [index for index, is_frozen in enumerate(frozen) if not is_frozen]
 
     def objective(
         trainable_weights: Tensors, weights: Tensors, x: torch.Tensor, y: torch.Tensor, example_weights: torch.Tensor
     ) -> torch.Tensor:
-        parts = dict(zip(names, weights, strict=True)) | {
-            names[i]: part for i, part in zip(trainable, trainable_weights, strict=True)
-        }
-        return (each(functional_call(module, parts, (x,)), y) * example_weights).sum()
+        parameters = dict(zip(names, weights, strict=True))
+        for index, part in zip(trainable, trainable_weights, strict=True):
+            parameters[names[index]] = part
+        return (each(functional_call(module, parameters, (x,)), y) * example_weights).sum()
 
-    batched = vmap(grad_and_value(objective), in_dims=(None if shared else 0, None if shared else 0, 0, 0, 0))
+    weight_axis = None if shared else 0
+    batched = vmap(grad_and_value(objective), in_dims=(weight_axis, weight_axis, 0, 0, 0))
 
     def step(
         weights: Tensors,
@@ -236,13 +244,12 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
         linear: Tensors,
     ) -> tuple[Tensors, Tensors, torch.Tensor]:
         trainable_grads, losses = batched([weights[i] for i in trainable], weights, x, y, example_weights)
-        if frozen:
-            gradients = [w.new_zeros(len(x), *(w.shape if shared else w.shape[1:])) for w in weights]
-        else:
+        if terms.trains is None:
             gradients = list(trainable_grads)
-
-        for index, part in zip(trainable, trainable_grads, strict=True):
-            gradients[index] = part
+        else:
+            gradients = [w.new_zeros(len(x), *(w.shape if shared else w.shape[1:])) for w in weights]
+            for index, part in zip(trainable, trainable_grads, strict=True):
+                gradients[index] = part
 
         if terms.proximal:
             gradients = [
@@ -251,7 +258,7 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
         if terms.linear:
             gradients = [g + part for g, part in zip(gradients, linear, strict=True)]
 
-        if frozen:
+        if terms.trains is not None:  # the two terms must not move a frozen tensor
             gradients = [
                 torch.zeros_like(g) if is_frozen else g for g, is_frozen in zip(gradients, frozen, strict=True)
             ]
@@ -262,15 +269,17 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
             gradients = [g * _broadcast_like(factor, g) for g in gradients]
 
         if terms.weight_decay:
-            decays = [0.0 if is_frozen else terms.weight_decay for is_frozen in frozen or [False] * len(weights)]
+            decays = [0.0 if is_frozen else terms.weight_decay for is_frozen in frozen]
             gradients = [g + decay * w for g, w, decay in zip(gradients, weights, decays, strict=True)]
 
         if terms.momentum:
             velocity = [v * terms.momentum + g for v, g in zip(velocity, gradients, strict=True)]
-            pairs = zip(gradients, velocity, strict=True)
-            gradients = [g + terms.momentum * v for g, v in pairs] if terms.nesterov else velocity
+            if terms.nesterov:
+                gradients = [g + terms.momentum * v for g, v in zip(gradients, velocity, strict=True)]
+            else:
+                gradients = velocity
 
-        if last:
+        if last:  # so that the step's result is the delta
             weights = [w - o for w, o in zip(weights, origin, strict=True)]
 
         weights = [
@@ -290,8 +299,10 @@ def compiled_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool, 
     compiled: dict[Any, Any] = {}
 
     def step(*arguments: Any) -> tuple[Tensors, Tensors, torch.Tensor]:
-        parts = [part for a in arguments for part in (a if isinstance(a, list) else (a,))]
-        signature = (torch.is_grad_enabled(), *((part.shape, part.stride(), part.dtype) for part in parts))
+        tensors: Tensors = []
+        for argument in arguments:
+            tensors += argument if isinstance(argument, list) else [argument]
+        signature = (torch.is_grad_enabled(), *((tensor.shape, tensor.stride(), tensor.dtype) for tensor in tensors))
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # compiler warnings are not actionable for the caller
             if signature not in compiled:

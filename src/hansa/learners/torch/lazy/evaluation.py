@@ -95,7 +95,9 @@ def compute_lazy_gradient(config: TrainConfig, cached: CachedModule, data: Local
 
     if not accumulator.batches:
         raise DataError("the party has no labelled examples to compute a gradient on; exclude it")
-    return array_of(torch.cat([part.reshape(-1) for part in accumulator.compute_mean()[1]]))
+
+    _, mean_gradients = accumulator.compute_mean()
+    return array_of(torch.cat([part.reshape(-1) for part in mean_gradients]))
 
 
 @contextmanager
@@ -107,4 +109,5 @@ def _open(
     caller = ModelCaller(cached, config.loss)
     with forked(cached.device, user_code=True) as seed, allow_rnn_backward(cached.module, cached.device):
         seed(0)
-        yield caller, open_batches(cached.module, data, batch_size, shuffle=False)[0]
+        batches, _ = open_batches(cached.module, data, batch_size, shuffle=False)
+        yield caller, batches

@@ -16,7 +16,7 @@ logits and a scalar loss, or an object or dict with ``logits`` or ``loss``.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, final
@@ -90,18 +90,21 @@ class ModelCaller:
             self._device = self._cached.device
             self._dtype = self._cached.dtype
 
-        self._loss_dtype = torch.float32 if self._dtype.itemsize == 2 else self._dtype
-        self._by_keyword = module.model if isinstance(module, Adapted) else module
+        self._loss_dtype = torch.float32 if self._dtype.itemsize == 2 else self._dtype  # never in half precision
+        self._by_keyword = module.model if isinstance(module, Adapted) else module  # the module that takes keywords
 
         try:
             parameters = list(inspect.signature(self._by_keyword.forward).parameters.values())
         except ValueError:  # a traced module has no signature
             parameters = []
 
-        self._takes_any_keyword = any(p.kind == p.VAR_KEYWORD for p in parameters)
-        named = [p for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)]
-        self._names = [p.name for p in named]
-        self._required = sum(p.default is p.empty for p in named)
+        self._takes_any_keyword = any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters)
+        variadic_kinds = (inspect.Parameter.VAR_KEYWORD, inspect.Parameter.VAR_POSITIONAL)
+        named = [parameter for parameter in parameters if parameter.kind not in variadic_kinds]
+        self._names = [parameter.name for parameter in named]
+        self._required = sum(parameter.default is parameter.empty for parameter in named)
+
+        # What the first batches show about the model.
         self._is_causal: bool | None = None
         self._input_dtype: torch.dtype | None = None
         self._is_checked = False
@@ -125,30 +128,38 @@ class ModelCaller:
             args, kwargs = self._bind_dict(raw, key)
             target = raw.get(key)
         elif isinstance(raw, list | tuple):
-            args = tuple(raw[:-1])
-            kwargs = {}
+            args, kwargs = self._bind_inputs(tuple(raw[:-1]))
             target = raw[-1]
-
-            if len(args) == 1 and isinstance(args[0], dict):
-                args, kwargs = self._bind_dict(args[0], "")
-            elif len(args) == 1 and isinstance(args[0], list | tuple) and self._required > 1:
-                args = tuple(args[0])
-            elif len(args) == 1 and torch.is_tensor(args[0]):
-                args = (self._cast_features(args[0]),)
         else:
             args = (raw,)
             kwargs = {}
             target = getattr(raw, "y", None)
 
-        leaves = (leaf for leaf in tree_leaves([[target], args, kwargs]) if torch.is_tensor(leaf) and leaf.ndim)
-        first = next(leaves, None)
-        size = getattr(raw, "num_graphs", None) or (0 if first is None else len(first))
+        # A batch of graphs knows its size. For any other, it is the length of the first tensor, the target if it can be.
+        size = getattr(raw, "num_graphs", None)
+        if not size:
+            tensors = [leaf for leaf in tree_leaves([[target], args, kwargs]) if torch.is_tensor(leaf) and leaf.ndim]
+            size = len(tensors[0]) if tensors else 0
         if not size:
             raise DataError(
                 f"the model needs batches of tensors, but the loader yields {type(raw).__name__}; {_REMEDY}"
             )
 
         return Batch(args, kwargs, target, size)
+
+    def _bind_inputs(self, inputs: tuple[Any, ...]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the positional and keyword arguments for the items of a batch that precede its target."""
+        if len(inputs) != 1:
+            return inputs, {}
+
+        (x,) = inputs
+        if isinstance(x, dict):
+            return self._bind_dict(x, "")
+        if isinstance(x, list | tuple) and self._required > 1:
+            return tuple(x), {}
+        if torch.is_tensor(x):
+            return (self._cast_features(x),), {}
+        return inputs, {}
 
     def _cast_features(self, x: torch.Tensor) -> torch.Tensor:
         """Convert integer features for a model without embeddings, and floats for one with them, as for arrays."""
@@ -184,19 +195,25 @@ class ModelCaller:
         """Return the positional and keyword arguments for a dict, whose target has the key ``target_key``."""
         inputs = {key: value for key, value in batch.items() if key != target_key}
         tensors = {key: value for key, value in inputs.items() if torch.is_tensor(value)}
+
+        # The entries that forward names. One with **kwargs gets all tensors, unless it requires other arguments.
         kwargs = {key: value for key, value in inputs.items() if key in self._names}
         if self._takes_any_keyword and (kwargs or not self._required):
             kwargs |= tensors
 
+        # If no name matches, forward gets the only tensor, or else the dict itself.
         if not kwargs and (len(tensors) != 1 or self._names[:1] == ["batch"]):
             return (batch,), {}
 
-        names = [name for name in (target_key, *_TARGET_KEYS) if name in self._names]
-        if not names and self._takes_any_keyword and kwargs:  # a wrapper, such as a PeftModel
-            names = ["labels"]
+        # A model that takes the target too can compute its own loss.
+        target_names = [name for name in (target_key, *_TARGET_KEYS) if name in self._names]
+        if not target_names and self._takes_any_keyword and kwargs:  # a wrapper, such as a PeftModel
+            target_names = ["labels"]
+        target = {target_names[0]: batch[target_key]} if target_key and target_names else {}
 
-        target = {names[0]: batch[target_key]} if target_key and names else {}
-        return ((), kwargs | target) if kwargs else (tuple(tensors.values()), target)
+        if kwargs:
+            return (), kwargs | target
+        return tuple(tensors.values()), target
 
     def run(self, batch: Batch) -> Prediction:
         """Run the forward pass and compute the loss.
@@ -208,7 +225,10 @@ class ModelCaller:
         own_loss, logits = self.call(batch)
         if own_loss is not None and (self.loss == _DEFAULT_LOSS or logits is None or batch.target is None):
             pair = None if logits is None else self._try_to_align(logits, batch.target, own_loss)
-            return Prediction(own_loss, batch.size if pair is None else count_terms(self.loss, pair[1]), pair)
+            if pair is None:
+                return Prediction(own_loss, batch.size, None)
+            _, aligned_target = pair
+            return Prediction(own_loss, count_terms(self.loss, aligned_target), pair)
 
         if logits is None or not torch.is_tensor(batch.target):
             missing = "returns no logits" if logits is None else "gets batches without a target tensor"
@@ -220,7 +240,8 @@ class ModelCaller:
             self._is_checked = True
 
         terms = count_terms(self.loss, target)
-        return Prediction(self.loss.mean(output, target) if terms else 0.0 * output.sum(), terms, (output, target))
+        loss = self.loss.mean(output, target) if terms else 0.0 * output.sum()  # a mean over no labels is NaN
+        return Prediction(loss, terms, (output, target))
 
     def call(self, batch: Batch) -> tuple[torch.Tensor | None, torch.Tensor | None]:
         """Return the model's own loss and its logits, each None if it returns none."""
@@ -234,20 +255,17 @@ class ModelCaller:
         try:
             output = module(*map(cast, batch.args), **{key: cast(value) for key, value in batch.kwargs.items()})
         except TypeError as error:
-            arguments = ", ".join([*(type(value).__name__ for value in batch.args), *(f"{k}=" for k in batch.kwargs)])
-            raise ConfigError(f"model {name_of(module)} fails as forward({arguments}): {error}; {_REMEDY}") from error
+            arguments = [type(value).__name__ for value in batch.args] + [f"{key}=" for key in batch.kwargs]
+            raise ConfigError(
+                f"model {name_of(module)} fails as forward({', '.join(arguments)}): {error}; {_REMEDY}"
+            ) from error
 
-        parts: Sequence[Any]
-        if isinstance(output, Mapping):
-            parts = output.get("loss"), output.get("logits")
-        elif hasattr(output, "logits") or hasattr(output, "loss"):
-            parts = getattr(output, "loss", None), getattr(output, "logits", None)
-        else:
-            tensors = [p for p in (output if isinstance(output, list | tuple) else [output]) if torch.is_tensor(p)]
-            parts = [next((part for part in tensors if bool(part.ndim) == batched), None) for batched in (False, True)]
-
-        loss, logits = (None if part is None else part.to(self._loss_dtype) for part in parts)
-        return loss if loss is None else loss.mean(), logits
+        loss, logits = _split_output(output)
+        if loss is not None:
+            loss = loss.to(self._loss_dtype).mean()
+        if logits is not None:
+            logits = logits.to(self._loss_dtype)
+        return loss, logits
 
     def _try_to_align(
         self, logits: torch.Tensor, target: Any, own_loss: torch.Tensor
@@ -278,11 +296,28 @@ class ModelCaller:
         """Return whether the model shifts the labels, as a causal language model does, by reproducing its loss."""
         labels = target.where((target >= 0) & (target < logits.shape[-1]), -100).long()
         if self._is_causal is None and (labels[:, 1:] >= 0).any():
+
+            def distance_to_own_loss(scores: torch.Tensor, classes: torch.Tensor) -> float:
+                return float((F.cross_entropy(scores.flatten(0, 1), classes.flatten()) - own_loss).abs())
+
             with torch.no_grad():
-                shifted, plain = (
-                    float((F.cross_entropy(scores.flatten(0, 1), classes.flatten()) - own_loss).abs())
-                    for scores, classes in ((logits[:, :-1], labels[:, 1:]), (logits, labels))
-                )
+                shifted = distance_to_own_loss(logits[:, :-1], labels[:, 1:])
+                plain = distance_to_own_loss(logits, labels)
             self._is_causal = shifted < plain
 
         return bool(self._is_causal)
+
+
+def _split_output(output: Any) -> tuple[torch.Tensor | None, torch.Tensor | None]:
+    """Return the loss and the logits in a model's output, each None if it has none."""
+    if isinstance(output, Mapping):
+        return output.get("loss"), output.get("logits")
+    if hasattr(output, "logits") or hasattr(output, "loss"):
+        return getattr(output, "loss", None), getattr(output, "logits", None)
+
+    # Among plain tensors, the loss is the first scalar, and the logits are the first of the others.
+    items = output if isinstance(output, list | tuple) else [output]
+    tensors = [item for item in items if torch.is_tensor(item)]
+    loss = next((tensor for tensor in tensors if tensor.ndim == 0), None)
+    logits = next((tensor for tensor in tensors if tensor.ndim > 0), None)
+    return loss, logits

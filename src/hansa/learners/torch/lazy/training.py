@@ -52,8 +52,12 @@ def fit_lazy(
     cached.set_training(True)
 
     training = _Training(config, cached, origin, work)
-    steps = work.steps if work.steps is not None or work.epochs is not None else duration.steps
+
+    # An algorithm that sets either the steps or the epochs overrides both settings of the learner.
+    overrides_duration = work.steps is not None or work.epochs is not None
+    steps = work.steps if overrides_duration else duration.steps
     epochs = duration.epochs if work.epochs is None else work.epochs
+    epoch_numbers = range(epochs) if steps is None else count()
     with (
         torch.enable_grad(),
         forked(cached.device, user_code=True) as seed,
@@ -63,7 +67,7 @@ def fit_lazy(
         seed(seed_from(rng.child("torch")))
         batches, size = open_batches(cached.module, data, config.batch_size, shuffle=True)
         first_pass = 0
-        for epoch in range(epochs) if steps is None else count():
+        for epoch in epoch_numbers:
             if training.steps == steps:
                 break
             examples = training.run_epoch(_iter_epoch(training.caller, batches, duration.drop_last), epoch, steps)
@@ -77,7 +81,8 @@ def fit_lazy(
         cached.flat[cached.trained_size :] = origin[cached.trained_size :]
 
     # The length of a source that is already batched counts batches, not examples.
-    weight = float(size if size and getattr(batches, "batch_sampler", None) is not None else first_pass)
+    counts_examples = getattr(batches, "batch_sampler", None) is not None
+    weight = float(size if size and counts_examples else first_pass)
     if config.loss.normalizing_weights and training.labels:
         weight *= training.terms / training.labels  # the mean class weight, as for arrays
 
@@ -109,7 +114,10 @@ class _Training:
         self._step = make_optimizer_step(config, cached, origin, work)
         self.caller = ModelCaller(cached, config.loss)
         self.trainable = cached.select_trainable(work.trainable)
-        self.steps = self.examples = self.labels = 0
+
+        self.steps = 0
+        self.examples = 0
+        self.labels = 0
         self.terms = 0.0
         self.loss_sum: torch.Tensor | float = 0.0
 
@@ -141,7 +149,8 @@ class _Training:
         def compute_loss() -> torch.Tensor:
             nonlocal terms, labels
             prediction = self.caller.run(batch)
-            terms, labels = prediction.terms, batch.size if prediction.pair is None else prediction.pair[1].numel()
+            terms = prediction.terms
+            labels = batch.size if prediction.pair is None else prediction.pair[1].numel()
             return prediction.loss
 
         value, gradients = compute_gradients(self._config, self._cached, self.trainable, compute_loss)
@@ -150,11 +159,13 @@ class _Training:
             gradients = tuple(map(torch.zeros_like, gradients))
 
         accumulator.add(value, gradients, terms)
-        self.terms, self.labels = self.terms + terms, self.labels + labels
+        self.terms += terms
+        self.labels += labels
 
     def _take_step(self, accumulator: GradientAccumulator, examples: int, epoch: int) -> None:
         value, gradients = accumulator.compute_mean()
         if self.trainable:
             self._step(gradients, learning_rate(self._config.optimizer, self._work, epoch, self.steps))
         self.loss_sum = self.loss_sum + value * examples
-        self.steps, self.examples = self.steps + 1, self.examples + examples
+        self.steps += 1
+        self.examples += examples

@@ -80,6 +80,8 @@ class Loss:
 
 
 def _rowwise(function: Function) -> Function:
+    """Return a function that averages the elementwise losses of ``function`` within each example."""
+
     def each(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
         losses = function(output, target)
         return losses if losses.ndim == 1 else losses.flatten(1).mean(1)
@@ -154,11 +156,9 @@ def _with_settings(name: str, settings: Mapping[str, Any]) -> Loss:
     assert isinstance(function, nn.Module)
     display_name = f"{name}({', '.join(settings)})"
     mean = partial(_call_on_device, function)
-    each = (
-        _rowwise(partial(_elementwise_loss, plain.mean, to_tensor_settings(settings)))
-        if _BY_EXAMPLE.issuperset(settings)
-        else None
-    )
+    each = None
+    if _BY_EXAMPLE.issuperset(settings):
+        each = _rowwise(partial(_elementwise_loss, plain.mean, to_tensor_settings(settings)))
     weights = tuple(settings.get("weight") or ()) if plain.kind == "classes" else ()
     is_sum = settings.get("reduction") == "sum"
     ignore_index = settings.get("ignore_index", _IGNORE_INDEX)
@@ -257,7 +257,7 @@ def _last_autograd_node(output: torch.Tensor) -> str:
     """Return the name of the last autograd node that changed the output's values; empty without a graph."""
     step = output.grad_fn
     while step is not None and step.name().startswith(_VIEW_NODES):
-        step = step.next_functions[0][0]
+        step, _ = step.next_functions[0]
     return "" if step is None else step.name()
 
 
@@ -269,7 +269,7 @@ def mask_unlabelled(loss: Loss, datas: Sequence[Examples]) -> Loss:
     if loss.kind != "classes":
         return loss
 
-    bases = {id(y): y for _, y in [data.base for data in datas]}
+    bases = {id(y): y for _, y in [data.base for data in datas]}  # parties often share one array; scan it once
     if not any(y.dtype.kind == "i" and (y == loss.ignore_index).any() for y in bases.values()):
         return loss
     return _over_labelled(loss)
@@ -321,7 +321,7 @@ def prepare_target(loss: Loss, target: torch.Tensor, output: tuple[int, ...], fl
         DataError: a label is outside the output's classes, a binary target is outside [0, 1], or the shapes do not fit.
     """
     if loss.kind == "classes":
-        return _classes(loss, target, output, floating)
+        return _prepare_class_labels(loss, target, output, floating)
 
     if loss.kind == "free":
         target = target.to(floating) if target.is_floating_point() else target.long()
@@ -351,17 +351,21 @@ def prepare_target(loss: Loss, target: torch.Tensor, output: tuple[int, ...], fl
     return target
 
 
-def _classes(loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating: torch.dtype) -> torch.Tensor:
+def _prepare_class_labels(
+    loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating: torch.dtype
+) -> torch.Tensor:
+    """Do what :func:`prepare_target` does, for a loss on classes."""
     check_class_weights(loss, output)
     if not output:
         raise ConfigError(f"loss {loss.name!r} needs one output per class, but the model returns a scalar per example")
 
     if target.is_floating_point():
-        if loss.name.startswith("cross_entropy") and target.shape[1:] == output:
+        if loss.name.startswith("cross_entropy") and target.shape[1:] == output:  # class probabilities
             return target.to(floating)
         raise DataError(
-            f"loss {loss.name!r} needs integer class labels, but the targets are {str(target.dtype)[6:]}"
-            f" of shape (n{''.join(f', {d}' for d in target.shape[1:])}); convert them to integers"
+            f"loss {loss.name!r} needs integer class labels, but the targets are"
+            f" {str(target.dtype).removeprefix('torch.')} of shape {_format_batch_shape(target.shape[1:])};"
+            " convert them to integers"
         )
 
     target = target.long()
@@ -369,7 +373,7 @@ def _classes(loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating
         if _squeezed(target.shape[1:]) != _squeezed(output[1:]):
             raise DataError(
                 f"loss {loss.name!r} with the model's output of shape (n, {_shape(output)}) needs labels of shape"
-                f" (n{''.join(f', {d}' for d in output[1:])}), not (n, {_shape(target.shape[1:])})"
+                f" {_format_batch_shape(output[1:])}, not (n, {_shape(target.shape[1:])})"
             )
         target = target.reshape(len(target), *output[1:])
 
@@ -392,3 +396,7 @@ def _squeezed(shape: tuple[int, ...]) -> tuple[int, ...]:
 
 def _shape(shape: tuple[int, ...]) -> str:
     return ", ".join(map(str, shape)) or "scalar"
+
+
+def _format_batch_shape(example_shape: tuple[int, ...]) -> str:
+    return f"({', '.join(['n', *map(str, example_shape)])})"

@@ -55,6 +55,8 @@ def make_example_loss(loss: Loss, output_shape: tuple[int, ...]) -> Function:
 
 @final
 class _Stateless:
+    """A loss that runs a fresh copy of ``function`` in each call."""
+
     def __init__(self, function: Function) -> None:
         self.function = function
 
@@ -70,7 +72,12 @@ class _MeanOverLabels(TorchFunctionMode):
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        if func not in (F.cross_entropy, F.nll_loss) or kwargs["reduction"] != "mean" or args[1].is_floating_point():
+        if func not in (F.cross_entropy, F.nll_loss) or kwargs["reduction"] != "mean":
             return func(*args, **kwargs)
-        labels = (args[1] != kwargs["ignore_index"]).sum()
-        return func(*args, **{**kwargs, "reduction": "sum"}) / labels.clamp(min=1)
+
+        target = args[1]
+        if target.is_floating_point():  # class probabilities, for which PyTorch does not divide by the weights
+            return func(*args, **kwargs)
+
+        n_labels = (target != kwargs["ignore_index"]).sum()
+        return func(*args, **{**kwargs, "reduction": "sum"}) / n_labels.clamp(min=1)

@@ -49,14 +49,18 @@ class Convolution:
             if self.stride == self.dilation == (1, 1) and winograd.is_faster(grad.shape, weight.shape, parties):
                 return winograd.backward(grad, x, weight, self.padding, parties, needs_input_grad)
 
+            # The weight gradients need a call per party. With shared weights, one call gives all input gradients.
             is_shared = len(weight) < parties
-            needs = needs_input_grad and not is_shared, True
+            needs = (needs_input_grad and not is_shared, True)
             blocks = zip(grad.chunk(parties), x.chunk(parties), weight.expand(parties, -1, -1, -1, -1), strict=True)
             input_grads, weight_grads = zip(*[self._differentiate(*block, needs) for block in blocks], strict=True)
-            if needs_input_grad and is_shared:
-                input_grads = (self._differentiate(grad, x, weight[0], (True, False))[0],)
 
-            return _concatenate(input_grads) if needs_input_grad else None, torch.stack(weight_grads).contiguous()
+            input_grad = None
+            if needs_input_grad and is_shared:
+                input_grad, _ = self._differentiate(grad, x, weight[0], (True, False))
+            elif needs_input_grad:
+                input_grad = _concatenate(input_grads)
+            return input_grad, torch.stack(weight_grads).contiguous()
 
         outputs = [
             F.conv2d(images, weight[p], None if bias is None else bias[p], self.stride, self.padding, self.dilation)
@@ -80,8 +84,12 @@ class Convolution:
         top, left = self.padding
         outputs, *kernel = weight.shape[1:]
         padded = F.pad(x, (left, left, top, top)) if top or left else x
+
+        # windows is (images, channels, rows, columns, kernel rows, kernel columns), and patches is
+        # (parties, channels * kernel rows * kernel columns, examples * rows * columns).
         windows = padded.contiguous().unfold(2, kernel[1], self.stride[0]).unfold(3, kernel[2], self.stride[1])
         patches = torch.unflatten(windows, 0, (parties, -1)).permute(0, 2, 5, 6, 1, 3, 4).flatten(4).flatten(1, 3)
+
         matrices = weight.flatten(2).mT.expand(parties, -1, -1)
         output = torch.bmm(patches.mT, matrices) if bias is None else torch.baddbmm(bias[:, None], patches.mT, matrices)
 

@@ -20,6 +20,7 @@ from torch import fx, nn
 
 from hansa.learners.torch.engines.layerwise.convolution import Convolution
 
+# For each kind of dropout, whether it drops whole channels.
 _DROPOUT_LAYERS: Mapping[type, bool] = {nn.Dropout: False, nn.Dropout2d: True}
 _DROPOUT_FUNCTIONS: Mapping[Any, bool] = {F.dropout: False, F.dropout2d: True}
 _RELUS = (torch.relu, F.relu, "relu")
@@ -129,9 +130,8 @@ class Graph:
         inputs: dict[Slot, Activation] = {}
 
         def apply(slot: Slot, value: torch.Tensor) -> torch.Tensor:
-            inputs[slot] = Activation(
-                tuple(value.shape[1:]), tuple(sorted(range(value.ndim), key=lambda axis: -value.stride()[axis]))
-            )
+            outermost_first = sorted(range(value.ndim), key=lambda axis: -value.stride()[axis])
+            inputs[slot] = Activation(shape=tuple(value.shape[1:]), axes=tuple(outermost_first))
             watch(value)
             output: torch.Tensor = value.clone() if isinstance(slot, Dropout) else slot.module(value)
             watch(output)
@@ -155,10 +155,10 @@ def build_graph(trace: fx.Graph, root: nn.Module, offsets: Mapping[str, int], ex
     if list(root.buffers()) or any(not p.requires_grad for p in root.parameters()):
         return "it has buffers or frozen parameters"
 
-    first, *nodes, last = trace.nodes
+    input_node, *nodes, output_node = trace.nodes
     try:
         instructions = [_translate(node, root, offsets) for node in nodes]
-        graph = Graph(first, last.args[0], _pool_before_relu(instructions), example.dtype)
+        graph = Graph(input_node, output_node.args[0], _pool_before_relu(instructions), example.dtype)
         layers = [step.operation for step in instructions if isinstance(step.operation, Layer)]
         used = [part.offset for layer in layers for part in (layer.weight, layer.bias) if part is not None]
         if sorted(used) != sorted(offsets.values()):
@@ -181,8 +181,9 @@ def _check_independence(graph: Graph, example: torch.Tensor) -> None:
         graph.width = max(graph.width, value[0].numel())
 
     x = example.new_ones((_PROBE_EXAMPLES, *example.shape[1:]))
-    state = torch.get_rng_state()
     x[0] = torch.nan
+
+    state = torch.get_rng_state()
     graph.inputs = graph.probe(x, watch)
     if not torch.equal(state, torch.get_rng_state()):
         raise _Unsupported("its forward draws random numbers outside dropout")
@@ -200,9 +201,11 @@ def _translate(node: fx.Node, root: nn.Module, offsets: Mapping[str, int]) -> _I
         constant = getattr(root.get_submodule(owner), name)
         if not isinstance(constant, torch.Tensor) or constant.requires_grad:
             raise _Unsupported(f"its forward reads {name!r} outside a layer")
-        operation = constant.clone().clone
-    elif node.target in _DROPOUT_FUNCTIONS and node.kwargs["training"] and 0 < (p := cast(float, node.kwargs["p"])) < 1:
-        operation = Dropout(p, _DROPOUT_FUNCTIONS[node.target])
+        operation = constant.clone().clone  # a fresh copy for each call, which the forward may modify
+    elif node.target in _DROPOUT_FUNCTIONS and node.kwargs["training"]:
+        probability = cast(float, node.kwargs["p"])
+        if 0 < probability < 1:
+            operation = Dropout(probability, _DROPOUT_FUNCTIONS[node.target])
 
     return _Instruction(node, operation, node.args, node.kwargs)
 

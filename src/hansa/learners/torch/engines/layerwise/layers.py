@@ -61,20 +61,26 @@ class StackedParameter:
         """Apply one optimizer step; ``grad`` has the shape (parties, ...), and is overwritten."""
         sgd = self._optimizer.sgd
         proximal = self._optimizer.proximal
-
         rates = self._optimizer.rates
+
         grad = grad.flatten(1)
         value = self.value.flatten(1)
-        if rates is not None:
+        if rates is not None:  # otherwise this is plain SGD, and ``grad`` is already the step
             if proximal is not None:
                 grad.addcmul_(value - self._origin, proximal)
             if sgd.weight_decay:
                 grad.add_(value, alpha=sgd.weight_decay)
 
             if sgd.momentum:
-                velocity = grad.clone() if self._velocity is None else self._velocity.mul_(sgd.momentum).add_(grad)
-                grad.add_(velocity, alpha=sgd.momentum) if sgd.nesterov else grad.copy_(velocity)
-                self._velocity = velocity
+                if self._velocity is None:
+                    self._velocity = grad.clone()
+                else:
+                    self._velocity.mul_(sgd.momentum).add_(grad)
+
+                if sgd.nesterov:
+                    grad.add_(self._velocity, alpha=sgd.momentum)
+                else:
+                    grad.copy_(self._velocity)
 
             grad.mul_(-rates)
 
@@ -114,12 +120,13 @@ class FactoredDense:
         """Return the output, and the function for its backward pass."""
 
         def backward(grad: torch.Tensor) -> torch.Tensor | None:
-            grad = self.factors.output_grads[:, step.rows] = torch.unflatten(grad.contiguous(), 0, (self._parties, -1))
+            grad = torch.unflatten(grad.contiguous(), 0, (self._parties, -1))
+            self.factors.output_grads[:, step.rows] = grad
             return self.factors.backward(grad, step).flatten(0, 1) if needs_input_grad else None
 
-        return self.factors.forward(torch.unflatten(x.contiguous(), 0, (self._parties, -1)), step).flatten(
-            0, 1
-        ), backward
+        inputs_by_party = torch.unflatten(x.contiguous(), 0, (self._parties, -1))
+        output = self.factors.forward(inputs_by_party, step)
+        return output.flatten(0, 1), backward
 
 
 @final

@@ -62,10 +62,11 @@ class DropoutMasks:
             return
 
         for data, rng in zip(datas, rngs, strict=True):
-            x = data.base[0]
+            x, _ = data.base
             key = tuple(np.argsort(x.strides[1:]).tolist())
             if key not in graph.inputs_by_layout:
-                graph.inputs_by_layout[key] = graph.probe(cached.features(np.ones_like(x[[0, 0]])).to(graph.dtype))
+                two_examples = np.ones_like(x[[0, 0]])  # in the memory order of this party's features
+                graph.inputs_by_layout[key] = graph.probe(cached.features(two_examples).to(graph.dtype))
             generator = torch.Generator().manual_seed(seed_from(rng.child("torch")))
             self._streams.append((generator, graph.inputs_by_layout[key]))
 
@@ -93,16 +94,17 @@ def fit_layerwise(
     coefficients = Coefficients(sgd, works, data, start)
     parties = data.parties
     examples = sum(data.widths)
-    optimizer = StackedSGD(
-        sgd, start.new_tensor(coefficients.proximal)[:, None] if any(coefficients.proximal) else None
-    )
-    layers: dict[Slot, FactoredDense | StackedLayer] = {
-        slot: FactoredDense(slot, start, parties, examples)
-        if is_factored(graph, slot, examples)
-        else StackedLayer(slot, start, parties, optimizer)
-        for slot in graph.inputs
-        if isinstance(slot, Layer)
-    }
+    proximal = start.new_tensor(coefficients.proximal)[:, None] if any(coefficients.proximal) else None
+    optimizer = StackedSGD(sgd, proximal)
+
+    layers: dict[Slot, FactoredDense | StackedLayer] = {}
+    for slot in graph.inputs:
+        if not isinstance(slot, Layer):
+            continue
+        if is_factored(graph, slot, examples):
+            layers[slot] = FactoredDense(slot, start, parties, examples)
+        else:
+            layers[slot] = StackedLayer(slot, start, parties, optimizer)
     anchors = {slot: start.new_zeros((), requires_grad=True) for slot in layers}
 
     def train_step(index: int, step: Step) -> torch.Tensor:
@@ -116,7 +118,8 @@ def fit_layerwise(
         output = torch.unflatten(graph.run(x.flatten(0, 1), apply), 0, (parties, -1))
         losses, grad = compute_loss_and_grad(loss, output.detach(), y, step.example_weights)
 
-        # A scalar, because passing grad_outputs makes torch import SymPy, which takes about a second.
+        # Asking for the anchors' gradients runs each layer's backward pass, which takes its SGD step. The objective is
+        # a scalar, because passing grad_outputs makes torch import SymPy, which takes about a second.
         torch.autograd.grad((output * grad).sum(), list(anchors.values()))
         return losses
 

@@ -43,10 +43,13 @@ def is_faster(output: Sequence[int], weight: Sequence[int], parties: int) -> boo
     if tuple(weight[3:]) != (_KERNEL, _KERNEL):
         return False
 
+    # The multiplications of both gradients, by this algorithm and by direct convolutions.
     tiles = examples * _count_tiles(height) * _count_tiles(width)
     transforms = tiles * (2 * _PRODUCTS * channels + _OUTPUT_TILE**2 * outputs)
     products = 2 * channels * outputs * (tiles + parties * _KERNEL**2)
-    return _OVERHEAD * _PRODUCTS * (transforms + products) < 2 * examples * height * width * channels * outputs * 9
+    winograd_cost = _OVERHEAD * _PRODUCTS * (transforms + products)
+    direct_cost = 2 * examples * height * width * channels * outputs * _KERNEL**2
+    return winograd_cost < direct_cost
 
 
 def backward(
@@ -56,9 +59,11 @@ def backward(
 
     Shapes are as in :mod:`hansa.learners.torch.engines.layerwise.convolution`.
     """
-    g = _make_transforms(x.dtype)[1]
+    _, g, _ = _make_transforms(x.dtype)
     outputs, channels = weight.shape[1:3]
     examples = len(x) // parties
+
+    # A block holds all images of several parties, or some of the images of one.
     image_bytes = _PRODUCTS * _count_tiles(grad.shape[2]) * _count_tiles(grad.shape[3]) * outputs * x.itemsize
     block_images = max(1, _BLOCK_BYTES // image_bytes)
     block_parties = max(1, block_images // examples)
@@ -68,21 +73,22 @@ def backward(
     u: torch.Tensor | None = None
     for first in range(0, parties, block_parties):
         count = min(block_parties, parties - first)
-        if needs_input and (u is None or len(weight) > 1):
+        if needs_input and (u is None or len(weight) > 1):  # shared weights are transformed once
             u = (g @ weight[first : first + count].reshape(-1, _KERNEL**2).T).view(-1, outputs, channels)
 
         rows = slice(first * examples, (first + count) * examples)
         du: torch.Tensor | None = None
-        blocks = -(-count * examples // block_images)
+        blocks = (count * examples + block_images - 1) // block_images
         for grads, images in zip(grad[rows].chunk(blocks), x[rows].chunk(blocks), strict=True):
-            input_grad, part = _backward_block(grads, images, u, padding, count)
-            input_grads.append(input_grad)
+            block_input_grad, part = _backward_block(grads, images, u, padding, count)
+            input_grads.append(block_input_grad)
             du = part if du is None else du.add_(part)
 
         assert du is not None
         weight_grads.append(du.view(_PRODUCTS, -1).T @ g)
 
-    return None if u is None else torch.cat(input_grads), torch.cat(weight_grads).view(parties, *weight.shape[1:])
+    input_grad = torch.cat(input_grads) if needs_input else None
+    return input_grad, torch.cat(weight_grads).view(parties, *weight.shape[1:])
 
 
 def _backward_block(
@@ -95,18 +101,20 @@ def _backward_block(
     tiles = _count_tiles(output_height), _count_tiles(output_width)
     input_tiling = _make_tiling(images, (height, width), tiles, _INPUT_TILE, tuple(padding))
     output_tiling = _make_tiling(images, (output_height, output_width), tiles, _OUTPUT_TILE, (0, 0))
+
     m = (a @ output_tiling.split(grad)).view(_PRODUCTS * parties, -1, outputs)
     v = _transform(b.T, input_tiling.split(x)).view(_PRODUCTS * parties, -1, channels)
     du = torch.bmm(m.mT, v)
     if u is None:
         return x, du
 
+    # V is no longer needed, so its buffer takes the product U * M.
     torch.bmm(m.view(len(u), -1, outputs), u, out=v.view(len(u), -1, channels))
     return input_tiling.overlap_add(_transform(b, v)), du
 
 
 def _count_tiles(length: int) -> int:
-    return -(-length // _OUTPUT_TILE)
+    return (length + _OUTPUT_TILE - 1) // _OUTPUT_TILE
 
 
 def _transform(matrix: torch.Tensor, tiles: torch.Tensor) -> torch.Tensor:
@@ -148,15 +156,21 @@ class _Tiling:
         self._images = images
         self._shape = shape
         self._side = side
-        i, j, image, tile_row, tile_column = np.ogrid[:side, :side, :images, : tiles[0], : tiles[1]]
+
+        # The pixel that entry (i, j) of each tile shows. Entries outside the image are padding.
+        height, width = shape
+        tile_rows, tile_columns = tiles
+        i, j, image, tile_row, tile_column = np.ogrid[:side, :side, :images, :tile_rows, :tile_columns]
         row = _OUTPUT_TILE * tile_row + i - padding[0]
         column = _OUTPUT_TILE * tile_column + j - padding[1]
-        pixels = (image * shape[0] + row) * shape[1] + column
-        inside = np.broadcast_to((row >= 0) & (row < shape[0]) & (column >= 0) & (column < shape[1]), pixels.shape)
+        pixels = (image * height + row) * width + column
+        inside = np.broadcast_to((row >= 0) & (row < height) & (column >= 0) & (column < width), pixels.shape)
         pixels = pixels[inside]
+
+        # An entry's bag holds one pixel or none. A pixel's bag holds its entries in all the tiles that overlap there.
         self._pixels_by_entry = _make_bags(pixels, inside.ravel())
         entries = np.flatnonzero(inside)[np.argsort(pixels, kind="stable")]
-        self._entries_by_pixel = _make_bags(entries, np.bincount(pixels, minlength=images * shape[0] * shape[1]))
+        self._entries_by_pixel = _make_bags(entries, np.bincount(pixels, minlength=images * height * width))
 
     def split(self, images: torch.Tensor) -> torch.Tensor:
         """Return the tiles, shape (side * side, images * tiles * channels)."""
@@ -165,7 +179,8 @@ class _Tiling:
 
     def overlap_add(self, tiles: torch.Tensor) -> torch.Tensor:
         """Return the images in which each pixel is the sum of its tiles' entries: the adjoint of :meth:`split`."""
-        rows = tiles.view(len(self._pixels_by_entry[1]), -1)
+        _, entry_starts = self._pixels_by_entry
+        rows = tiles.view(len(entry_starts), -1)
         return _sum_bags(rows, *self._entries_by_pixel).view(self._images, *self._shape, -1).permute(0, 3, 1, 2)
 
 
@@ -173,6 +188,7 @@ _make_tiling = lru_cache(maxsize=32)(_Tiling)
 
 
 def _make_bags(indices: npt.NDArray[np.intp], sizes: npt.NDArray[np.intp | np.bool_]) -> tuple[torch.Tensor, ...]:
+    """Return the indices and the start offsets of bags of these sizes, as ``embedding_bag`` takes them."""
     starts = np.cumsum(sizes) - sizes
     return torch.from_numpy(indices.astype(np.int32)), torch.from_numpy(starts.astype(np.int32))
 
