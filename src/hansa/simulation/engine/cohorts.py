@@ -60,8 +60,8 @@ def plan_round(
     if inviter.kind is None or inviter.receiver is None or not program.can_vectorize(message):
         return None
 
-    # The broadcast must be all that is due. Its deliveries share one payload object.
-    seats: list[Seat] = [first, *[seat for _, seat, payload in runtime.ready if payload is invitation]]
+    # The broadcast must be all that is due: each event's target is a seat, and all share one payload object.
+    seats: list[Seat] = [first, *[event[1] for event in runtime.ready if event[2] is invitation]]
     names, _, indices = zip(*seats, strict=True)
     if len(seats) != len(runtime.ready) + 1 or not inviter.receiver.awaits_all(names):
         return None

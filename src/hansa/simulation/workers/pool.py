@@ -208,13 +208,13 @@ class WorkerPool:
                 self._send_call(worker, self._calls.popleft())
 
         while self._queue:
-            worker = self._choose_worker()
-            if worker is None:
+            chosen = self._choose_worker()
+            if chosen is None:
                 return
             slot = self._acquire_slot(self._queue[0].params)
             if slot is None:
                 return
-            self._send_batch(worker, slot, self._queue.popleft())
+            self._send_batch(chosen, slot, self._queue.popleft())
 
     def _choose_worker(self) -> int | None:
         """Return the least loaded worker that can take another batch; None if there is none."""

@@ -115,8 +115,8 @@ def _train(
             value, gradients = compute_gradients(config, cached, trainable, partial(compute_loss, x, y, rows))
         else:
             accumulator = GradientAccumulator(loss.is_sum)
-            size = config.batch_size
-            for micro_x, micro_y, micro_rows in zip(x.split(size), y.split(size), rows.split(size), strict=True):
+            microbatches = [torch.split(tensor, config.batch_size) for tensor in (x, y, rows)]
+            for micro_x, micro_y, micro_rows in zip(*microbatches, strict=True):
                 compute_micro_loss = partial(compute_loss, micro_x, micro_y, micro_rows)
                 value, gradients = compute_gradients(config, cached, trainable, compute_micro_loss)
                 accumulator.add(value, gradients, count_terms(loss, micro_y))
