@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from docs.reference import SRC, anchor, exports, pages, parse, public
+from hansa._compat.names import RENAMED
 
 ROOT = SRC.parent.parent
 HEAVY = [
@@ -128,8 +129,9 @@ def undocumented(package: str, module: types.ModuleType) -> Iterator[str]:
             if not value.__doc__:
                 yield f"{package}.{name}"
         else:
-            home = home_file(package, name)
-            if home is None or not attribute_docstring(parse(home), name):
+            standard_name = RENAMED.get(package, {}).get(name, name)
+            home = home_file(package, standard_name)
+            if home is None or not attribute_docstring(parse(home), standard_name):
                 yield f"{package}.{name} (a string below the assignment describes a constant or an alias)"
 
 

@@ -179,7 +179,7 @@ NON_FINITE: Any = [
         (lambda: plan(KMeans(("age",), 2, (40.0,), (80.0,))), "KMeans jointly reveal individual rows"),
         (
             lambda: plan(GroupComparison("age", "ward", (0.0, 1.0)), NOISY),
-            "invalidate the p-values .* of Comparison",
+            "invalidate the p-values .* of GroupComparison",
         ),
         (lambda: plan(Statistics(("age",)), hs.quantize(8) | hs.mean()), "'Quantize' would change the sums"),
         (lambda: plan(Statistics(("age",)), hs.random_k(0.5) | hs.mean()), "'RandomK' would change the sums"),

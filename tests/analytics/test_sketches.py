@@ -173,7 +173,7 @@ def test_invalid_settings_are_rejected() -> None:
     for make, error_text in (
         (lambda: Drift("age", ()), "edges must be non-empty"),
         (lambda: DataQuality(("age",), (1.0,), (0.0,)), "low <= high"),
-        (lambda: HeavyHitters("age", 0), "least must be an integer of at least 1"),
+        (lambda: HeavyHitters("age", 0), "min_count must be an integer of at least 1"),
     ):
         with pytest.raises(ConfigError, match=error_text):
             make()

@@ -103,7 +103,7 @@ def plant_non_finite_update(monkeypatch):
     def keep_delta(update, scalars):
         return Update(update.delta, 1.0, dict.fromkeys(scalars, 0.0))
 
-    monkeypatch.setattr("hansa.core.pipeline.sanitize_update", keep_delta)
+    monkeypatch.setattr("hansa.core.pipeline.composition.sanitize_update", keep_delta)
     monkeypatch.setattr("hansa.horizontal.engine.client.sanitize_update", keep_delta)
 
 

@@ -104,7 +104,7 @@ CASES = {
     ),
     "bad bound": (
         with_edit("[data]", '[[aggregation]]\nname = "clip"\nbound = 0.0\n[[aggregation]]\nname = "mean"\n[data]'),
-        "bound",
+        "clip_norm",
     ),
     "missing csv": (with_edit("sklearn:iris", "csv:nope.csv?target=ill"), "nope.csv"),
     "wrong column": (with_csv("?target=il&drop=site"), "did you mean 'ill'?"),

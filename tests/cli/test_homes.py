@@ -196,6 +196,6 @@ def test_doctor_imports_plan_code(tmp_path: Path) -> None:
         (tmp_path / "plan.toml").write_text(text.format(name))
         first, last = doctor.examine_plan(tmp_path / "plan.toml")
         assert (first.verdict, expected in first.text) == (verdict, True), first
-        assert f'code = ["nets_beside:{name}"]' in last.text
+        assert f'allowed_imports = ["nets_beside:{name}"]' in last.text
     (finding,) = doctor.check_code(["hospital_models:Net"], "[policy] allowed_imports")
     assert finding.verdict == "problem" and "cannot be imported" in finding.text

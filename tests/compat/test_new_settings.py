@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import hansa as hs
-from hansa.config import registry, schema
+from hansa.config import registry, schema, spellings
 from hansa.config.settings import coerce_fields
 from hansa.errors import MissingExtra
 from hansa.plan import DataSpec
@@ -87,8 +87,11 @@ def test_every_default_is_omitted_after_coercion(classes):
             defaults += [field.name] * (value is not dataclasses.MISSING)
         if defaults:
             coerce_fields(part, *defaults)
-            fields = (field for field in _settings(kind) if field.name in defaults)
-            written += [(kind, f.name) for f in fields if not schema._is_default(f, getattr(part, f.name))]
+            renames = spellings.renames_of(kind)
+            for field in _settings(kind):
+                value = renames.former_value(field.name, getattr(part, field.name))
+                if field.name in defaults and not schema._is_default(field, value, renames):
+                    written.append((kind, field.name))
     assert not written
 
 

@@ -20,7 +20,7 @@ WRONG_TYPES: dict[str, tuple[Any, str]] = {
     "half a round": (lambda: hs.FedProx(rounds=2.5, cohort=1, mu=0.1), "FedProx.rounds must be an integer"),  # type: ignore[arg-type]
     "bool as integer": (lambda: hs.Evaluation(every=True), "Evaluation.every must be an integer, not True"),
     "string as number": (lambda: hs.FedAvg(rounds=1, cohort=1, deadline="10"), "FedAvg.deadline must be a number"),  # type: ignore[arg-type]
-    "a metric for a rule": (lambda: hs.FedAvg(rounds=1, cohort=1, stop="loss"), "FedAvg.stop must be a Stop"),  # type: ignore[arg-type]
+    "a metric for a rule": (lambda: hs.FedAvg(rounds=1, cohort=1, stop="loss"), "FedAvg.stop must be an EarlyStopping"),  # type: ignore[arg-type]
     "a class for a value": (lambda: hs.FedAvg(rounds=1, cohort=1, stop=hs.EarlyStopping), "write EarlyStopping"),  # type: ignore[arg-type]
     "a seed with a fraction": (lambda: plan(seed=1.5), "Plan.seed must be an integer, not 1.5"),
     "a learner's class": (lambda: plan(learner=Softmax), r"the class Softmax; write Softmax\(...\)"),

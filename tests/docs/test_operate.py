@@ -84,7 +84,8 @@ def test_network_page_lists_all_ports_and_names() -> None:
         for name, hint in get_type_hints(kind).items()
         if hint in (Address, Address | None)
     }
-    assert listening - {"address"} == {"listen", "health"}, "another port: describe it"
+    # "health" is the former spelling of "metrics_listen".
+    assert listening - {"address", "health"} == {"listen", "metrics_listen"}, "another port: describe it"
 
 
 def test_every_policy_setting_and_member_kind_is_documented() -> None:

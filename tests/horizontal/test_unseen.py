@@ -55,9 +55,9 @@ def test_unseen_client_is_personalized_like_new_client() -> None:
 
 def test_unsupported_unseen_configurations_are_rejected() -> None:
     for sampling in (Fixed(("p0",)), Weighted((1.0,) * 8)):
-        with pytest.raises(ConfigError, match="none can be unseen"):
+        with pytest.raises(ConfigError, match="none can be held out"):
             hs.FedAvg(rounds=1, cohort=1, sampling=sampling, evaluation=hs.Evaluation(unseen=1))
-    with pytest.raises(ConfigError, match=r"remove evaluation\.unseen"):
+    with pytest.raises(ConfigError, match=r"remove evaluation\.held_out_clients"):
         Hierarchical(rounds=1, edges=2, cohort=1, evaluation=hs.Evaluation(unseen=1))
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1, evaluation=hs.Evaluation(unseen=3)), LEARNER)
     with pytest.raises(PlanError, match="needs 4 parties with data, but the population has 3"):

@@ -168,7 +168,7 @@ def test_algorithms_give_the_same_model_as_on_arrays(name):
     np.testing.assert_allclose(actual.params.flat, expected.params.flat, atol=1e-5)
 
 
-@pytest.mark.parametrize("setting", [{"private": DPSGDConfig(1.0)}, {"engine": "vectorized"}])
+@pytest.mark.parametrize("setting", [{"dp_sgd": DPSGDConfig(1.0)}, {"engine": "vectorized"}])
 def test_settings_that_need_arrays_are_rejected_by_name(setting):
     with pytest.raises(ConfigError, match=f"Torch.{next(iter(setting))}.* needs arrays"):
         Torch(model=net, **setting).init(Key.root(0), LocalData.empty())

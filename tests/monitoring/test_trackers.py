@@ -78,7 +78,7 @@ def test_tensorboard_logs_values_by_round(tmp_path: Path) -> None:
         tag: [event.tensor_proto.string_val[0].decode() for event in read.Tensors(tag)]
         for tag in read.Tags()["tensors"]
     }
-    assert PLAN in texts["plan"][0]
+    assert PLAN.replace("bound =", "clip_norm =") in texts["plan"][0]
     assert texts["end"] == ["failed: server: it broke"] and texts["notes"] == ["a: late"]
 
 

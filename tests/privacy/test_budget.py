@@ -68,10 +68,10 @@ def release(run_plan: hs.Plan) -> Event:
     ("settings", "aggregation", "expected"),
     [
         ({}, None, ["Clip", "Skellam", "SecureSum"]),
-        ({"cohort": 2}, None, ["Clip", "Averaging", "Gaussian"]),  # secure aggregation needs at least three clients
-        ({}, hs.clip(3.0) | hs.mean(), ["Clip", "Averaging", "Gaussian"]),
-        ({}, hs.clip(3.0) | hs.quantize(8) | hs.mean(), ["Clip", "Quantize", "Averaging", "Gaussian"]),
-        ({}, hs.quantize(8) | hs.zstd() | hs.mean(), ["Clip", "Quantize", "Zstd", "Averaging", "Gaussian"]),
+        ({"cohort": 2}, None, ["Clip", "WeightedMean", "Gaussian"]),  # secure aggregation needs at least three clients
+        ({}, hs.clip(3.0) | hs.mean(), ["Clip", "WeightedMean", "Gaussian"]),
+        ({}, hs.clip(3.0) | hs.quantize(8) | hs.mean(), ["Clip", "Quantize", "WeightedMean", "Gaussian"]),
+        ({}, hs.quantize(8) | hs.zstd() | hs.mean(), ["Clip", "Quantize", "Zstd", "WeightedMean", "Gaussian"]),
         ({}, hs.clip(3.0) | hs.secure_sum(), ["Clip", "Skellam", "SecureSum"]),
     ],
 )

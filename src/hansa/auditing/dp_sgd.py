@@ -115,7 +115,7 @@ def _build_adjacent_datasets(
 
     raise ConfigError(
         f"cannot audit clipping: no canary's gradient norm exceeds {_CANARY_NORM_RATIO:g} times the clip norm"
-        f" {bound:g}; lower 'bound'"
+        f" {bound:g}; lower 'max_grad_norm'"
     )
 
 

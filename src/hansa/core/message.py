@@ -294,7 +294,7 @@ def tag_in(frame: Frame) -> str:
         MalformedMessage: the input is not a frame.
     """
     view = memoryview(frame).cast("B")
-    if len(view) < _HEADER.size or view[:4] != _MAGIC:
+    if len(view) < _HEADER.size or bytes(view[:4]) != _MAGIC:
         raise MalformedMessage("not a Hansa frame of version 1")
 
     tag_end = _HEADER.size + view[_TAG_LENGTH_OFFSET]

@@ -73,7 +73,7 @@ _PROGRAMS_IN_TURN: Final = (
 )
 _NO_FORK: Final = (
     "workers > 1 needs fork{}, so the simulation runs in one process, with the same results."
-    " Use on = 'ray' for parallel workers"
+    " Use backend = 'ray' for parallel workers"
 )
 MAX_ERROR_CHARS: Final = 500
 """The maximum number of characters of a party's error quoted in a run's ``cause``."""

@@ -80,7 +80,7 @@ class Simulation:
         if not 0 <= self.gpus < float("inf"):
             raise ConfigError(f"simulation: gpus must be 0 or more, not {self.gpus}")
         if self.gpus and not self.backend:
-            raise ConfigError("simulation: gpus is for workers on Ray; add on = 'ray', or remove gpus")
+            raise ConfigError("simulation: gpus is for workers on Ray; add backend = 'ray', or remove gpus")
         if self.threads < 1:
             raise ConfigError(f"simulation: threads must be at least 1, not {self.threads}")
         if self.checkpoint_every < 0:

@@ -19,6 +19,7 @@ from hansa.core.params import Params
 from hansa.core.protocol import RoundContext
 from hansa.core.tensor import Tensor
 from hansa.core.update import Bounded, Update
+from hansa.crypto.secagg.pairwise_masks import DealtShares
 from hansa.errors import IdentityError, RunError, SealError
 
 pytestmark = pytest.mark.slow
@@ -27,7 +28,7 @@ MODEL = Params.of({"w": np.zeros(1)})
 LARGE = bool(os.environ.get("HANSA_TEST_EXHAUSTIVE"))
 COHORTS = [(3, 0.2), (4, 0.2), (5, 0.2), (5, 0.4), *[(6, 0.2), (6, 1 / 3)] * LARGE]
 STUBS = {
-    "deal_shares": ({}, {}, b""),
+    "deal_shares": DealtShares({}, {}, b""),
     "decrypt_shares": {},
     "_mask_input": (None, b""),
     "encrypt_input": (None, {}),

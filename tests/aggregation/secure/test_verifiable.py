@@ -294,7 +294,7 @@ INCOMPATIBLE_PLANS: dict[str, tuple[Callable[[], object], str]] = {
     "short deadline": (lambda: hs.simulate(secure_sums.plan(VERIFIABLE, cohort=3, deadline=0.1), DATA), "set its deadline to 1 s or more"),
     "a large model": (lambda: VerifiableSum().check_size(2 * 10**6, 10, 600.0), "2,000,000 coordinates would take about 400 s"),
     "L-inf bound on a large model": (lambda: VerifiableSum(largest=0.1).check_size(10**6, 10, 600.0), "about 800 s per round; the maximum is 200,000"),
-    "L-inf bound at the clip norm": (lambda: plan(hs.clip(1.0) | hs.verifiable_sum(largest=1.0)), "largest must be below the clip norm of 1"),
+    "L-inf bound at the clip norm": (lambda: plan(hs.clip(1.0) | hs.verifiable_sum(largest=1.0)), "linf_bound must be below the clip norm of 1"),
     "L-inf bound too small": (lambda: plan(hs.clip(1.0) | hs.verifiable_sum(largest=1e-4)), "at least a thousandth of it"),
 }  # fmt: skip
 

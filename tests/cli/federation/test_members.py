@@ -362,7 +362,7 @@ def test_members_log_in_to_hub_console(tmp_path: Path) -> None:
         cluster.start("hub", "--federation", "hearts", "--operator", "ada", "--listen", "127.0.0.1:0")
         cluster.running["hub"].end()
         file = cluster.home("hub") / "hub.toml"
-        text = file.read_text().replace('health = ""', f'health = "127.0.0.1:{port}"')
+        text = file.read_text().replace('metrics_listen = ""', f'metrics_listen = "127.0.0.1:{port}"')
         file.write_text(text.replace('console = ""', f'console = "{url}"'))
         cluster.start("hub")
         end = time.monotonic() + 90

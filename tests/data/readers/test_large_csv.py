@@ -78,7 +78,8 @@ def describe(path, options):
         table = read_csv(path, CsvDialect())
         seen += [{name: [*cells] for name, cells in table.columns.items()}, table.origins.number.tolist()]
         data = hs.data.load(f"csv:{path}", **{"target": "y", "missing": "mean", **options})
-        unrounded = data.raw.error or data.raw.float64()[0].tobytes()
+        # Features that float32 holds exactly have no unrounded copy.
+        unrounded = data.raw.error or (data.raw.float64 and data.raw.float64()[0].tobytes())
         seen += [data.features, data.classes, data.x.tobytes(), data.y.tobytes(), unrounded]
         seen += [repr(data.recipe), None if data.ids is None else data.ids.tolist()]
         seen += [(data.raw.table[name].kind, data.raw.table[name].to_list()) for name in data.raw.table.names]

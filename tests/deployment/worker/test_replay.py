@@ -139,7 +139,7 @@ def test_signature_is_the_same_after_recovery_and_verifies(from_release_0_2: boo
         for party, label, data in (("me", "roster", b"date"), ("me", "rosters", b"data"), ("you", "roster", b"data")):
             with pytest.raises(IdentityError):
                 me.verify(party, label, data, signature)
-        with pytest.raises(IdentityError, match=r"Role\.vouched"):
+        with pytest.raises(IdentityError, match=r"Role\.verifies_signatures_of"):
             me.verify("them", "roster", b"data", signature)
 
     keys = {"me": KEYS.public.sign, "you": SealingKeys.make().public.sign}

@@ -50,7 +50,7 @@ class RandomK(Projection[V]):
     ordering_hint: ClassVar[str] = "it sparsifies an individual party's update"
     effect: ClassVar[str] = (
         "only a random fraction {fraction:g} of the coordinates is sent, the same for every party and redrawn each round;"
-        " without error feedback they are rescaled, so a clip bound grows by a factor of 1 / share"
+        " without error feedback they are rescaled, so a clip bound grows by a factor of 1 / fraction"
     )
 
     def __post_init__(self) -> None:

@@ -170,7 +170,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         if len(parties) < self.min_parties:
             raise ConfigError(
                 f"secure_groups needs at least {self.min_parties} parties for {self.groups} groups of {self.min_group_size}, and"
-                f" the run has {len(parties)}; lower 'groups' or 'least', or add parties"
+                f" the run has {len(parties)}; lower 'groups' or 'min_group_size', or add parties"
             )
 
     def describe_rounding(self, cohort: int | None, before: Sequence[Any]) -> str:

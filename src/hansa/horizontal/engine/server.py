@@ -141,7 +141,8 @@ class Synchronous(Protocol):
         if self.evaluation.held_out_clients and isinstance(self.sampling, Fixed | Weighted):
             kind = type(self.sampling).__name__
             raise ConfigError(
-                f"{name}: {kind} sampling names or weights every party, so none can be unseen; remove evaluation.unseen"
+                f"{name}: {kind} sampling names or weights every party, so none can be held out;"
+                " remove evaluation.held_out_clients"
             )
 
         if not isinstance(self.broadcast, Codec | None):
@@ -202,7 +203,7 @@ class Synchronous(Protocol):
         if self.evaluation.parties_every or self.evaluation.held_out_clients:
             raise ConfigError(
                 "privacy: the DP guarantee does not cover the metrics that clients report on their test rows;"
-                " remove evaluation.parties_every and evaluation.unseen"
+                " remove evaluation.parties_every and evaluation.held_out_clients"
             )
         if self.attribution is not None:
             raise ConfigError("privacy: the DP guarantee does not cover the clients' credits; remove the attribution")

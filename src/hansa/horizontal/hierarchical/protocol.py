@@ -134,7 +134,8 @@ class Hierarchical(Protocol):
             raise ConfigError(f"Hierarchical: edge_rounds must have a number for each of the {depth} levels of edges")
         if self.evaluation.held_out_clients:
             raise ConfigError(
-                "Hierarchical: each edge samples from its whole region, so no party is unseen; remove evaluation.unseen"
+                "Hierarchical: each edge samples from its whole region, so no party is held out;"
+                " remove evaluation.held_out_clients"
             )
 
         for name in (SERVER, *self.tree.depths):

@@ -208,7 +208,7 @@ class Keras:
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:
         """Return the statistics that a call in training mode changes, from synthetic inputs; all, without a shape."""
         local = self._load(params)
-        inputs = getattr(local.model, "inputs", None) or ()
+        inputs: Any = getattr(local.model, "inputs", None) or ()
         shape = example.shape
         if not shape and len(inputs) == 1:
             shape = inputs[0].shape[1:]

@@ -67,7 +67,7 @@ def evaluate_parties(
     else:
         scores_by_party = [np.zeros(0)] * len(sizes)
 
-    results = []
+    results: list[Metrics] = []
     for loss, rows, party_scores in zip(means[0].tolist(), pool.rows, scores_by_party, strict=True):
         party_metrics = _compute_metrics(metrics, pool.y[rows], party_scores, is_regression)
         results.append({"loss": loss, **party_metrics})

@@ -188,7 +188,7 @@ def _find_offset(settings: Settings, trained_on: TrainedOn, scaling: Array | Non
     names = trained_on.names or [str(number) for number in range(features)]
     if trained_on.weighted is not None:
         raise DataError(
-            f"{setting} needs the column's values, not their weights of evidence; select with weights=false"
+            f"{setting} needs the column's values, not their weights of evidence; select with woe_encode=false"
         )
     if name not in names:
         raise DataError(
