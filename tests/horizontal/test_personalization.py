@@ -186,7 +186,7 @@ def test_local_passes_are_batched_across_clients(
     protocol = kind(rounds=1, cohort=12, evaluation=hs.Evaluation(every=0, parties=0), **settings)
     learner, models = replace(MLP, optimizer=hs.SGD(0.05)), []
     for batch_size, batches in ((7, 2), (1, 12)):
-        monkeypatch.setattr(hs.learners.MLP, "chunk", lambda learner, params, size=batch_size: size)
+        monkeypatch.setattr(hs.learners.MLP, "clients_per_batch", lambda learner, params, size=batch_size: size)
         actual = hs.simulate(hs.Plan(protocol, learner), many, workers=1).raise_if_failed().params
         assert actual is not None
         models.append(actual.flat)

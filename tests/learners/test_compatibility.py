@@ -188,7 +188,8 @@ def test_pair_completes_or_is_rejected_before_round_one(name, is_lazy, tmp_path,
     ],
 )
 def test_rejection_names_algorithm_and_learner(protocol):
-    with pytest.raises(PlanError, match=rf"({type(protocol).__name__}|Comparison) needs .* Sklearn does not support"):
+    subject = f"({type(protocol).__name__}|PersonalizationBaselines)"
+    with pytest.raises(PlanError, match=rf"{subject} needs .* Sklearn does not support"):
         hs.Plan(protocol, make_learner("sklearn"))
 
 

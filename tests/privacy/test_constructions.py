@@ -10,6 +10,7 @@ import hansa as hs
 from hansa.aggregation import encrypted_sum, two_server_sum, verifiable_sum
 from hansa.config import registry
 from hansa.config.maturity import _STAGES
+from hansa.config.spellings import renames_of
 from hansa.core.privacy import construction as c
 from hansa.core.privacy.events import Mechanism, SelfComposed, SkellamEvent
 from hansa.core.protocol import Protocol
@@ -24,7 +25,12 @@ from hansa.vertical import PSI, InformationValue, MPCRegression, SecureBoost, Ve
 
 PROTOCOLS = [registry.find("protocols", name) for name in registry.BUILT_IN["protocols"]]
 VERTICAL = sorted({kind for kind in PROTOCOLS if kind.__module__.startswith("hansa.vertical")}, key=str)
-KEYED = [(kind, item.name) for kind in VERTICAL for item in fields(kind) if item.name in ("level", "encryption")]
+KEYED = [
+    (kind, renames_of(kind).standard(item.name))
+    for kind in VERTICAL
+    for item in fields(kind)
+    if item.name in ("level", "encryption")
+]
 
 
 def fedavg(aggregation=None, cohort=10, **settings):

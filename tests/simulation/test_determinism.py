@@ -53,7 +53,7 @@ def test_log_depends_on_seed_but_not_workers(case: Case) -> None:
 def test_multi_batch_cohort_is_identical_with_workers_or_resume(
     name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(Softmax, "chunk", lambda self, params: 2)
+    monkeypatch.setattr(Softmax, "clients_per_batch", lambda self, params: 2)
     case = next(c for c in CASES if c.name == name)
     serial, parallel = run(case), run(case, workers=2)
     assert serial.log.digest() == parallel.log.digest()

@@ -115,7 +115,7 @@ def test_pool_failure_is_not_blamed_on_a_party(monkeypatch: pytest.MonkeyPatch) 
         self.models[slot] = model.copy()
 
     monkeypatch.setattr(FlakyWorkers, "share", share)
-    monkeypatch.setattr(Softmax, "chunk", lambda self, params: 3)
+    monkeypatch.setattr(Softmax, "clients_per_batch", lambda self, params: 3)
     monkeypatch.setattr("hansa.simulation.session._start_workers", lambda *_: FlakyWorkers(lambda request: False))
     run = hs.simulate(hs.Plan(hs.FedAvg(rounds=5, cohort=6), LEARNER), DATA, workers=2)
     assert (run.status, run.cause, run.failures) == ("failed", "the object store is full", [])

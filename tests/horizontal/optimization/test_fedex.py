@@ -109,7 +109,7 @@ def test_search_that_violates_plan_privacy_is_rejected() -> None:
         ({"learning_rates": (1.0, 1.0)}, "duplicates"),
         ({"local_epochs": tuple(range(1, 9))}, "got 32"),
         ({"rate": 0.0}, "no setting would ever be preferred"),
-        ({"held_out": 1.0}, "held_out"),
+        ({"validation_fraction": 1.0}, "validation_fraction"),
     ):
         with pytest.raises(ConfigError, match=pattern):
             hs.FedEx(**{**SETTINGS, **wrong})

@@ -42,7 +42,7 @@ def test_a_cohort_of_one_batch_stays_in_the_process(monkeypatch, settings):
 @pytest.mark.parametrize("pattern", [(True, False), (True, True, True, False, False)])
 def test_any_mix_of_local_and_offloaded_batches_gives_the_same_bits(monkeypatch, pattern):
     choices, recorded = cycle(pattern), []
-    monkeypatch.setattr(hs.learners.Softmax, "chunk", lambda learner, params: 2)
+    monkeypatch.setattr(hs.learners.Softmax, "clients_per_batch", lambda learner, params: 2)
     expected = hs.simulate(PLAN, DATA, digest=True)
     monkeypatch.setattr(Placement, "should_offload", lambda *_: next(choices))
     monkeypatch.setattr(Placement, "record", lambda placement, method, calls, seconds: recorded.append(seconds))

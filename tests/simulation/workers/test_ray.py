@@ -41,7 +41,7 @@ def test_cluster_is_bit_identical_and_survives_node_loss_but_not_head_loss(
     def not_pickled(self: Softmax, protocol: int) -> None:
         raise TypeError("cannot pickle this learner")
 
-    monkeypatch.setattr(Softmax, "chunk", lambda self, params: 3)
+    monkeypatch.setattr(Softmax, "clients_per_batch", lambda self, params: 3)
     monkeypatch.setattr(Softmax, "__reduce_ex__", not_pickled)
     on = f"ray:{cluster.address}"
 
@@ -122,8 +122,11 @@ def test_unusable_cluster_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"on": "dask"}, "on must be 'ray' or 'ray:ADDRESS', not 'dask'"),
-        ({"on": "ray:"}, "on must be 'ray' or 'ray:ADDRESS', not 'ray:'"),  # as from "ray:$HEAD" where HEAD is not set
+        ({"backend": "dask"}, "backend must be 'ray' or 'ray:ADDRESS', not 'dask'"),
+        (
+            {"backend": "ray:"},
+            "backend must be 'ray' or 'ray:ADDRESS', not 'ray:'",
+        ),  # as from "ray:$HEAD" where HEAD is not set
         ({"gpus": 0.5}, "gpus is for workers on Ray"),
         ({"on": "ray", "gpus": -1.0}, "gpus must be 0 or more"),
     ],
