@@ -221,8 +221,7 @@ class SavedRun:
             if learner is None:
                 self.require_whole()
 
-        path = self._find_best_file() if best else self.folder / model_file.FILE
-        if personal is None:
+            path = self._find_best_file() if best else self.folder / model_file.FILE
             params = self._read_params(path, learner)
             variant = "best" if best else "global"
             metadata = model_file.select_facts(model_file.read_metadata(path))
@@ -231,9 +230,11 @@ class SavedRun:
             variant = "personal"
             # The lineage is left out: it carries the run's DP guarantee, which does not cover a personalized model.
             metadata = {model_file.PARTY: party}
-            path = personal_models.find_file(self.folder, party) or path
-            if not self.virtual:  # a node's file also has the party's own statistics
-                signature = model_file.read_signature(path) or signature
+
+            is_deployed = not self.virtual
+            if is_deployed:  # a node's file also has the party's own statistics
+                party_file = personal_models.find_file(self.folder, party) or self.folder / model_file.FILE
+                signature = model_file.read_signature(party_file) or signature
 
         if learner is None:
             metadata |= model_file.serialize_learner(tables_of(self.plan))

@@ -4,6 +4,9 @@ A single transaction deletes the run from the database and writes a tombstone. T
 files are deleted, the deletion is written to the audit log, and the tombstone is removed. After a crash, the next start
 finds the tombstone and finishes the job, so deletion is all-or-nothing. The audit log records every deleted run and no
 other; it records a run twice if the process died before removing the tombstone.
+
+While a backup copies the database, the deleted rows cannot be scrubbed from its write-ahead log. The tombstone then stays,
+and ``_backup_in_progress`` tells whoever began the deletion to schedule an early sweep, which tries again.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from hansa.errors import StoreError
 
 DAY: Final = 86400.0
 RETRY_DELAY: Final = 1.0
-"""Seconds until the next sweep if the last one left work to do."""
+"""Seconds until the next sweep if the last one met a backup, or left expired runs."""
 MAX_RUNS_PER_SWEEP: Final = 100
 """Maximum number of runs deleted per sweep, since a sweep blocks all other requests."""
 _RUN: Final = re.compile(r"[0-9a-f]{16}")
@@ -131,7 +134,8 @@ class Retention:
 
     def _finish(self, run: str, entry: Mapping[str, str]) -> None:
         """Delete the files of a run that is gone from the database, log the deletion and remove the tombstone."""
-        if self._spool.copies is not None:
+        has_replica_store = self._spool.copies is not None
+        if has_replica_store:
             if run not in self._purges:
                 self._purges[run] = asyncio.get_running_loop().create_task(self._finish_with_replicas(run, entry))
         elif self._delete_files(run):

@@ -253,7 +253,7 @@ class TorchLoop:
                 )
 
             weight = _count_examples("train", data, scalars, counter, has_run=bool(is_written))
-            scalars |= {"steps": float(counter.batches or hook.max_steps), **hook.summarize_steps()}
+            scalars |= {"steps": float(counter.batches or hook.steps_taken), **hook.summarize_steps()}
 
         if self.keeps_statistics and not work.statistics:
             delta[trained:] = 0

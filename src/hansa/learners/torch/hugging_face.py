@@ -211,7 +211,7 @@ class HuggingFace:
             delta = hook.append_gradient(delta)
 
         return Update(
-            Tensor(delta), float(examples), {**scalars, "steps": float(hook.max_steps), **hook.summarize_steps()}
+            Tensor(delta), float(examples), {**scalars, "steps": float(hook.steps_taken), **hook.summarize_steps()}
         )
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:

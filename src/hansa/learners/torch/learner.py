@@ -353,7 +353,7 @@ class Torch:
         models, works = apply_start_values(params, [work])
         model = get_initial_values(models)[0]
         (work,) = apply_unfreezing(works, model.layout, self.layer_lr_scales, self.unfreeze_at_round)
-        make_frozen_mask(model.layout, work.trainable)
+        make_frozen_mask(model.layout, work.trainable)  # only to validate the names
         config = self._make_config(training=True)
         cached = get_cached_module(config, model, data.shape)
         exchanged = cached.extract_exchanged(model)
@@ -397,6 +397,8 @@ class Torch:
         """
         if not datas:
             return []
+
+        # Lazy data cannot be batched. fit trains on it directly, and calls this method only for arrays.
         if any(issubclass(kind, LocalData) for kind in set(map(type, datas))):
             return fit_sequentially(self.fit, params, datas, works, rngs)
 
@@ -409,7 +411,7 @@ class Torch:
 
         counts = list(map(len, datas))
         model, start = get_initial_values(params)
-        make_frozen_mask(model.layout, works[0].trainable)
+        make_frozen_mask(model.layout, works[0].trainable)  # only to validate the names
         if not any(counts):
             return [make_zero_update(model, self.dp_sgd is not None) for _ in datas]
 
@@ -444,7 +446,8 @@ class Torch:
         dispatcher = Dispatcher(config, cached, self.engine, self.expected_fits, example)
         results = dispatcher.train(origin, datas, counts, works, rngs, self._minibatches)
         updates = [make_zero_update(exchanged, is_private=False) if update is None else update for update in results]
-        if config.loss.normalizing_weights or [data for data in datas if data.weights is not None]:
+        weighted_datas = [data for data in datas if data.weights is not None]
+        if config.loss.normalizing_weights or weighted_datas:
             weights = [aggregation_weight(config.loss, data) for data in datas]
             updates = [Update(u.delta, weight, u.scalars) for u, weight in zip(updates, weights, strict=True)]
 
@@ -632,6 +635,9 @@ class Torch:
         return config, cached
 
     def _make_config(self, training: bool = False) -> TrainConfig:
+        # A factor of 1 changes nothing, and a factor of 0 freezes the layer, which the trainable set expresses.
+        needs_layer_rates = bool(set(self.layer_lr_scales.values()) - {0, 1})
+
         return TrainConfig(
             model=with_roles(self.model, self.roles),
             device=resolve_device("Torch", self.device, required=training),
@@ -641,7 +647,7 @@ class Torch:
             clip_gradient=self.max_grad_norm,
             autocast=_PRECISIONS[self.precision],
             buffers=self.buffers,
-            rates=tuple(sorted(self.layer_lr_scales.items())) if set(self.layer_lr_scales.values()) - {0, 1} else (),
+            rates=tuple(sorted(self.layer_lr_scales.items())) if needs_layer_rates else (),
             private=self.dp_sgd is not None,
             accumulate=self.accumulate_grad_batches,
             evaluation_batch_size=self.evaluation_batch_size,

@@ -240,7 +240,7 @@ class Lightning:
             continuation.write(trainer=callback.state, tensors=changed)
 
         weight = _count_examples(trainer.train_dataloader, callback) if is_lazy else len(data)
-        scalars = {**callback.loss.report(), "steps": float(hook.max_steps), **hook.summarize_steps()}
+        scalars = {**callback.loss.report(), "steps": float(hook.steps_taken), **hook.summarize_steps()}
         return Update(Tensor(hook.append_gradient(delta)), float(weight), scalars)
 
     def fit_many(

@@ -74,6 +74,10 @@ class Resumable(Message, frozen=True, kw_only=True, omit_defaults=True):
 R = TypeVar("R")
 S = TypeVar("S", bound=Resumable)
 
+# The parties exchange SavedStates twice, and the message's round number tells the exchanges apart.
+_RESUME_ROUND: Final = 0
+_DIGEST_ROUND: Final = 1
+
 
 class SavedStates(Numbered, frozen=True):
     """The ids of a host's checkpoints or, in the guest's reply, the id of the one to resume from, if any.
@@ -117,7 +121,8 @@ async def resume_checkpoint(me: Party, kind: type[S], seconds: float) -> S | Non
 
     # A checkpoint from an earlier version has no attempt, and therefore no id.
     by_id = {_checkpoint_id(state): state for state in states if state is not None and state.attempt}
-    agreed = await _agree_on_checkpoint(me, SavedStates(round=0, names=list(by_id)), seconds)
+    offer = SavedStates(round=_RESUME_ROUND, names=list(by_id))
+    agreed = await _agree_on_checkpoint(me, offer, seconds)
     if not agreed.names:
         return None
     return _strip_history(by_id[agreed.names[0]])
@@ -168,7 +173,8 @@ async def finalize_part(me: Party, state: S, seconds: float) -> S:
     state = replace(_strip_history(state), blind=me.secret("part"))
     digest = state.digest(me.name)
 
-    agreed = await _agree_on_checkpoint(me, SavedStates(round=1, names=[checkpoint_id], digests=[digest]), seconds)
+    offer = SavedStates(round=_DIGEST_ROUND, names=[checkpoint_id], digests=[digest])
+    agreed = await _agree_on_checkpoint(me, offer, seconds)
     if digest not in agreed.digests or len(agreed.digests) != 1 + len(me.roster["host"]):
         raise MessageError(f"invalid digest list from the guest: it omits '{me.name}' or has the wrong length")
 
@@ -178,6 +184,7 @@ async def finalize_part(me: Party, state: S, seconds: float) -> S:
 
 
 def _get_previous(state: S) -> S | None:
+    """Return the previous checkpoint; None if there is none, as in a protocol with one step, which lacks the field."""
     return getattr(state, "before", None)
 
 

@@ -106,34 +106,43 @@ class EncryptedGLM:
     ) -> Array:
         """Return the encrypted residuals from the hosts' encrypted terms and the guest's term, targets and their noise.
 
-        With row ``weights``, additive residuals have :data:`ROW_WEIGHT_BITS` more fractional bits.
+        A *term* is a party's part of the residual; :mod:`hansa.vertical.linear.glm` defines it for each family. With the
+        guest's term t, the hosts' accumulated terms h, the noisy target y and the row weight w, the residual is
+
+        - ``w (t + h - y)`` if linear, and ``w (t + h + 1/2 - y)`` if logistic,
+        - ``w (1/2 - y) t h`` if exponential, with the terms of the row's label,
+        - ``w (t h - y)`` if Poisson.
+
+        With row ``weights``, linear and logistic residuals have :data:`ROW_WEIGHT_BITS` more fractional bits.
 
         Raises:
             NonFinite: a weighted term is out of range.
         """
         noisy = y + noise
-        row_factors = np.ones(len(y)) if weights is None else weights
+        row_weights = np.ones(len(y)) if weights is None else weights
 
         if self.family == "exponential":
             # The terms for the label 0 come first, and then those for the label 1.
             selected = np.arange(len(y)) + np.where(y > 0, len(y), 0)
-            scales = encode_fixed_point(check_terms(row_factors * (0.5 - noisy) * term[selected]))
+            scales = encode_fixed_point(check_terms(row_weights * (0.5 - noisy) * term[selected]))
             return self.key.refresh(self.key.scale(host_terms[selected], scales), coins)
 
         if self.family == "poisson":
             # A prediction is a product of fixed-point numbers, so the targets need the fractional bits of all of them.
             shift = TERM_FRAC_BITS * (self.factors - 1)
-            negated_targets = [-(number << shift) for number in encode_fixed_point(check_terms(row_factors * noisy))]
-            predictions = self.key.scale(host_terms, encode_fixed_point(check_terms(row_factors * term)))
+            negated_targets = [-(number << shift) for number in encode_fixed_point(check_terms(row_weights * noisy))]
+            predictions = self.key.scale(host_terms, encode_fixed_point(check_terms(row_weights * term)))
             return self.key.add(predictions, self.key.encrypt(negated_targets, coins))
 
         constant = 0.5 if self.family == "logistic" else 0.0
         guest_residuals = term + constant - noisy
         if weights is not None:
-            row_factors = np.rint(weights * 2.0**ROW_WEIGHT_BITS)
-            host_terms = self.key.scale(host_terms, [int(factor) for factor in row_factors.tolist()])
+            # A ciphertext can only be scaled by an integer, so both summands take the weights in fixed point.
+            fixed_point_weights = np.rint(weights * 2.0**ROW_WEIGHT_BITS)
+            host_terms = self.key.scale(host_terms, [int(weight) for weight in fixed_point_weights.tolist()])
+            guest_residuals = guest_residuals * fixed_point_weights
 
-        return self.key.add(host_terms, self.key.encrypt(encode_fixed_point(guest_residuals * row_factors), coins))
+        return self.key.add(host_terms, self.key.encrypt(encode_fixed_point(guest_residuals), coins))
 
     def masked_gradient(self, columns: Array, residuals: Array, mask: bytes, coins: bytes) -> Array:
         """Return Enc(``columns.T @ residuals`` + r). If multiclass, the classes are concatenated."""
@@ -155,6 +164,8 @@ class EncryptedGLM:
 
     def gradient(self, masked: Array, mask: bytes, rows: int) -> Array:
         """Remove the mask and return the gradient of the mean loss over ``rows`` rows, float64.
+
+        If the residuals are weighted, pass ``rows << weight_bits``, which also removes the weights' fractional bits.
 
         Raises:
             MessageError: the coordinator's response has the wrong dtype or shape.

@@ -79,7 +79,7 @@ class GradientHook:
         self._rates: list[Any] = []
 
     @property
-    def max_steps(self) -> int:
+    def steps_taken(self) -> int:
         """The largest number of steps that one parameter has taken."""
         return max(self._steps_by_name.values(), default=0)
 

@@ -61,12 +61,15 @@ def run_training(
         if taken >= limit:
             raise _StepLimitReached
 
-    hook.on_step, counter.on_batch = stop_at_limit, lambda: stop_at_limit(hook.max_steps)
+    hook.on_step = stop_at_limit
+    counter.on_batch = lambda: stop_at_limit(hook.steps_taken)
+
     with suppress(_StepLimitReached):
-        while (taken := hook.max_steps) < limit:
+        while hook.steps_taken < limit:
+            steps_before = hook.steps_taken
             scalars = to_scalars("train", train())
-            if hook.max_steps == taken:
-                break
+            if hook.steps_taken == steps_before:
+                break  # a function that takes no step would never reach the limit
 
     return scalars
 

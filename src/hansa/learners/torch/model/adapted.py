@@ -71,12 +71,17 @@ def select_targets(peft: Any, model: Any, targets: Sequence[str]) -> list[str] |
         linear = {name.rpartition(".")[2] for name, layer in scope.named_modules() if isinstance(layer, nn.Linear)}
         names = next((list(family) for family in _PROJECTIONS if linear.issuperset(family)), "all-linear")
 
-    if isinstance(names, str) or not is_multimodal or scope is model:
-        return names if isinstance(names, str) else list(names)
+    if isinstance(names, str):
+        return names  # "all-linear", which peft resolves itself
+    if not is_multimodal or scope is model:
+        return list(names)
 
     # The vision tower has layers of the same names, but never runs on text.
     prefix = next(name for name, layer in model.named_modules() if layer is scope)
-    return rf"(?=(?:{re.escape(prefix)}\.|lm_head))(?:.*\.)?(?:{'|'.join(map(re.escape, names))})"
+    starts_in_language_model = rf"(?=(?:{re.escape(prefix)}\.|lm_head))"
+    any_parents = r"(?:.*\.)?"
+    any_name = "|".join(map(re.escape, names))
+    return f"{starts_in_language_model}{any_parents}(?:{any_name})"
 
 
 def select_heads(model: Any, stored: Collection[str], is_classifier: bool) -> list[str]:
@@ -96,7 +101,10 @@ def select_heads(model: Any, stored: Collection[str], is_classifier: bool) -> li
     body_ids = {id(p) for name, p in model.base_model.named_parameters() if not name.startswith("pooler.")}
     heads = []
     for name, layer in layers.items():
+        # A weight that is tied to the body, such as that of a language model's head, is pretrained with it.
         untied = [key for key, p in layer.named_parameters(name) if id(p) not in body_ids]
+
+        # A checkpoint names its tensors with or without the base model's prefix, so only the ends are compared.
         suffixes = [key.removeprefix(f"{prefix}.") for key in untied]
         is_stored = any(key == suffix or key.endswith(f".{suffix}") for suffix in suffixes for key in stored)
         if untied and ((is_classifier and name in _HEADS) or not is_stored):
@@ -115,6 +123,7 @@ def init_adapters(peft: Any, adapted: Any, pretrained_heads: Mapping[str, torch.
         adapted: a ``PeftModel``.
         pretrained_heads: the checkpoint's values for the heads, by name in the base.
     """
+    # peft names an adapter's matrices lora_A and lora_B, and keeps a head's trainable copy under modules_to_save.
     names = [name for name, _ in adapted.named_parameters() if ".lora_" in name or ".modules_to_save." in name]
     for name in names:
         parent, _, leaf = name.rpartition(".")

@@ -75,7 +75,7 @@ def apply_unfreezing(
     Args:
         works: the algorithm's local works.
         layout: the model's layout.
-        rates, unfreeze_at_round: the learner's settings.
+        rates, unfreezes: the learner's ``layer_lr_scales`` and ``unfreeze_at_round``.
     """
     if not rates and not unfreezes:
         return works

@@ -163,7 +163,7 @@ def build_graph(trace: fx.Graph, root: nn.Module, offsets: Mapping[str, int], ex
         used = [part.offset for layer in layers for part in (layer.weight, layer.bias) if part is not None]
         if sorted(used) != sorted(offsets.values()):
             return "it does not use each of its layers exactly once"
-        _check_independence(graph, example)
+        _measure_and_check_independence(graph, example)
     except _Unsupported as error:
         return str(error)
     except Exception as error:  # the operations are the user's code
@@ -172,7 +172,7 @@ def build_graph(trace: fx.Graph, root: nn.Module, offsets: Mapping[str, int], ex
     return graph
 
 
-def _check_independence(graph: Graph, example: torch.Tensor) -> None:
+def _measure_and_check_independence(graph: Graph, example: torch.Tensor) -> None:
     """Fill in the graph's shapes, and check that a NaN example reaches no other one and that nothing is random."""
 
     def watch(value: torch.Tensor) -> None:
@@ -190,10 +190,13 @@ def _check_independence(graph: Graph, example: torch.Tensor) -> None:
 
 
 def _translate(node: fx.Node, root: nn.Module, offsets: Mapping[str, int]) -> _Instruction:
+    """Return the instruction for a node of the trace: a :data:`Slot`, or a function that runs on the merged batch."""
     operation: Any = node.target
     if node.op == "call_module":
-        name = str(node.target)
-        operation = _translate_module(name.removeprefix("0").removeprefix("."), root.get_submodule(name), offsets)
+        # The root holds the user's model as its child "0", which is no part of the parameters' names.
+        name_in_root = str(node.target)
+        name_in_model = name_in_root.removeprefix("0").removeprefix(".")
+        operation = _translate_module(name_in_model, root.get_submodule(name_in_root), offsets)
     elif node.op == "call_method":  # the engine's memory layouts differ from the plain module's, so a view may fail
         operation = partial(_call_method, "reshape" if node.target == "view" else str(node.target))
     elif node.op == "get_attr":
@@ -201,7 +204,8 @@ def _translate(node: fx.Node, root: nn.Module, offsets: Mapping[str, int]) -> _I
         constant = getattr(root.get_submodule(owner), name)
         if not isinstance(constant, torch.Tensor) or constant.requires_grad:
             raise _Unsupported(f"its forward reads {name!r} outside a layer")
-        operation = constant.clone().clone  # a fresh copy for each call, which the forward may modify
+        snapshot = constant.clone()
+        operation = snapshot.clone  # a fresh copy for each call, which the forward may modify
     elif node.target in _DROPOUT_FUNCTIONS and node.kwargs["training"]:
         probability = cast(float, node.kwargs["p"])
         if 0 < probability < 1:
@@ -254,6 +258,7 @@ def _pool_before_relu(instructions: list[_Instruction]) -> list[_Instruction]:
         if not (is_relu and is_pool and relu.args and pool.args and pool.args[0] is relu.node):
             continue
         if len(relu.node.users) == len(relu.args[0].users) == 1:  # an in-place ReLU also changes its input
+            # Each operation takes over the other's node, so later instructions still find the result under pool.node.
             result[index] = replace(pool, node=relu.node, args=(relu.args[0], *pool.args[1:]))
             result[index + 1] = _Instruction(pool.node, torch.relu, (relu.node,), {})
 
