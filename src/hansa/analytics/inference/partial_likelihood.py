@@ -115,7 +115,7 @@ def compute_score_residuals(x: Array, beta: Array, bins: Array, died: Array, haz
 
 
 def _sum_over_ties(sets: RiskSets) -> _TieSums:
-    """Sum over each time's fractions f. The terms of all times lie in one flat array."""
+    """Sum over each time's fractions f. The terms of all times are stored in one flat array."""
     max_terms_per_time = np.inf if sets.ties.sum() <= _MAX_TERMS else max(64, _MAX_TERMS // len(sets.ties))
     term_counts = np.minimum(sets.ties, max_terms_per_time).astype(np.int64)
     time = np.repeat(np.arange(len(term_counts)), term_counts)

@@ -157,12 +157,16 @@ class _Tiling:
         self._shape = shape
         self._side = side
 
-        # The pixel that entry (i, j) of each tile shows. Entries outside the image are padding.
         height, width = shape
         tile_rows, tile_columns = tiles
-        i, j, image, tile_row, tile_column = np.ogrid[:side, :side, :images, :tile_rows, :tile_columns]
-        row = _OUTPUT_TILE * tile_row + i - padding[0]
-        column = _OUTPUT_TILE * tile_column + j - padding[1]
+
+        # There is one index array for each axis of the tiled images. Together they broadcast to every entry of every tile.
+        indices = np.ogrid[:side, :side, :images, :tile_rows, :tile_columns]
+        row_in_tile, column_in_tile, image, tile_row, tile_column = indices
+
+        # Each entry shows one pixel. Entries outside the image are padding.
+        row = _OUTPUT_TILE * tile_row + row_in_tile - padding[0]
+        column = _OUTPUT_TILE * tile_column + column_in_tile - padding[1]
         pixels = (image * height + row) * width + column
         inside = np.broadcast_to((row >= 0) & (row < height) & (column >= 0) & (column < width), pixels.shape)
         pixels = pixels[inside]
