@@ -1,11 +1,17 @@
-"""Data sources: ``load("scheme:rest?option=value")`` dispatches to one reader function per scheme."""
+"""Data sources: ``load("scheme:rest?option=value")`` dispatches to one reader function per scheme.
+
+A reader takes ``rest``, the text between the scheme and the query string, and its options as keyword arguments, which
+arrive as strings if they come from the query string. :data:`SOURCES` lists the built-in readers. Those for
+scikit-learn, NumPy archives, Hugging Face and user functions are defined here.
+"""
 
 from __future__ import annotations
 
 import importlib
 import inspect
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -131,6 +137,7 @@ def _parse_sql_options(location: str, query: str) -> tuple[str, list[tuple[str, 
 
 
 def _require_options(source_name: str, function: Source, names: Collection[str]) -> None:
+    """Raise a :class:`DataError` unless a reader accepts every option. Its first parameter, the location, is none."""
     parameters = list(inspect.signature(function).parameters.values())[1:]
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
         return
@@ -225,38 +232,24 @@ def npz(
         weight: the key of the sample weights for training and evaluation.
     """
     name = f"npz:{rest}"
-    try:
-        loaded_file = np.load(require_file(rest), allow_pickle=False)
-        if isinstance(loaded_file, np.ndarray):
-            raise DataError(f"{name} is a single array; save x and y with numpy.savez")
+    with _open_archive(rest) as archive:
+        available = list(archive.files)
+        key_x = x or _get_default_key("x", available)
+        key_y = y or _get_default_key("y", available)
+        key_x_test = x_test or "x_test"
+        key_y_test = y_test or "y_test"
+        extra_keys = _list_auxiliary_columns(party, split_by)
 
-        with loaded_file as archive:
-            available = list(archive.files)
-            key_x = x or ("x_train" if "x_train" in available else "x")
-            key_y = y or ("y_train" if "y_train" in available else "y")
-            extra_keys = _list_auxiliary_columns(party, split_by)
-            key_x_test = x_test or "x_test"
-            key_y_test = y_test or "y_test"
+        # These arrays have one entry per training row.
+        row_keys = [key_x, key_y, *extra_keys]
+        if weight:
+            row_keys.append(weight)
 
-            keys = [key_x, key_y, *extra_keys]
-            if weight:
-                keys.append(weight)
-            if x_test or y_test or (key_x_test in available and key_y_test in available):
-                keys += [key_x_test, key_y_test]
+        has_test_set = x_test or y_test or (key_x_test in available and key_y_test in available)
+        test_keys = [key_x_test, key_y_test] if has_test_set else []
+        contents = _read_archive(archive, row_keys + test_keys, rest)
 
-            for key in keys:
-                if key not in available:
-                    raise DataError(
-                        f"{name} has no array '{key}': {nearest(key, available)}; its keys: {', '.join(available)}"
-                    )
-
-            sizes = {member.filename.removesuffix(".npy"): member.file_size for member in archive.zip.infolist()}
-            check_decompressed_size(Path(rest), sum(sizes[key] for key in set(keys)))
-            contents = {key: archive[key] for key in keys}
-    except (ValueError, BadZipFile, EOFError, OSError) as error:
-        raise DataError(f"{name} cannot be read as an archive of non-object arrays: {error}") from error
-
-    rows = screen_arrays({key: contents[key] for key in (key_x, key_y, *extra_keys, weight) if key}, key_x, key_y)
+    rows = screen_arrays({key: contents[key] for key in row_keys}, key_x, key_y)
     dataset = arrays(
         rows[key_x],
         rows[key_y],
@@ -270,6 +263,40 @@ def npz(
         name=name,
     )
     return replace(dataset, party=party)
+
+
+@contextmanager
+def _open_archive(path: str) -> Iterator[Any]:
+    """Open an ``.npz`` archive. An error in opening it, or in reading it within the block, becomes a DataError."""
+    try:
+        loaded_file = np.load(require_file(path), allow_pickle=False)
+        if isinstance(loaded_file, np.ndarray):
+            raise DataError(f"npz:{path} is a single array; save x and y with numpy.savez")
+
+        with loaded_file as archive:
+            yield archive
+    except (ValueError, BadZipFile, EOFError, OSError) as error:
+        raise DataError(f"npz:{path} cannot be read as an archive of non-object arrays: {error}") from error
+
+
+def _get_default_key(key: str, available: Collection[str]) -> str:
+    """Return the key with the suffix ``_train`` if the archive has that, and otherwise the plain key."""
+    train_key = f"{key}_train"
+    return train_key if train_key in available else key
+
+
+def _read_archive(archive: Any, keys: Sequence[str], path: str) -> dict[str, Any]:
+    """Read arrays by key, after checking that they exist and that their decompressed size is within the limit."""
+    available = list(archive.files)
+    for key in keys:
+        if key not in available:
+            raise DataError(
+                f"npz:{path} has no array '{key}': {nearest(key, available)}; its keys: {', '.join(available)}"
+            )
+
+    sizes = {member.filename.removesuffix(".npy"): member.file_size for member in archive.zip.infolist()}
+    check_decompressed_size(Path(path), sum(sizes[key] for key in set(keys)))
+    return {key: archive[key] for key in keys}
 
 
 def _list_auxiliary_columns(party: str, split_by: str) -> list[str]:
@@ -367,12 +394,14 @@ def python(rest: str, **options: object) -> Dataset | FederatedData:
 
 
 def _to_dataset(value: object, name: str) -> Dataset:
+    """Return a user's value as a dataset. One that can stay lazy is only read when arrays are needed."""
     if is_lazy(value):
         return defer(value, name, partial(_read_dataset, value, name))
     return _read_dataset(value, name)
 
 
 def _read_dataset(value: Any, name: str) -> Dataset:
+    """Convert a PyTorch or Hugging Face dataset, or a tuple of arrays, to a dataset in memory."""
     value = convert_foreign(value, name)
     if isinstance(value, Dataset | LocalDataset):
         return value  # type: ignore[return-value]

@@ -1,6 +1,16 @@
 """The round structure shared by all decentralized methods: neighbourhoods, message exchange, evaluation and reporting.
 
-Each method's module adds its messages and its update rule.
+Each method's module adds its messages and its update rule. A peer that exchanges models in rounds starts with
+:func:`rejoin`, and then calls these functions in each round:
+
+1. :func:`get_neighbourhood`, for the peers to send to and to receive from;
+2. :func:`train_locally`, whose result the method sends in a message of its own;
+3. :func:`receive`, whose messages the method averages, usually with :meth:`Neighbourhood.mix`;
+4. :func:`finish_round`, which evaluates, reports and checkpoints.
+
+No server keeps the peers in step, so a neighbour can be rounds ahead or behind. Messages that arrive early are buffered
+in the :class:`PeerState`, which is why these functions return a new state. The *first peer* of the roster has one extra
+duty: it gathers all peers' metrics, and reports each round to the run's observer.
 """
 
 from __future__ import annotations
@@ -69,7 +79,8 @@ class PeerState(Message, frozen=True):
         ahead: the neighbours' messages for later rounds.
         silent: the neighbours that timed out in that round.
         scores: at the first peer, the metrics that have not been reported yet, keyed by ``ROUND/PEER``.
-        agreement: the agreement under which the state was saved, which shows whether messages may have been lost since.
+        agreement: the runtime's ``me.agreement`` when the state was saved. On resuming, it shows whether messages may have
+            been lost since.
         places: with latency-aware placement, the roster index of the peer at each vertex of the topology.
     """
 
@@ -274,7 +285,13 @@ async def resume(learner: Learner, me: Party, state: S) -> S:
     return state
 
 
+def _is_first_peer(me: Party) -> bool:
+    """Return whether this is the peer that gathers the metrics and reports to the observer."""
+    return me.name == me.roster["peer"][0]
+
+
 def _mark_passed(sender: str, round: int) -> Ahead:
+    """Return the buffer entry, with an empty frame, for a peer that has resumed after ``round``."""
     return Ahead(sender, round, Tensor(np.zeros(0, np.uint8)))
 
 
@@ -401,7 +418,7 @@ class _Inbox(Generic[L]):
 
     def add_scores(self, sender: str, message: PeerScores) -> None:
         """Keep a peer's metrics for the report of their round, if this is the first peer."""
-        if self._round <= message.round <= self._protocol.rounds and self._me.name == self._me.roster["peer"][0]:
+        if self._round <= message.round <= self._protocol.rounds and _is_first_peer(self._me):
             self._scores[f"{message.round}/{sender}"] = message
 
     def add_model(self, sender: str, message: L) -> None:
@@ -461,7 +478,7 @@ def waive_scores(
     protocol: Gossip, me: Party, scores: Mapping[str, PeerScores], peer: str, round: int
 ) -> dict[str, PeerScores]:
     """Return the buffered metrics with an empty entry for an absent peer, so that the round's report does not wait for it."""
-    is_awaited = me.name == me.roster["peer"][0] and _is_evaluated(protocol, round)
+    is_awaited = _is_first_peer(me) and _is_evaluated(protocol, round)
     if is_awaited:
         return {f"{round}/{peer}": PeerScores(round, {}, 0), **scores}
     return dict(scores)
@@ -534,7 +551,7 @@ async def finish_round(
         metrics |= {"disagreement": disagreement, "neighbours": float(len(received.messages))}
 
     notes = [received.note]
-    if state.round == 1 and me.name == me.roster["peer"][0]:
+    if state.round == 1 and _is_first_peer(me):
         notes.append(get_learner_note(learner, state.params, me.data.train))
         if 0 < len(state.places) <= MAX_LISTED_PARTIES:
             notes.append("places by measured links: " + ", ".join(me.roster["peer"][i] for i in state.places))
@@ -544,18 +561,27 @@ async def finish_round(
     return state
 
 
+async def _score_local_model(learner: Learner, me: Party, state: PeerState) -> PeerScores:
+    """Evaluate the state's model on this peer's test data, which must not be empty."""
+    result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(state.round))
+    test_metrics, examples = split_count(add_total_weight(result, me.data.test), me.data.test)
+    return PeerScores(state.round, test_metrics, examples)
+
+
 async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metrics: dict[str, float], note: str) -> S:
-    """Evaluate the model if that is due; the first peer gathers all metrics and reports to the observer."""
+    """Evaluate the model if that is due; the first peer gathers all metrics and reports to the observer.
+
+    Returns:
+        The state, with the buffers that gathering has changed.
+    """
     round = state.round
     names = me.roster["peer"]
     due = _is_evaluated(protocol, round)
     local_scores = PeerScores(round, {}, 0)
     if due and me.data.test.total:
-        result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(round))
-        test_metrics, examples = split_count(add_total_weight(result, me.data.test), me.data.test)
-        local_scores = PeerScores(round, test_metrics, examples)
+        local_scores = await _score_local_model(learner, me, state)
 
-    if me.name != names[0]:
+    if not _is_first_peer(me):
         if due:
             await me.send(names[0], local_scores)
         return state
@@ -578,15 +604,18 @@ async def _gather_scores(
     protocol: Gossip, me: Party, names: Sequence[str], state: S
 ) -> tuple[S, dict[str, PeerScores]]:
     """Gather the other peers' metrics for this round; return them with a state that buffers only later ones."""
+    # Some metrics have arrived already, during the exchange of models or an earlier round.
     gathered = {}
+    later: dict[str, PeerScores] = {}
     for key, scores in state.scores.items():
         if scores.round == state.round:
             _, _, peer = key.partition("/")
             gathered[peer] = scores
-    waiting = set(names) - gathered.keys() - {me.name}
+        elif scores.round > state.round:
+            later[key] = scores
 
+    waiting = set(names) - gathered.keys() - {me.name}
     deadline = me.now() + protocol.deadline
-    later: dict[str, PeerScores] = {key: scores for key, scores in state.scores.items() if scores.round > state.round}
     ahead = list(state.ahead)
     while waiting:
         try:
@@ -597,7 +626,7 @@ async def _gather_scores(
         if isinstance(message, Withdraw):
             if message.round >= state.round:
                 waiting.discard(sender)
-            if message.reason == RESUMED:
+            if message.reason == RESUMED:  # The message is consumed here, but later rounds must know of it.
                 ahead.append(_mark_passed(sender, message.round))
         elif state.round < message.round <= protocol.rounds:
             later[f"{message.round}/{sender}"] = message

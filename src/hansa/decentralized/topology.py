@@ -23,6 +23,7 @@ Graph = tuple[tuple[int, ...], ...]
 """Adjacency lists: each peer's out-neighbours, sorted by index, without self-loops. Most topologies are undirected."""
 
 _MAX_ATTEMPTS: Final = 100
+"""The number of times that a random graph is sampled in search of a connected one."""
 
 
 class Topology(ABC):
@@ -288,6 +289,7 @@ class ErdosRenyi(Topology):
             if connected(graph):
                 return graph
 
+        # Such a graph is almost surely connected once the probability exceeds ln(n) / n by a constant factor.
         suggested = min(1.0, 1.5 * math.log(max(2, peers)) / peers)
         raise ConfigError(
             f"ErdosRenyi: {_MAX_ATTEMPTS} graphs of {peers} peers with probability {self.probability:g} are all disconnected;"
@@ -339,6 +341,7 @@ class SmallWorld(Topology):
         )
 
     def _edges(self, peers: int, generator: np.random.Generator) -> Iterable[tuple[int, int]]:
+        """Return the ring's edges after rewiring. An edge stays if its new end would give a loop or a duplicate."""
         ring = _ring_edges(peers, range(1, self.neighbors_per_side + 1))
         edges = {(min(i, j), max(i, j)) for i, j in ring if i != j}
         for i, j in sorted(edges):
@@ -372,6 +375,7 @@ def _ring_edges(peers: int, distances: Sequence[int]) -> Iterable[tuple[int, int
 
 
 def _make_undirected(peers: int, edges: Iterable[tuple[int, int]]) -> Graph:
+    """Return the graph that has each edge in both directions. Loops and duplicates are dropped."""
     neighbours: list[set[int]] = [set() for _ in range(peers)]
     for i, j in edges:
         if i != j:
@@ -397,14 +401,18 @@ def _prime_factors(number: int) -> list[int]:
 
 
 def _lattice(peers: int, *, periodic: bool) -> Iterable[tuple[int, int]]:
+    """Yield the edges of the most nearly square grid of ``peers`` vertices; with ``periodic``, they wrap around."""
     rows = max(side for side in range(1, math.isqrt(peers) + 1) if peers % side == 0)
     columns = peers // rows
+
     for vertex in range(peers):
         row, column = divmod(vertex, columns)
+        right = row * columns + (column + 1) % columns
+        below = (row + 1) % rows * columns + column
         if periodic or column + 1 < columns:
-            yield vertex, row * columns + (column + 1) % columns
+            yield vertex, right
         if periodic or row + 1 < rows:
-            yield vertex, (row + 1) % rows * columns + column
+            yield vertex, below
 
 
 def _check_at_least(setting: str, value: int, minimum: int) -> None:

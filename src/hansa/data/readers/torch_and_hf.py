@@ -1,6 +1,9 @@
 """Adapters for PyTorch and Hugging Face datasets, for plans that need them as arrays.
 
-Neither library is imported here: their objects are recognized by module name.
+Neither library is imported here: their objects, which this module calls *foreign*, are recognized by module name.
+:func:`from_splits` converts Hugging Face datasets column by column, and ``_read_torch`` converts PyTorch datasets and
+loaders example by example. Arrays would freeze a single draw of a random transform for the whole run, so examples that
+pass through user code are read again, and the dataset is rejected if they change.
 """
 
 from __future__ import annotations
@@ -178,6 +181,7 @@ def from_splits(
         targets = np.asarray(_read_column(table, target))
         parts.append((features, targets))
 
+        # The training split comes first, so it supplies the class names and the auxiliary columns.
         if not columns and not class_names:
             class_names = list(getattr(table.features[target], "names", None) or [])
             columns = {key: np.asarray(_read_column(table, key)) for key in extra_columns}
@@ -223,13 +227,14 @@ def _combine_columns(table: Any, inputs: Sequence[str], explicit: bool, name: st
     if len(stacked) == 1:
         return stacked[0]
 
-    non_numeric = [key for key, column in zip(inputs, stacked, strict=True) if column.dtype.kind not in "fiub"]
-    if not explicit and (non_numeric or any(column.ndim > 1 for column in stacked)):
+    are_scalar_numbers = all(column.dtype.kind in "fiub" and column.ndim <= 1 for column in stacked)
+    if not explicit and not are_scalar_numbers:
         raise DataError(
             f"{name} has the columns {', '.join(inputs)}: select the features with x=, such as x={inputs[0]}"
         )
 
-    if all(column.dtype.kind in "iu" and column.ndim > 1 for column in stacked):
+    are_token_sequences = all(column.dtype.kind in "iu" and column.ndim > 1 for column in stacked)
+    if are_token_sequences:
         if len({column.shape for column in stacked}) > 1:
             raise DataError(
                 f"{name}: the columns {', '.join(inputs)} differ in length; pad them, or select one with x="
@@ -304,6 +309,7 @@ def _split_example(item: Any, name: str) -> tuple[Any, Any]:
 
 
 def _stack_examples(values: Any, argument: str, name: str) -> Array:
+    """Return a list of examples, or a collated batch, as one array. ``argument`` is "x" or "y", for the error."""
     try:
         if isinstance(values, list):
             return np.stack([_to_numpy(value) for value in values])
@@ -322,32 +328,48 @@ def _to_numpy(value: Any) -> Array:
 
 def _read_examples(dataset: Any, rows: Sequence[int] | None, name: str) -> list[Any]:
     """Read every example, and reject random transforms, of which the arrays would keep a single draw."""
-    before = hash_generators(dataset)
+    generators_before = hash_generators(dataset)
     if callable(getattr(dataset, "__len__", None)) and _is_map_style(dataset):
-        indices = range(len(dataset)) if rows is None else rows
-        items = [dataset[index] for index in indices]
-
-        def is_unchanged(read: int) -> bool:
-            position = read * _STRIDE % len(items)
-            return hash_sample(dataset[indices[position]]) == hash_sample(items[position])
+        items, is_unchanged = _read_by_index(dataset, rows)
     else:
-        items = list(dataset)
-        digests = set(map(hash_sample, items))  # a stream may shuffle
-        passes = chain.from_iterable(repeat(dataset, _MAX_PASSES))
-
-        def is_unchanged(read: int) -> bool:
-            return hash_sample(next(passes, items[0])) in digests
+        items, is_unchanged = _read_stream(dataset)
 
     if not items:
         raise DataError(f"{name} has no examples")
 
-    drew = hash_generators(dataset) != before
+    drew = hash_generators(dataset) != generators_before
     if find_change(is_unchanged, drew) is not None:
         raise DataError(f"{name}: an example changes between reads, as with random transforms{_RANDOMNESS_HINT}")
     return items
 
 
+def _read_by_index(dataset: Any, rows: Sequence[int] | None) -> tuple[list[Any], Callable[[int], bool]]:
+    """Return a map-style dataset's examples, and a function that reads one again and says whether it is unchanged."""
+    indices = range(len(dataset)) if rows is None else rows
+    items = [dataset[index] for index in indices]
+
+    def is_unchanged(read_number: int) -> bool:
+        position = read_number * _STRIDE % len(items)
+        return hash_sample(dataset[indices[position]]) == hash_sample(items[position])
+
+    return items, is_unchanged
+
+
+def _read_stream(dataset: Any) -> tuple[list[Any], Callable[[int], bool]]:
+    """Return a stream's examples, and a function that reads a further one and says whether it was among them."""
+    items = list(dataset)
+    digests = set(map(hash_sample, items))  # A stream may shuffle, so positions cannot be compared.
+    later_passes = chain.from_iterable(repeat(dataset, _MAX_PASSES))
+
+    def is_unchanged(read_number: int) -> bool:
+        # An exhausted stream counts as unchanged, because the default is an example of the first pass.
+        return hash_sample(next(later_passes, items[0])) in digests
+
+    return items, is_unchanged
+
+
 def _is_map_style(dataset: Any) -> bool:
+    """Return whether examples can be read by index. An ``IterableDataset`` inherits ``__getitem__`` but cannot."""
     is_stream = any(kind.__name__ == "IterableDataset" for kind in type(dataset).__mro__)
     return callable(getattr(dataset, "__getitem__", None)) and not is_stream
 

@@ -1,4 +1,9 @@
-"""Conversion of a raw table to the typed table that queries read."""
+"""Conversion of a raw table to the typed table that analytics queries read.
+
+A raw table holds the cells as they were read. The typed table maps each column's name to a function that returns the
+column, so that a column is only parsed, and can only fail, when a query reads it. Two column types occur here:
+``column_types.Column`` is the parser's result, and :class:`~hansa.core.table.Column` is what a query sees.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError
 
 _SAMPLE_ROWS = 200
+"""The number of leading cells from which :func:`parse_formatted` judges a column."""
 
 
 def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[str, column_types.Column]) -> Table:
@@ -35,7 +41,8 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
     hidden = {*options.ids, *options.drop}
     columns: dict[str, Callable[[], Column]] = {}
     for name, cells in table.columns.items():
-        if name in hidden or (INDEX_COLUMN.fullmatch(name) and name not in options.encoded):
+        is_unwanted_index = INDEX_COLUMN.fullmatch(name) and name not in options.encoded
+        if name in hidden or is_unwanted_index:
             continue
 
         if name in parsed:
@@ -46,7 +53,7 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
             columns[name] = partial(_parse, name, cells, table.origins, options)
 
         if isinstance(cells, NumberCells) and cells.values.dtype == np.float32:
-            columns[name] = partial(_narrow, columns[name])
+            columns[name] = partial(_read_as_float32, columns[name])
 
     is_ordinal = options.categories == "ordinal"
     ordinal = {
@@ -70,8 +77,8 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
     )
 
 
-def _narrow(read: Callable[[], Column]) -> Column:
-    """Restore a column's float32 type, in which it equals a plan's 0.1."""
+def _read_as_float32(read: Callable[[], Column]) -> Column:
+    """Read a column and restore its float32 type. Widened to float64, a stored 0.1 would not equal a plan's 0.1."""
     column = read()
     if column.kind == "real":
         return replace(column, values=column.values.astype(np.float32))
@@ -84,13 +91,13 @@ def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableO
         column = _convert(_read(name, cells, origins, options), cells)
     except DataError:
         # Codes such as E11 and 250 are all categories. A stray word among numbers remains an error.
-        markers = options.spelling.missing_markers(name) | NUMERIC_MISSING
-        is_word = [text[0].isalpha() for text in cells if text not in markers]
-        is_mostly_words = 2 * sum(is_word) > len(is_word)
+        is_mostly_words = _is_mostly_words(name, cells, options)
         has_declared_type = options.is_categorical(name) or name in options.spelling.parse_dates
         if has_declared_type or not is_mostly_words:
             raise
-        return _convert(_read(name, cells, origins, replace(options, encode=(name,))), cells)
+
+        as_categorical = replace(options, encode=(name,))
+        return _convert(_read(name, cells, origins, as_categorical), cells)
 
     collision = None if options.is_categorical(name) else find_case_collision(column.categories)
     if collision:
@@ -104,12 +111,20 @@ def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableO
     return column
 
 
+def _is_mostly_words(name: str, cells: Sequence[str], options: TableOptions) -> bool:
+    """Return whether more than half of the cells that are not missing begin with a letter."""
+    markers = options.spelling.missing_markers(name) | NUMERIC_MISSING
+    is_word = [text[0].isalpha() for text in cells if text not in markers]
+    return 2 * sum(is_word) > len(is_word)
+
+
 def _read(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> column_types.Column:
+    """Run the column parser with the source's options."""
     return column_types.read(name, cells, origins, options.spelling, options.is_categorical(name), f"encode={name}")
 
 
 def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_types.Column]:
-    """Parse the columns that begin with numbers or dates in some format, so that it can be recorded.
+    """Parse the columns that begin with formatted numbers or dates, so that their formats can be recorded.
 
     Errors and warnings are left to the query that reads the column.
     """
@@ -118,8 +133,10 @@ def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_
     for name, cells in table.columns.items():
         if isinstance(cells, NumberCells) or name in hidden:
             continue
-        head = [text for text in islice(cells, _SAMPLE_ROWS) if any(map(str.isdigit, text))]
-        if not column_types.are_numbers(head, frozenset()):
+
+        # Cells that have digits but are not plain numbers may be formatted numbers or dates.
+        cells_with_digits = [text for text in islice(cells, _SAMPLE_ROWS) if any(map(str.isdigit, text))]
+        if not column_types.are_numbers(cells_with_digits, frozenset()):
             with suppress(DataError), warnings.catch_warnings(action="ignore"):
                 parsed[name] = _read(name, cells, table.origins, options)
 

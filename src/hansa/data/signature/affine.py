@@ -137,3 +137,8 @@ class _FeatureMap(NamedTuple):
 def _read_code(code: Mapping[str, Any], imputes: bool) -> _FeatureMap:
     fill = code.get("fill") if imputes else None
     return _FeatureMap(code.get("mean", 0.0), code.get("deviation", 1.0), np.nan if fill is None else fill)
+
+
+def list_features(recipe: Mapping[str, Any]) -> list[str]:
+    """Return the names of the features that a recipe makes of its columns, in order."""
+    return [feature for column in list_columns(recipe) for feature in column.features]

@@ -1,8 +1,12 @@
 """Alignment of new data to the signature of an earlier model, by name, for a warm start or a resumed run.
 
-The new data has already been encoded by a recipe of its own; see :mod:`hansa.data.readers.inference_rows`. To align
-it, that recipe is undone, which gives back the table's numbers and categories, and the model's recipe is applied. In
-this module, ``source`` is the data's recipe and ``target`` is the model's.
+A *recipe* is a dict that describes how a table's columns became features; :mod:`hansa.data.readers.inference_rows`
+lists its keys. Three of them decide the cases below: ``reading`` is present if the data was read from a table rather
+than given as arrays, ``mean`` if the features were standardized, and ``parties`` if each party standardized its own.
+
+The new data has already been encoded by a recipe of its own. To align it, that recipe is undone, which gives back the
+table's numbers and categories, and the model's recipe is applied. In this module, ``earlier`` is the model's signature,
+``source`` is the data's recipe and ``target`` is the model's.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from hansa.core.examples import Examples, has_index_names
 from hansa.core.tensor import Array
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.raw import RawData
-from hansa.data.signature.affine import Affine, ColumnCode, list_columns
+from hansa.data.signature.affine import Affine, ColumnCode, list_columns, list_features
 from hansa.data.signature.signature import Signature
 from hansa.errors import DataError
 
@@ -48,6 +52,7 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
 
     packed = data.as_arrays()
     if not isinstance(packed, Packed):
+        # Data that is not held in memory cannot be changed, so it must already be in the model's order.
         if not same_features:
             _require_same("features", data.features, earlier.features)
             raise _cannot_reorder("features", earlier.features)
@@ -57,17 +62,20 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
 
     if not same_features or _has_other_recipe(packed, earlier):
         packed = _align_features(packed, earlier, by_name)
-
-        # DP must know if the features now depend on statistics of the party's rows.
-        if "parties" in packed.recipe or (is_own and "mean" in packed.recipe):
-            packed.standardize = "party"
-            packed.mixed_by = "standardize=party"
-        elif "mean" not in packed.recipe:
-            packed.standardize = "none"
+        _mark_standardization(packed, is_own)
 
     if classes != packed.classes:
         packed = _align_classes(packed, classes)
     return packed
+
+
+def _mark_standardization(aligned: Packed, is_own: bool) -> None:
+    """Record in ``aligned`` whether its features now depend on statistics of the party's rows, which DP must know."""
+    if "parties" in aligned.recipe or (is_own and "mean" in aligned.recipe):
+        aligned.standardize = "party"
+        aligned.mixed_by = "standardize=party"
+    elif "mean" not in aligned.recipe:
+        aligned.standardize = "none"
 
 
 def _cannot_reorder(kind: str, model_names: Sequence[str]) -> DataError:
@@ -89,7 +97,7 @@ def _adopt_case(earlier: Signature, data: FederatedData) -> Signature:
 
     recipe = _respell_recipe(earlier.recipe, data.recipe)
     if "reading" in recipe:
-        features = _list_features(recipe)
+        features = list_features(recipe)
     if "features" in recipe:
         recipe["features"] = features
     return structs.replace(earlier, features=features, recipe=recipe)
@@ -134,7 +142,7 @@ def _has_other_recipe(data: FederatedData, earlier: Signature) -> bool:
 
 
 def _summarize(recipe: Mapping[str, Any]) -> list[Any]:
-    """Return what a recipe does to values that are not missing."""
+    """Return what a recipe does to values that are not missing, in a form that can be compared for equality."""
     affine = Affine.of(recipe)
     parties = recipe.get("parties", {})
     moments = {party: (scales["mean"], scales["deviation"]) for party, scales in parties.items()}
@@ -193,7 +201,7 @@ def _align_features(data: Packed, earlier: Signature, by_name: bool) -> Packed:
         _require_same("features", data.features, earlier.features)
         order = _find_positions(earlier.features, data.features)
         aligned = data.with_features(data.x[:, order], None if test_x is None else test_x[:, order])
-        return _relabel(aligned, data, earlier, _reorder_recipe(data.recipe, earlier.features, order))
+        return _adopt_names(aligned, data, earlier, _reorder_recipe(data.recipe, earlier.features, order))
 
     # If only one side was read from a table, the user encoded the other, so only their features can be compared.
     if ("reading" in data.recipe) != ("reading" in earlier.recipe):
@@ -201,20 +209,26 @@ def _align_features(data: Packed, earlier: Signature, by_name: bool) -> Packed:
     elif by_name:
         _require_same("columns", data.recipe["columns"], earlier.recipe["columns"])
 
-    x = np.zeros((len(data.x), len(earlier.features)), np.result_type(data.x.dtype, np.float32))
-    moments: dict[str, Any] = {}
-    if "parties" not in data.recipe and "parties" not in earlier.recipe:
-        x[:] = _recode(data.x, data.recipe, earlier.recipe)
-    else:
-        for name, (start, end), count in zip(data.names, pairwise(data.offsets), data.train, strict=True):
-            rows = data.rows[start:end]
-            x[rows], moments[name] = _recode_party(data.x[rows], int(count), name, data.recipe, earlier.recipe)
-
+    x, moments = _recode_rows(data, earlier)
     if test_x is not None:
         test_x = _recode_test_set(test_x, data.recipe, earlier.recipe).astype(x.dtype)
 
     recipe = _adopt_recipe(data.recipe, earlier.recipe, moments)
-    return _relabel(data.with_features(x, test_x), data, earlier, recipe)
+    return _adopt_names(data.with_features(x, test_x), data, earlier, recipe)
+
+
+def _recode_rows(data: Packed, earlier: Signature) -> tuple[Array, dict[str, Any]]:
+    """Return ``data.x`` under the model's recipe, and by party the moments that :func:`_recode_party` returns."""
+    x = np.zeros((len(data.x), len(earlier.features)), np.result_type(data.x.dtype, np.float32))
+    moments: dict[str, Any] = {}
+    if "parties" not in data.recipe and "parties" not in earlier.recipe:
+        x[:] = _recode(data.x, data.recipe, earlier.recipe)
+        return x, moments
+
+    for party, (start, end), train_size in zip(data.names, pairwise(data.offsets), data.train, strict=True):
+        rows = data.rows[start:end]
+        x[rows], moments[party] = _recode_party(data.x[rows], int(train_size), party, data.recipe, earlier.recipe)
+    return x, moments
 
 
 def _find_positions(wanted: Sequence[str], names: Sequence[str]) -> list[int]:
@@ -223,8 +237,11 @@ def _find_positions(wanted: Sequence[str], names: Sequence[str]) -> list[int]:
     return [positions[name] for name in wanted]
 
 
-def _relabel(aligned: Packed, data: Packed, earlier: Signature, recipe: Mapping[str, Any]) -> Packed:
-    """Give aligned features the model's names. What describes the source's own features no longer applies."""
+def _adopt_names(aligned: Packed, data: Packed, earlier: Signature, recipe: Mapping[str, Any]) -> Packed:
+    """Give ``aligned`` the model's feature names, its column digests and ``recipe``, and return it.
+
+    The raw and unscaled features of ``data``, from which ``aligned`` was made, no longer apply and are dropped.
+    """
     codes = dict(zip(data.recipe.get("columns", ()), data.codes, strict=False))
     if earlier.recipe:  # parties compare the encoding that they now have
         codes = dict(zip(earlier.recipe["columns"], earlier.codes, strict=False))
@@ -242,6 +259,7 @@ def _reorder_recipe(recipe: Mapping[str, Any], features: Sequence[str], order: S
     if not recipe:
         return {}
 
+    # A recipe can only reorder whole columns, so the one-hot features of each must keep their order.
     position = {old: new for new, old in enumerate(order)}
     columns = sorted(list_columns(recipe), key=lambda column: position.get(column.start, 0))
     order_by_column = [column.start + offset for column in columns for offset in range(column.width)]
@@ -268,7 +286,7 @@ def _recode(x: Array, source: Mapping[str, Any], target: Mapping[str, Any]) -> A
     columns = {column.name: column for column in list_columns(source)}
     targets = list(list_columns(target))
     if columns.keys() != {column.name for column in targets}:  # one side was encoded by the user
-        values = values[:, _find_positions(_list_features(target), _list_features(source))]
+        values = values[:, _find_positions(list_features(target), list_features(source))]
     else:
         values = np.concatenate([_recode_column(values, columns[column.name], column) for column in targets], axis=1)
 
@@ -276,12 +294,11 @@ def _recode(x: Array, source: Mapping[str, Any], target: Mapping[str, Any]) -> A
     return recoded
 
 
-def _list_features(recipe: Mapping[str, Any]) -> list[str]:
-    return [name for column in list_columns(recipe) for name in column.features]
-
-
 def _recode_column(values: Array, source: ColumnCode, target: ColumnCode) -> Array:
-    """Return one column's features in the target's encoding of its categories."""
+    """Return one column's features in the target's encoding of its categories.
+
+    ``values`` holds all of the source's unscaled features. The result has the shape (rows, ``target.width``).
+    """
     block = values[:, source.start : source.start + source.width]
     name = source.name
     if source.categories and not target.categories:
@@ -291,11 +308,7 @@ def _recode_column(values: Array, source: ColumnCode, target: ColumnCode) -> Arr
     if not source.categories:
         return block
 
-    if source.is_ordinal:
-        source_codes = np.rint(block[:, 0]).astype(np.int64)
-    else:  # with drop_first, a row of zeros is the first category
-        dropped = len(source.categories) - source.width
-        source_codes = np.rint(block).astype(np.int64) @ np.arange(dropped, len(source.categories))
+    source_codes = _decode_categories(block, source)
 
     code_by_category = {category: code for code, category in enumerate(target.categories)}
     occurring = [source.categories[code] for code in np.unique(source_codes)]
@@ -303,14 +316,28 @@ def _recode_column(values: Array, source: ColumnCode, target: ColumnCode) -> Arr
     if unknown:
         raise DataError(f"the categories of column {name!r} differ: only the data has {_list_names(unknown)}")
 
+    # The default of 0 is only for categories that no row has.
     recode = np.array([code_by_category.get(category, 0) for category in source.categories])
     target_codes: Array = recode[source_codes, None]
     if target.is_ordinal:
         return target_codes
 
     num_categories = len(code_by_category)
-    one_hot: Array = target_codes == np.arange(num_categories - target.width, num_categories)
+    num_dropped = num_categories - target.width  # 1 with drop_first, and otherwise 0
+    one_hot: Array = target_codes == np.arange(num_dropped, num_categories)
     return one_hot
+
+
+def _decode_categories(block: Array, column: ColumnCode) -> Array:
+    """Return each row's index in ``column.categories``, given the column's ordinal or one-hot features."""
+    codes: Array
+    if column.is_ordinal:
+        codes = np.rint(block[:, 0]).astype(np.int64)
+    else:
+        # With drop_first, the first category has no feature, and a row of zeros stands for it.
+        num_dropped = len(column.categories) - column.width
+        codes = np.rint(block).astype(np.int64) @ np.arange(num_dropped, len(column.categories))
+    return codes
 
 
 def _recode_party(
@@ -320,7 +347,9 @@ def _recode_party(
     if "parties" in source and party not in source["parties"]:
         raise DataError("it has too many parties with standardize=party to be encoded again; use a codebook")
 
-    source = {**source, **source.get("parties", {}).get(party, {})}
+    # The party's own moments take the place of the recipe's global ones.
+    party_moments = source.get("parties", {}).get(party, {})
+    source = {**source, **party_moments}
     if "parties" not in target:
         return _recode(x, source, target), {}
 
@@ -338,13 +367,14 @@ def _recode_party(
 
 
 def _recode_test_set(x: Array, source: Mapping[str, Any], target: Mapping[str, Any]) -> Array:
+    """Convert the features of a predefined test set, which belongs to no party."""
     if "parties" not in source and "parties" not in target:
         return _recode(x, source, target)
 
     # Under standardize=party, the test set keeps the parties' pooled moments, so it can only be reordered.
     if "parties" in source and "parties" in target:
-        source_features = _list_features(source)
-        target_features = _list_features(target)
+        source_features = list_features(source)
+        target_features = list_features(target)
         if sorted(source_features) == sorted(target_features):
             return x[:, _find_positions(target_features, source_features)]
 
@@ -359,18 +389,15 @@ def _adopt_recipe(source: Mapping[str, Any], target: Mapping[str, Any], moments:
     if "parties" in target:
         recipe["parties"] = {**target["parties"], **moments}
 
-    if "reading" not in target or "reading" not in source:
+    if "reading" not in target:
         recipe.pop("reading", None)
-        if "reading" in target:
-            recipe["reading"] = target["reading"]
+        return recipe
+    if "reading" not in source:
+        recipe["reading"] = target["reading"]
         return recipe
 
-    # The codebook is the model's, except for the data's fill values.
-    source_reading = source["reading"]
-    target_reading = target["reading"]
-    source_codebook = source_reading.get("codebook", {})
+    source_codebook = source["reading"].get("codebook", {})
     fills = {name: {"fill": code["fill"]} for name, code in source_codebook.items() if "fill" in code}
-    codebook = {name: {**code, **fills.get(name, {})} for name, code in target_reading.get("codebook", {}).items()}
 
     # A fill that was computed from the new rows is no longer a declared one.
     refitted = fills.keys() - set(source.get("declared_fills", ()))
@@ -378,12 +405,20 @@ def _adopt_recipe(source: Mapping[str, Any], target: Mapping[str, Any], moments:
     if declared:
         recipe["declared_fills"] = sorted(declared)
 
-    category_options = ("categories", "drop_first")
-    reading = {key: value for key, value in source_reading.items() if key not in category_options}
-    reading |= {key: target_reading[key] for key in category_options if key in target_reading}
-    reading["codebook"] = codebook
-    recipe["reading"] = reading
+    recipe["reading"] = _adopt_reading(source["reading"], target["reading"], fills)
     return recipe
+
+
+def _adopt_reading(source: Mapping[str, Any], target: Mapping[str, Any], fills: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the data's parsing options with the model's encoding of categories.
+
+    The codebook is the model's, except for ``fills``, the data's fill values by column.
+    """
+    category_options = ("categories", "drop_first")
+    reading = {key: value for key, value in source.items() if key not in category_options}
+    reading |= {key: target[key] for key in category_options if key in target}
+    reading["codebook"] = {name: {**code, **fills.get(name, {})} for name, code in target.get("codebook", {}).items()}
+    return reading
 
 
 def _align_classes(data: Packed, classes: tuple[str, ...]) -> Packed:

@@ -5,8 +5,11 @@ modified line. The lines are the leaves of a Merkle tree, whose signed checkpoin
 that was recorded elsewhere, or cosigned by another party, also exposes a rewrite by the key's owner. ``docs/wire.md``
 specifies the format.
 
-The log of a home that was upgraded from 0.1.0 names, in its first record, the head and the SHA-256 of the format 1 log
-that it continues. :func:`verify`, :func:`records` and :func:`summary` cover both.
+Error messages call a head that was recorded elsewhere *noted*. A *torn* line is a last line that a crash cut short.
+
+Hansa 0.1.0 wrote a *legacy* format 1, whose head is the hash of its last line. An upgrade keeps that log as an
+*archive* next to the new one, whose first record names the archive's head and SHA-256. :func:`verify`, :func:`records`
+and :func:`summary` cover both.
 """
 
 from __future__ import annotations
@@ -138,21 +141,32 @@ def verify(path: Path, head: Head | None = None, *, signer: Ed25519PublicKey | N
         StoreError: the log cannot be read.
     """
     if is_legacy(path):
-        require_unsigned(path)
-        end, contains_head = verify_legacy(path, head, signer)
-        require_reached(path, end.n, head, "noted")
-        if head is not None and not contains_head:
-            raise AuditError(f"{path}: line {head.n} is not the one that was noted: the log was rewritten")
-        return end.n
+        return _verify_before_upgrade(path, head, signer)
 
     legacy_count = 0
-    archive = _archive_of(path)
+    archive = _find_verified_archive(path)
     if archive is not None:
-        end, contains_head = verify_legacy(archive, head, signer, complete_lines_size(archive))
-        legacy_count = end.n
+        archive_head, contains_head = verify_legacy(archive, head, signer, complete_lines_size(archive))
+        legacy_count = archive_head.n
         if contains_head:  # it was noted before the upgrade, so it says nothing about the current log
             head = None
 
+    return legacy_count + _verify_current(path, head, signer)
+
+
+def _verify_before_upgrade(path: Path, head: Head | None, signer: Ed25519PublicKey | None) -> int:
+    """Do the work of :func:`verify` for a log that still has format 1."""
+    require_unsigned(path)
+    last_head, contains_head = verify_legacy(path, head, signer)
+
+    require_reached(path, last_head.n, head, "noted")
+    if head is not None and not contains_head:
+        raise AuditError(f"{path}: line {head.n} is not the one that was noted: the log was rewritten")
+    return last_head.n
+
+
+def _verify_current(path: Path, head: Head | None, signer: Ed25519PublicKey | None) -> int:
+    """Do the work of :func:`verify` for a log of the current format, without its archive."""
     # Read the checkpoint first: concurrent appends only make the log longer than it.
     checkpoint = None if signer is None else read_signed(path, signer)
     signed_head = get_tree_head(checkpoint)
@@ -169,7 +183,7 @@ def verify(path: Path, head: Head | None = None, *, signer: Ed25519PublicKey | N
     require_reached(path, len(tree), signed_head, "signed")
     if checkpoint is not None and checkpoint.origin != origin:
         raise AuditError(f"{path}: its signed checkpoint belongs to another log: {checkpoint.origin!a}")
-    return legacy_count + len(tree)
+    return len(tree)
 
 
 def find_unsigned(path: Path, signer: Ed25519PublicKey) -> list[tuple[int, int]]:
@@ -190,7 +204,7 @@ def find_unsigned(path: Path, signer: Ed25519PublicKey) -> list[tuple[int, int]]
         size = record.n
         first = record.fields.get("unsigned_from")
         if record.kind in ("unsigned", "torn") and isinstance(first, int):
-            ranges.append((first, size - 1))
+            ranges.append((first, record.n - 1))  # The range ends just before the record that names it.
 
     signed_size = read_signed(path, signer).size  # read last, so that a running writer has caught up
     if size > signed_size:
@@ -250,7 +264,7 @@ def records(path: Path) -> Iterator[Record]:
         AuditError: as :func:`verify`, when the iteration comes to it.
         StoreError: the log cannot be read.
     """
-    archive = _archive_of(path)
+    archive = _find_verified_archive(path)
     if archive is not None:
         yield from (record for record, _ in read(archive, complete_lines_size(archive)))
     yield from (record for record, _ in read(path))
@@ -323,7 +337,7 @@ def entries(path: Path, runs: Collection[str]) -> dict[tuple[str, str], list[byt
 
 def is_legacy(path: Path) -> bool:
     """Return whether a log exists and has format 1."""
-    return _opening(path).get("format") == legacy.FORMAT
+    return _read_opening_fields(path).get("format") == legacy.FORMAT
 
 
 def verify_legacy(
@@ -392,7 +406,7 @@ class _Opening(msgspec.Struct):
     fields: dict[str, Any]
 
 
-def _opening(path: Path) -> dict[str, Any]:
+def _read_opening_fields(path: Path) -> dict[str, Any]:
     """Return the fields of a log's first record; none if there is no such record, which :func:`read` reports."""
     try:
         with path.open("rb") as file:
@@ -402,9 +416,9 @@ def _opening(path: Path) -> dict[str, Any]:
     return record.fields if record.kind == "opened" else {}
 
 
-def _archive_of(path: Path) -> Path | None:
+def _find_verified_archive(path: Path) -> Path | None:
     """Return the format 1 log that a log continues, if any, after comparing it with the recorded SHA-256."""
-    digest = _opening(path).get("continues_sha256")
+    digest = _read_opening_fields(path).get("continues_sha256")
     archive = path.with_name(legacy.ARCHIVE)
     if digest is None:
         return None
@@ -522,7 +536,10 @@ def read_signed(path: Path, signer: Ed25519PublicKey) -> Checkpoint:
 
 
 def get_origin(record: Record) -> str:
-    """Return the checkpoint origin that this record starts, or "". A restored log continues under a new origin."""
+    """Return the checkpoint origin that this record starts, or an empty string.
+
+    The origin is the log's unique name, with which each of its checkpoints begins. A restored log continues under a new one.
+    """
     name = record.fields.get("log") if record.kind in ("opened", "restored") else None
     return f"hansa/audit/{name}" if isinstance(name, str) else ""
 
@@ -541,7 +558,7 @@ def store_error(path: Path, error: OSError) -> StoreError:
 
 def require_supported(path: Path) -> None:
     """Reject a newer format by name. Any other value is an alteration, which the hash chain locates."""
-    marker = str(_opening(path).get("format"))
+    marker = str(_read_opening_fields(path).get("format"))
     if re.fullmatch(r"hansa\.audit/[0-9]{1,9}", marker):
         try:
             require_format(path, marker, FORMAT)
@@ -601,6 +618,7 @@ def _lines(path: Path, end: int | None) -> Iterator[bytes]:
                 if not line:
                     return
 
+                # A line without a terminator is either torn, or still being written by a running writer.
                 is_unterminated = len(line) <= MAX_LINE and not line.endswith(b"\n")
                 if end is None and is_unterminated:
                     rest = _read_rest(file)
@@ -629,6 +647,7 @@ _decoder = msgspec.json.Decoder(Record)
 
 
 def _parse_record(line: bytes, where: str) -> Record:
+    """Decode a line, or raise an :class:`AuditError` that begins with ``where``."""
     try:
         return _decoder.decode(line)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

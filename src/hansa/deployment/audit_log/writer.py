@@ -132,9 +132,11 @@ class AuditLog:
         self._durable = durable
         self._broken = ""  # why no more records can be written; empty while the log is usable
         self._lock = threading.RLock()
+
+        # `_recover` derives these from the existing records, and `_write` keeps them current.
         self._tree = MerkleTree()
         self._last_hash = ZERO_HASH
-        self._origin = ""
+        self._origin = ""  # the log's name in its checkpoints
         self._end = 0  # the offset after the last complete record
 
         is_new = not path.exists()
@@ -257,6 +259,7 @@ class AuditLog:
             self._checkpoint_file.close()
 
     def _lock_file(self) -> None:
+        """Take the exclusive lock that makes this the only writer, until the file is closed."""
         try:
             fcntl.flock(self._file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -289,6 +292,18 @@ class AuditLog:
         except OSError as error:
             raise store_error(self.path, error) from error
 
+        self._record_recovery(opening, unsigned_from, torn_path, torn_bytes)
+
+    def _record_recovery(
+        self, opening: Mapping[str, object], unsigned_from: int | None, torn_path: Path, torn_bytes: bytes | None
+    ) -> None:
+        """Write the records that opening the log calls for, or else sign its current head.
+
+        Args:
+            opening: extra fields for the first record, if the log is empty.
+            unsigned_from: the number of the first record beyond the last checkpoint, if there is one.
+            torn_path, torn_bytes: the file for a torn line, and its content; None if there is no such file.
+        """
         # Writing any record signs all earlier ones, so the first new record must name those that were unsigned.
         if len(self._tree) == 0:
             self._write("opened", {"format": FORMAT, "log": secrets.token_hex(16), **opening})
@@ -308,7 +323,11 @@ class AuditLog:
             self._write("torn", fields)
 
     def _load_records(self) -> int | None:
-        """Verify the whole log against the last checkpoint, and return the number of the first record beyond it, if any."""
+        """Rebuild the tree, the last hash and the origin from the file, and verify them against the last checkpoint.
+
+        Returns:
+            The number of the first record beyond that checkpoint, or None if there is none.
+        """
         checkpoint = None if self._checkpoint_file is None else self._checkpoint_file.last(self.path)
         signed_head = get_tree_head(checkpoint)
 
@@ -322,6 +341,7 @@ class AuditLog:
         require_reached(self.path, len(self._tree), signed_head, "signed")
 
         if checkpoint is None:
+            # A crash before the first checkpoint can leave the opening record, but no more.
             if self._checkpoint_file is not None and len(self._tree) > 1:
                 raise AuditError(f"{self.path}: its signed checkpoint, {HEAD_FILE}, is missing")
             return None
@@ -336,16 +356,7 @@ class AuditLog:
         """Append a record, and then sign the new tree head."""
         with self._lock:
             self._require_usable()
-            record = {
-                "n": len(self._tree) + 1,
-                "time": _format_time(self._clock()),
-                "previous": self._last_hash,
-                "kind": kind,
-                "fields": _clean_fields(fields),
-            }
-            line = json.dumps(record, allow_nan=False, separators=(",", ":")).encode()
-            if len(line) >= MAX_LINE:
-                raise AuditError(f"record too large: {len(line)} bytes, limit {MAX_LINE}")
+            line = self._encode_record(kind, fields)
 
             previous_end = self._end
             try:
@@ -371,7 +382,22 @@ class AuditLog:
 
             return Head(len(self._tree), root.hex())
 
+    def _encode_record(self, kind: str, fields: Mapping[str, object]) -> bytes:
+        """Return the next record's line, without its terminator. The caller holds the lock."""
+        record = {
+            "n": len(self._tree) + 1,
+            "time": _format_time(self._clock()),
+            "previous": self._last_hash,
+            "kind": kind,
+            "fields": _clean_fields(fields),
+        }
+        line = json.dumps(record, allow_nan=False, separators=(",", ":")).encode()
+        if len(line) >= MAX_LINE:
+            raise AuditError(f"record too large: {len(line)} bytes, limit {MAX_LINE}")
+        return line
+
     def _append_line(self, line: bytes) -> None:
+        """Write a line to the file, and advance the end offset past it."""
         try:
             _write_all(self._file, line)
         except OSError as error:
@@ -380,6 +406,7 @@ class AuditLog:
         self._end += len(line)
 
     def _roll_back(self, end: int) -> None:
+        """Truncate the file to ``end`` after a failed write. If that fails too, the log becomes unusable."""
         try:
             os.ftruncate(self._file.fileno(), end)
             self._end = end
@@ -494,6 +521,7 @@ def _format_time(seconds: float) -> str:
 
 
 def _clean_fields(fields: Mapping[str, object]) -> dict[str, object]:
+    """Validate a record's fields and return them as they are recorded, without those that are None."""
     for name in fields:
         if not _NAME.fullmatch(name):
             raise AuditError(f"invalid field name {name[:100]!r}: use lower-case letters, digits and underscores")
@@ -545,12 +573,12 @@ def _find_tail(descriptor: int, path: Path) -> tuple[int, bytes]:
     """Return the end offset of the last complete line, and the bytes after it."""
     size = os.fstat(descriptor).st_size
     start = max(0, size - MAX_LINE)
-    rest = _pread(descriptor, size - start, start)
-    cut = rest.rfind(b"\n") + 1
-    if not cut and start:
+    tail = _pread(descriptor, size - start, start)
+    complete_length = tail.rfind(b"\n") + 1
+    if complete_length == 0 and start > 0:
         raise AuditError(f"{path}: its last line is longer than any record: this is not an audit log, or was altered")
 
-    return start + cut, rest[cut:]
+    return start + complete_length, tail[complete_length:]
 
 
 def _pread(descriptor: int, count: int, start: int) -> bytes:
