@@ -1,4 +1,16 @@
-"""The lifecycle of one simulated run: party setup, round records, checkpoints and results."""
+"""The lifecycle of one simulated run: party setup, round records, checkpoints and results.
+
+:func:`hansa.simulate` validates its arguments and passes them to a :class:`Session`, which runs in three phases:
+
+1. Setup starts the workers and builds the scheduler. A resumed run restores its checkpoint into the scheduler. The
+   trackers are then told that the run begins.
+2. The scheduler runs the parties' programs. It calls the session's ``_on_*`` methods, which record each round, write
+   checkpoints and collect the parties' failures.
+3. The end builds the :class:`Run`, writes its results to the run folder, and tells the trackers.
+
+A *self-starting* party is one whose program runs without waiting for a first message, such as a server or a peer. The
+run's model comes from these parties, and their saves trigger the checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -116,43 +128,46 @@ class Session:
     ignores_plan_data: bool = False
 
     def __post_init__(self) -> None:
-        self.history: list[RoundRecord] = []
-        self.failures: list[Failure] = []
         self.started = perf_counter()
-        self.last = self.started  # when the previous round ended
-        self.phases: dict[str, float] = {}
         self.log = MessageLog(self.settings.record, digest=self.settings.digest)
-        self.scheduler: Scheduler | None = None
-        self.resumption: Resumption | None = None
-        self.counted = PooledProgress(0, {})  # the latest report with the parties' pooled counts
-        self.provenance = Provenance()
         if self.folder is not None:
             self.trackers = [self.folder, *self.trackers]
-
         self.batch_trackers = [tracker for tracker in self.trackers if isinstance(tracker, BatchTracker)]
 
+        # The setup assigns these before the scheduler runs.
+        self.resumption: Resumption | None = None
+        self.scheduler: Scheduler | None = None
+        self.provenance = Provenance()
+
+        # The scheduler's callbacks update these during the run.
+        self.history: list[RoundRecord] = []
+        self.failures: list[Failure] = []
+        self.round_started = self.started
+        self.phase_seconds: dict[str, float] = {}  # the current round's compute time, by method or function name
+        self.pooled_report = PooledProgress(0, {})  # the latest report with the parties' pooled counts
+
     def run(self, resume: bool) -> Run:
+        """Run the plan to its end, from the folder's checkpoint if ``resume`` is set."""
         if not self.settings.backend and "learner" in self.plan.protocol.uses:  # Ray's driver needs no GPU
             check_device(self.plan.learner)
+
         path = None if self.folder is None else self.folder.path
         with open_sites(self.plan, self.settings, path, resume) as sites:
             return self._run(resume, sites)
 
     def _run(self, resume: bool, sites: Sites | None) -> Run:
-        learner = self.plan.learner
-        expected = self._expected_fits()
-        if expected and "expected_fits" in getattr(learner, "__dataclass_fields__", {}):
-            learner = replaced(learner, expected_fits=expected)  # type: ignore[type-var]
-
+        """Set up the workers and the scheduler, run the programs, and return the finished run."""
+        settings = self.settings
+        learner = self._set_expected_fits(self.plan.learner)
         if resume:
             assert self.folder is not None
             self.resumption = Resumption(
-                self.folder, self.plan, self.data, self.settings, has_one_data_role=len(self.role_data) == 1
+                self.folder, self.plan, self.data, settings, has_one_data_role=len(self.role_data) == 1
             )
             learner = self.resumption.adapt_learner(learner)
 
+        # An attack changes the attackers' examples, or the updates that they send.
         aggregation = self.plan.aggregation
-        settings = self.settings
         data = self.data
         if settings.attacks:
             data, aggregation = apply_attacks(self.plan, data, settings.attacks)
@@ -164,9 +179,11 @@ class Session:
             role_data = {role: SitedData(part, sites) for role, part in role_data.items()}
 
         roles = self.plan.protocol.roles(learner, aggregation)
-        is_ideal = settings.faults == FaultPlan() and settings.devices == Devices()
-        network = None if is_ideal else _build_network(settings, self.plan)
-        detach = not is_ideal or any(role.continuous for role in roles.values())
+        is_network_ideal = settings.faults == FaultPlan() and settings.devices == Devices()
+        network = None if is_network_ideal else _build_network(settings, self.plan)
+
+        # In these runs, a checkpoint can fall between computing an update and summing it; see Batching's ``detach``.
+        detach_updates = not is_network_ideal or any(role.continuous for role in roles.values())
 
         pool = _start_pool(settings, learner, data, self.params)
         try:
@@ -174,18 +191,33 @@ class Session:
                 # Ray's driver may lack the workers' GPUs and memory, so it never trains in their place.
                 placement = None if pool is None or settings.backend else Placement()
                 on_batch = self._on_batch if self.trackers else None
-                batching = Batching(learner, pool, detach, on_batch, placement=placement)
+                batching = Batching(learner, pool, detach_updates, on_batch, placement=placement)
 
                 scheduler = self._build_scheduler(roles, role_data, batching, network)
                 self.scheduler = scheduler
-                first_round = self._restore(scheduler) if resume else self._queue_owner_requests(scheduler)
-                self._begin(first_round)
+                if resume:
+                    completed_rounds = self._restore(scheduler)
+                else:
+                    completed_rounds = 0
+                    self._queue_owner_requests(scheduler)
+
+                self._begin(completed_rounds)
                 status, cause, error = self._run_scheduler(scheduler)
         finally:
             if pool is not None:
                 pool.close()
 
         return self._end(scheduler, status, cause, error)
+
+    def _set_expected_fits(self, learner: Learner) -> Learner:
+        """Return the learner with the run's number of local trainings, from which it decides whether to compile."""
+        terms = self.plan.protocol.terms()
+        cohort = len(self.data) if terms.cohort is None else terms.cohort
+        expected_fits = (terms.rounds or 0) * cohort
+
+        if expected_fits and "expected_fits" in getattr(learner, "__dataclass_fields__", {}):
+            return replaced(learner, expected_fits=expected_fits)  # type: ignore[type-var]
+        return learner
 
     def _build_scheduler(
         self,
@@ -194,6 +226,7 @@ class Session:
         batching: Batching,
         network: Network | None,
     ) -> Scheduler:
+        """Assign the parties to their roles, check the names in the settings, and connect a scheduler to this session."""
         settings = self.settings
         parties = build_federation(self.plan, roles, role_data, self.inputs, self.server_examples, self.public)
         for name in (*settings.record, *self.owner_requests):
@@ -202,6 +235,8 @@ class Session:
                 raise ConfigError(f"{argument}: no party is named {name!r}")
 
         _check_names(settings, parties.rosters, roles)
+
+        # The clocks record which parties responded in each round and when, which would reveal a secret cohort.
         if network is not None and not _is_sampling_secret(self.plan, len(self.data)):
             network.clocks = {
                 name: RoundClock(0.0) for name, role in roles.items() if role.starts and not role.multi_party
@@ -215,7 +250,7 @@ class Session:
             batching=batching,
             network=network,
             log=self.log,
-            observe=self._observe,
+            observe=self._on_report,
             on_save=self._on_save,
             on_failure=self._on_failure,
             agreement=parties.agreement,
@@ -226,12 +261,11 @@ class Session:
             load_train=parties.list_train,
         )
 
-    def _queue_owner_requests(self, scheduler: Scheduler) -> int:
-        """Queue the owner requests and return 0, the number of rounds that a new run has completed."""
+    def _queue_owner_requests(self, scheduler: Scheduler) -> None:
+        """Queue the requests that the parties' owners make at the start of a new run."""
         for party, requests in self.owner_requests.items():
             for request in requests:
                 scheduler.ask(party, request)
-        return 0
 
     def _restore(self, scheduler: Scheduler) -> int:
         """Continue from the folder's checkpoint, and return the number of rounds that were completed."""
@@ -243,34 +277,38 @@ class Session:
             self.ancestors = recorded_ancestors
         return self.history[-1].round if self.history else 0
 
-    def _begin(self, first_round: int) -> None:
+    def _begin(self, completed_rounds: int) -> None:
+        """Record the run's provenance, and describe the run to the trackers."""
         assert self.scheduler is not None
-        owners = [self.scheduler.rosters[name] for name, role in self.scheduler.roles.items() if role.owns_data]
-        parties = sum(map(len, owners))
-        sizes = tuple(self.data.sizes.tolist()) if self.folder is not None or self.plan.hides_rows else ()
+        owner_rosters = [self.scheduler.rosters[name] for name, role in self.scheduler.roles.items() if role.owns_data]
+        n_parties = sum(map(len, owner_rosters))
+
+        needs_sizes = self.folder is not None or self.plan.hides_rows
+        sizes = tuple(self.data.sizes.tolist()) if needs_sizes else ()
         fingerprints = fingerprint_data(self.plan, self.role_data.values())
         self.provenance = Provenance(
-            ancestors=self.ancestors, fingerprints=fingerprints, population=parties, sizes=sizes, began=time()
+            ancestors=self.ancestors, fingerprints=fingerprints, population=n_parties, sizes=sizes, began=time()
         )
 
-        inputs = files_of(self.plan.inputs) | {
-            name: earlier.folder.resolve().name for name, earlier in self.inputs.items() if earlier.folder
-        }
+        input_files = files_of(self.plan.inputs)
+        input_runs = {name: earlier.folder.resolve().name for name, earlier in self.inputs.items() if earlier.folder}
+        members = islice(chain.from_iterable(owner_rosters), MAX_MEMBERS)
+        records_examples = self.folder is not None and not self.plan.dp_unit
         info = RunInfo(
             name=self.plan.name,
             plan=self.plan.to_toml(),
             digest=str(self.plan.digest),
             rounds=self.plan.protocol.terms().last,
-            parties=parties,
+            parties=n_parties,
             parameters=self.params.size,
-            first_round=first_round,
+            first_round=completed_rounds,
             settings=self._settings_to_record(),
             statement=None if self.folder is None else self.provenance.build_statement(self.plan),
-            members=dict.fromkeys(islice(chain.from_iterable(owners), MAX_MEMBERS), ""),
+            members=dict.fromkeys(members, ""),
             began=self.provenance.began,
             bundle=b"" if self.plan.bundle is None else self.plan.bundle.encoded,
-            examples=self.data.source_examples if self.folder is not None and not self.plan.dp_unit else None,
-            inputs=inputs,
+            examples=self.data.source_examples if records_examples else None,
+            inputs=input_files | input_runs,
         )
         for tracker in self.trackers:
             tracker.begin(info)
@@ -287,12 +325,12 @@ class Session:
         }
         if self.resumption is not None:
             settings |= self.resumption.describe_origin()
-
         if self.settings.attacks:
-            return {**settings, "attacks": write(self.settings.attacks)}
+            settings["attacks"] = write(self.settings.attacks)
         return settings
 
     def _run_scheduler(self, scheduler: Scheduler) -> tuple[Status, str, Exception | None]:
+        """Run the programs, and return the run's status, its cause and its error."""
         try:
             scheduler.run()
         except KeyboardInterrupt:
@@ -306,6 +344,7 @@ class Session:
         return "completed", "", None
 
     def _end(self, scheduler: Scheduler, status: Status, cause: str, error: Exception | None) -> Run:
+        """Train the baselines, build the run, write its results to the folder, and tell the trackers."""
         results = dict(scheduler.results)
         final = _find_final_model(scheduler)
         best = _find_best_model(scheduler, self.data)
@@ -338,7 +377,7 @@ class Session:
         )
         if self.folder is not None:
             write_models(self.folder, run, self.data)
-            write_classification(self.folder, run, self.data, self.counted)
+            write_classification(self.folder, run, self.data, self.pooled_report)
 
             if scheduler.states:
                 party_states.write(self.folder.path, scheduler.states)
@@ -353,7 +392,8 @@ class Session:
 
         return run
 
-    def _observe(self, sender: str, message: Message) -> None:
+    def _on_report(self, sender: str, message: Message) -> None:
+        """Record the round that a party reports to the observer, and pass the record to the trackers."""
         if not isinstance(message, Progress):
             raise RunError(f"sent {type(message).__name__} to the observer, which accepts only Progress", party=sender)
 
@@ -365,13 +405,15 @@ class Session:
         if network is not None and sender in network.clocks:
             response_times = network.clocks[sender].end(virtual_time).answers
 
-        phases = {name: round(seconds, 4) for name, seconds in self.phases.items()}
-        record = build_round_record(message, virtual_time, now - self.last, RoundTiming(phases, response_times))
+        phases = {name: round(seconds, 4) for name, seconds in self.phase_seconds.items()}
+        timing = RoundTiming(phases, response_times)
+        record = build_round_record(message, virtual_time, now - self.round_started, timing)
         self.history.append(record)
-        self.last = now
-        self.phases = {}
         if isinstance(message, PooledProgress):
-            self.counted = message
+            self.pooled_report = message
+
+        self.round_started = now
+        self.phase_seconds = {}
 
         for tracker in self.trackers:
             try:
@@ -385,11 +427,13 @@ class Session:
                 ) from error
 
     def _on_batch(self, name: str, parties: int, start: int, end: int) -> None:
-        self.phases[name] = self.phases.get(name, 0.0) + (end - start) / 1e9
+        """Add a batch's run time to the current round's. ``start`` and ``end`` are in nanoseconds."""
+        self.phase_seconds[name] = self.phase_seconds.get(name, 0.0) + (end - start) / 1e9
         for tracker in self.batch_trackers:
             tracker.batch(name, parties, start, end)
 
     def _on_save(self, party: str) -> None:
+        """Write a checkpoint after a party has saved its state, if one is due after the last reported round."""
         every = self.settings.checkpoint_every
         if self.folder is None or not every or not self.history:
             return
@@ -410,6 +454,7 @@ class Session:
         self.folder.write_checkpoint(snapshot, self.history, keep=keep)
 
     def _on_failure(self, failure: Failure) -> None:
+        """Record that a party's program raised, and stop the run if the settings say so."""
         self.failures.append(failure)
         if self.settings.on_failure == "stop":
             raise RunError(
@@ -417,11 +462,6 @@ class Session:
                 party=failure.party,
                 remedy="its traceback is in Run.failures; on_failure='continue' continues without this party",
             ) from failure.error
-
-    def _expected_fits(self) -> int:
-        terms = self.plan.protocol.terms()
-        cohort = len(self.data) if terms.cohort is None else terms.cohort
-        return (terms.rounds or 0) * cohort
 
 
 def _iter_starting_parties(scheduler: Scheduler) -> Iterator[tuple[str, Role]]:
@@ -451,15 +491,16 @@ def _find_best_model(scheduler: Scheduler, data: FederatedData) -> Params | None
 
 def _start_pool(settings: Simulation, learner: Learner, data: FederatedData, params: Params) -> WorkerPool | None:
     """Start the workers that the settings ask for. If that is not possible, warn and return None."""
-    forks = settings.processes > 1 and not settings.backend
-    obstacle = explain_unsafe_fork(learner) if forks else ""
+    wants_fork = settings.processes > 1 and not settings.backend
+    obstacle = explain_unsafe_fork(learner) if wants_fork else ""
 
-    if list_programs(learner) and (settings.backend or forks):
+    if list_programs(learner) and (settings.backend or wants_fork):
         warnings.warn(_PROGRAMS_IN_TURN, RuntimeWarning, stacklevel=1)
         return None
 
-    if settings.backend or (forks and not obstacle):
-        return WorkerPool(_start_workers(settings, require_batch_learner(learner), data, params), params)
+    if settings.backend or (wants_fork and not obstacle):
+        workers = _start_workers(settings, require_batch_learner(learner), data, params)
+        return WorkerPool(workers, params)
 
     if obstacle or settings.workers > 1:
         reason = f", but {obstacle}" if obstacle else ", which this platform lacks"
@@ -483,6 +524,7 @@ def _start_workers(settings: Simulation, learner: BatchLearner, data: FederatedD
 
 
 def _build_network(settings: Simulation, plan: Plan) -> Network:
+    """Return the simulated network, which needs the learner's epochs and batch size to model training times."""
     epochs = getattr(plan.learner, "epochs", 1)
     batch_size = getattr(plan.learner, "batch_size", 0)
     key = Key.root(plan.seed).child("network")

@@ -21,7 +21,9 @@ from hansa.plan import DataSpec, Plan
 from hansa.simulation.settings import Simulation
 
 _MAX_MAGNITUDE: Final = 1e3
+"""The mean absolute value of a feature above which gradient descent is likely to lose accuracy."""
 _SAMPLE_ROWS: Final = 200
+"""The approximate number of rows from which the features' magnitudes are estimated."""
 
 
 def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings: Simulation, size: int) -> None:
@@ -68,13 +70,15 @@ def _check_feature_scales(plan: Plan, data: FederatedData) -> list[str]:
     if not (has_optimizer and isinstance(data, Packed) and data.features and data.x.dtype.kind == "f"):
         return []
 
-    sample = data.x[:: max(1, len(data.x) // _SAMPLE_ROWS)]
+    stride = max(1, len(data.x) // _SAMPLE_ROWS)
+    sample = data.x[::stride]
     magnitudes = np.nan_to_num(np.abs(sample).mean(axis=0, dtype=np.float64))
     if magnitudes.max() <= _MAX_MAGNITUDE:
         return []
 
+    column = data.features[int(magnitudes.argmax())]
     text = (
-        f"gradient descent can lose much accuracy, because the column '{data.features[int(magnitudes.argmax())]}' has"
+        f"gradient descent can lose much accuracy, because the column '{column}' has"
         f" values near {magnitudes.max():.1g}; set standardize=party, or its mean and deviation in a codebook"
     )
     return [text]
@@ -85,7 +89,10 @@ def _check_role_settings(plan: Plan) -> list[str]:
     spec = plan.data
     if spec is None or not spec.roles:
         return []
-    if spec.test not in (DataSpec.test, getattr(plan.protocol, "test", spec.test)):
+
+    # The test fraction has no effect here, which is harmless if it is the default or agrees with the protocol's.
+    protocol_test = getattr(plan.protocol, "test", spec.test)
+    if spec.test not in (DataSpec.test, protocol_test):
         raise ConfigError(
             f"the protocol {type(plan.protocol).__name__} does not support [data] test, because it splits the"
             f" intersection itself; move test = {spec.test} to [protocol]"
@@ -103,6 +110,7 @@ def _check_codebook(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[
     if not plan.codebook or plan.protocol.question is not None:
         return []
 
+    # A recipe records how a table's columns were encoded. Vertically partitioned data has one for each party.
     recipes = []
     for data in role_data.values():
         if isinstance(data.example, LocalData):

@@ -54,6 +54,7 @@ def numbers(value: object) -> set[float]:
 
 
 def _leaves(value: Any) -> Iterator[Any]:
+    """Yield the values nested in mappings, sequences and structs, depth first. Models and tensors yield their array."""
     if isinstance(value, Params):
         yield value.flat
     elif isinstance(value, Tensor):

@@ -74,6 +74,7 @@ TOLERANCE: Final = 1e-9
 MISSED: Final[Errors] = (QuorumNotReached, DeadlineExpired)
 """The errors expected when too many parties drop out."""
 _COLLINEAR_COSINE: Final = 1 - 1e-9
+"""The absolute cosine similarity above which two vectors count as multiples of each other."""
 _TMPFS: Final = Path("/dev/shm")  # noqa: S108 - only the parent of a private temporary directory
 
 
@@ -168,6 +169,8 @@ def survives_dropouts(
         index = candidates.index(entry.sender)
         for count in (most, most + 1):
             dropped = [candidates[(index + step) % len(candidates)] for step in range(count)]
+
+            # A dropout is simulated by a partition that isolates the party from then on.
             dropouts = FaultPlan(partitions=tuple(NetworkPartition((name,), entry.time, math.inf) for name in dropped))
             run = _simulate(plan, data, faults=dropouts, **settings)
             if run.error is None:
@@ -233,12 +236,11 @@ def discloses_only(
         if effect.kind == "computed" and isinstance(effect.value, Update)
     ]
     for effect in sent:
-        for number in owners.keys() & numbers(effect.value):
-            raise AssertionError(
-                f"{_describe_message(effect)} holds {number!r}, a raw value from {owners[number]}'s examples"
-            )
-        if role_of[effect.other] not in {*single_updates, OBSERVER}:
-            updates_of_others = [(owner, update) for owner, update in updates if owner != effect.other]
+        _assert_no_example_leak(effect, owners)
+
+        recipient = effect.other
+        if role_of[recipient] not in {*single_updates, OBSERVER}:
+            updates_of_others = [(owner, update) for owner, update in updates if owner != recipient]
             _assert_no_update_leak(effect, updates_of_others)
 
     return run
@@ -251,14 +253,18 @@ def _assert_declared_types(
     reports = {kind.__name__ for kind in REPORTS}
     for role in dict.fromkeys(role_of.values()):
         observed = {type(effect.value).__name__ for effect in sent if role_of[effect.other] == role}
-        declared = observed & reports if role == OBSERVER else {kind.__name__ for kind in received.get(role, ())}
+        if role == OBSERVER:  # it may receive any reports, and need not receive all kinds
+            declared = observed & reports
+        else:
+            declared = {kind.__name__ for kind in received.get(role, ())}
         _require(observed == declared, f"{role} received {sorted(observed)}, but declares {sorted(declared)}")
 
 
 def _index_example_values(data: Data) -> dict[float, str]:
     """Map each non-integer value in the examples, and its float32 rounding, to the party that owns it."""
+    populations = data.values() if isinstance(data, Mapping) else (data,)
     owners: dict[float, str] = {}
-    for population in data.values() if isinstance(data, Mapping) else (data,):
+    for population in populations:
         for index, name in enumerate(population.names):
             shard = population.shard(index)
             values = numbers([[part.x, part.y if part.labelled else None] for part in (shard.train, shard.test)])
@@ -267,6 +273,16 @@ def _index_example_values(data: Data) -> dict[float, str]:
 
     _require(owners, "the examples hold only integers, which cannot be distinguished from counts")
     return owners
+
+
+def _assert_no_example_leak(effect: Effect, owners: Mapping[float, str]) -> None:
+    """Check that a message holds none of the example values in ``owners``."""
+    leaked = owners.keys() & numbers(effect.value)
+    if leaked:
+        number = next(iter(leaked))
+        raise AssertionError(
+            f"{_describe_message(effect)} holds {number!r}, a raw value from {owners[number]}'s examples"
+        )
 
 
 def _assert_no_update_leak(effect: Effect, updates: Sequence[tuple[str, Array]]) -> None:
@@ -281,7 +297,8 @@ def _assert_no_update_leak(effect: Effect, updates: Sequence[tuple[str, Array]])
             for start in range(0, flat.size - size + 1, size):
                 block = flat[start : start + size]
                 threshold = _COLLINEAR_COSINE * float(np.linalg.norm(block)) * norm
-                if abs(float(block @ update)) > threshold > 0:
+                # The threshold is 0 if either vector is zero, and so has no direction.
+                if threshold > 0 and abs(float(block @ update)) > threshold:
                     raise AssertionError(f"{_describe_message(effect)} holds the update of {owner}")
 
 
@@ -375,7 +392,10 @@ def _strip_wall_clock(record: RoundRecord) -> RoundRecord:
 
 @final
 class _FolderSnapshots:
-    """A tracker that snapshots the run folder at each round report, while it still holds the previous checkpoint."""
+    """A tracker that snapshots the run folder at each round report, while it still holds the previous checkpoint.
+
+    The run must write to ``folder / "whole"``. Each copy is a sibling of that folder, named after the reported round.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -462,10 +482,12 @@ def survives_network_partitions(
     timeline = Timeline()
     baseline = _require_completed(_simulate(replace(plan, protocol=timeline.watch(plan.protocol)), data, **settings))
     saves = [effect for effect in timeline.effects if effect.kind == "saved"]
+
     for cut in cuts or range(1, len(saves) + 1):
         last_states = {effect.party: effect.value for effect in saves[:cut]}
         protocol = attempted_anew(plan.protocol, last_states)
         retry = _require_completed(_simulate(replace(plan, protocol=protocol), data, **settings))
+
         context = f"interrupted after save {cut} of {len(saves)}, by {saves[cut - 1].party}"
         for name, result in baseline.results.items():
             if result is not None:
@@ -515,6 +537,7 @@ def runs_over_a_network(
     inputs = None if earlier_run is None else dict.fromkeys(plan.inputs, earlier_run)
     run = _require_completed(_simulate(plan, data, inputs=inputs, asked=asked))
 
+    # For each party that was asked, the deployment needs the requests and the class with which to decode the response.
     responses = {party: answers[-1] for party, answers in run.answers.items()}
     requests = asked or {}
     exchanges = {party: (requests[party], type(response)) for party, response in responses.items()}
@@ -539,8 +562,10 @@ def runs_over_a_network(
 
 
 def _require_completed(run: Run) -> Run:
+    """Return the run after checking that it did not fail, and that no party's program raised."""
     run.raise_if_failed()
-    for failure in run.failures:
+    if run.failures:
+        failure = run.failures[0]
         raise AssertionError(f"{failure.party} failed:\n{failure.traceback}")
     return run
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 import msgspec
 import numpy as np
@@ -20,6 +20,7 @@ import numpy as np
 from hansa.core.examples import Examples, Shard
 from hansa.core.message import Message, decode, encode
 from hansa.core.params import Params
+from hansa.core.protocol import Role
 from hansa.core.table import Reading
 from hansa.data import FederatedData
 from hansa.data.forms import convert_form
@@ -67,6 +68,13 @@ _PERMISSIVE_POLICY: Final = Policy(
 )
 
 
+class _NodeData(NamedTuple):
+    """The data that a node holds: a role, and the position of the node's party in that role's data."""
+
+    role: str
+    party_index: int
+
+
 def run(
     plan: Plan,
     data: FederatedData | Mapping[str, FederatedData],
@@ -95,23 +103,8 @@ def run(
     role_data = data if isinstance(data, Mapping) else {name: data for name, role in roles.items() if role.owns_data}
     kinds = [role.result for role in roles.values() if role.result is not None and issubclass(role.result, Message)]
 
-    # A single-party role gives the party its name, so the node needs a different one.
-    machines = {
-        (party if roles[name].multi_party else f"{name}-node"): (name, index)
-        for name, population in role_data.items()
-        for index, party in enumerate(population.names)
-    }
-    placements: dict[str, api.RolePlacement] = {}
-    for name in role_data:
-        hosts = tuple(machine for machine, (role_name, _) in machines.items() if role_name == name)
-        placements[name] = api.RolePlacement(hosts)
-
-    # A role that must not be co-located with the server goes on any other machine.
-    for name, role in roles.items():
-        if any(not roles[other].owns_data for other in role.separate_from):
-            host = next(machine for machine in reversed(machines) if machine != server)
-            placements[name] = api.RolePlacement((host,))
-
+    machines = _name_nodes(roles, role_data)
+    placements = _place_roles(roles, role_data, machines, server)
     exchanges = asked or {}
 
     async def run_federation() -> dict[str, Params | Message]:
@@ -132,10 +125,39 @@ def run(
     return asyncio.run(run_federation())
 
 
+def _name_nodes(roles: Mapping[str, Role], role_data: Mapping[str, FederatedData]) -> dict[str, _NodeData]:
+    """Return one node for each party that owns data, keyed by the node's name."""
+    machines = {}
+    for role_name, population in role_data.items():
+        for index, party in enumerate(population.names):
+            # A single-party role gives the party its name, so the node needs a different one.
+            node_name = party if roles[role_name].multi_party else f"{role_name}-node"
+            machines[node_name] = _NodeData(role_name, index)
+    return machines
+
+
+def _place_roles(
+    roles: Mapping[str, Role], data_roles: Collection[str], machines: Mapping[str, _NodeData], server: str
+) -> dict[str, api.RolePlacement]:
+    """Return the nodes on which each role runs. The roles that are omitted run on ``server``."""
+    placements: dict[str, api.RolePlacement] = {}
+    for name in data_roles:
+        hosts = tuple(machine for machine, node_data in machines.items() if node_data.role == name)
+        placements[name] = api.RolePlacement(hosts)
+
+    # A role that must not be co-located with the server goes on any other machine.
+    for name, role in roles.items():
+        if any(not roles[other].owns_data for other in role.separate_from):
+            host = next(machine for machine in reversed(machines) if machine != server)
+            placements[name] = api.RolePlacement((host,))
+
+    return placements
+
+
 async def _submit_and_wait(caller: Caller, request: api.Submit) -> str:
     """Submit a plan, wait for the end of its run, and return the run's name."""
     run = (await caller.ask(request, api.Submitted)).run
-    async for _ in caller.events(run):
+    async for _ in caller.events(run):  # the stream ends with the run
         pass
 
     (view,) = (await caller.ask(api.ListRuns(begins=run), api.RunList)).runs
@@ -165,7 +187,7 @@ async def _send_owner_requests(
 
 @contextlib.asynccontextmanager
 async def _federation(
-    data: Mapping[str, FederatedData], machines: Mapping[str, tuple[str, int]], folder: Path
+    data: Mapping[str, FederatedData], machines: Mapping[str, _NodeData], folder: Path
 ) -> AsyncIterator[tuple[Hub, list[Node], Caller]]:
     """Yield a running hub, one connected node per data-owning party, and an operator client."""
     bindings = {_DATA: Binding("memory:")}
@@ -188,8 +210,10 @@ async def _federation(
         caller = await stack.enter_async_context(calling(operator))
 
         async def start_node(name: str) -> Node:
+            """Enrol a node, start it, and wait until it has connected to the hub."""
             invited = await caller.ask(api.Invite(name), api.Invited)
             await join(folder / name, read_invitation(invited.token), now)
+
             node_settings = NodeSettings(data=bindings, policy=_PERMISSIVE_POLICY)
             role, index = machines[name]
             node = Node(
@@ -199,6 +223,7 @@ async def _federation(
                 log=Log(name),
                 metrics=Metrics(),
             )
+
             stack.push_async_callback(node.close)
             await node.start()
             running = asyncio.create_task(node.run(), name=f"node {name}")
@@ -220,15 +245,20 @@ def _collect_results(
     run: str, hub: Hub, nodes: list[Node], kinds: Sequence[type[Message]]
 ) -> dict[str, Params | Message]:
     """Collect the parties' results from the machines that store them."""
-    record = hub.runs.table.get(run)
+    # Each entry holds a party, its encoded result, and the spool of the machine that stores the result.
     stored: list[tuple[str, Body, Any]] = []
+    record = hub.runs.table.get(run)
     if record is not None and record.result is not None:
+        # The hub stores one result, that of the self-starting party among those that it hosts.
         plan = record.described
         hub_parties = (seat.party for seat in hub.runs.table.seats(run) if seat.host == HUB)
         starting_party = next(party for party in hub_parties if plan.roles[plan.role_of(party)].starts)
         stored.append((starting_party, record.result, hub.spool))
 
-    stored += [(party, body, node.spool) for node in nodes for party, body in node.runs.results(run).items()]
+    for node in nodes:
+        for party, body in node.runs.results(run).items():
+            stored.append((party, body, node.spool))
+
     by_party: dict[str, Params | Message] = {}
     for party, body, spool in stored:
         result = read(body, (Result,), spool)[0]
@@ -268,9 +298,11 @@ class _Workers:
         await self._inline.close()
 
     def _load(self, table: Mapping[str, Any], owns: bool) -> Shard:
+        """Return the party's shard if its role ``owns`` data, and otherwise only the central test set."""
         split = split_for_unit(self._data, table.get(DP_UNIT, ""))
         data = convert_form(split, table.get(FORM, "features"))
         if owns:
             return data.shard(self._index)
+
         central = data.central_test
         return Shard(Examples(*central.base, np.zeros(0, np.int64)), central)

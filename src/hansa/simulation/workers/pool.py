@@ -5,6 +5,19 @@ sums on request, so an individual client's update crosses a process boundary onl
 
 Losing a worker loses only its batches. Unanswered batches are requeued, and a batch whose updates the worker held is
 retrained when a program next needs them. Requests are deterministic, so the run's results do not change.
+
+The pool makes three kinds of request:
+
+- A *batch* trains or evaluates several parties on one model, and is identified by its *ticket*. The updates of a
+  training batch are the *rows* of a matrix, which stays on the worker.
+- A *query* asks the worker that holds a batch for a weighted sum, the norms or the Gram matrix of its rows.
+- A *call* runs any other pure function.
+
+Models are not part of the requests. The backend shares each with all workers through one of a few *slots*, and a batch
+names the slot of its model.
+
+The pool has no thread of its own. Responses are received, and queued requests are sent, only while a caller submits
+work or waits for a result.
 """
 
 from __future__ import annotations
@@ -80,11 +93,15 @@ class WorkerPool:
         self.workers = workers
         self._loads = [_WorkerLoad() for _ in range(workers.count)]
         self._slots = [_Slot() for _ in range(MODEL_SLOTS)]
-        self._queue: deque[_SubmittedBatch] = deque()
-        self._batches: dict[int, _SubmittedBatch] = {}
-        self._calls: deque[_Call] = deque()
         self._next_ticket = 0
-        self._max_in_flight = _MAX_IN_FLIGHT
+        self._max_in_flight = _MAX_IN_FLIGHT  # it follows the run time of the latest batch
+
+        # The batches that are unfinished or whose rows are still in use, by ticket.
+        self._batches: dict[int, _SubmittedBatch] = {}
+
+        # The batches and calls that wait for a worker.
+        self._queue: deque[_SubmittedBatch] = deque()
+        self._calls: deque[_Call] = deque()
 
     def submit(self, batch: Batch) -> bool:
         """Start a batch; return False if workers cannot reference its examples or model, so that it must run locally."""
@@ -176,6 +193,7 @@ class WorkerPool:
         self.workers.close()
 
     def _wait_for_batch(self, submitted: _SubmittedBatch) -> Ran:
+        """Return a batch's response, running the batch again if its rows were lost with a worker."""
         if submitted.lost:
             submitted.lost = False
             self._queue.appendleft(submitted)
@@ -188,6 +206,8 @@ class WorkerPool:
     def _send_query(self, query: Sum | Products | Norms) -> _Query:
         """Send a query to the worker that holds its batch, once that worker has room for it."""
         submitted = self._batches[query.ticket]
+
+        # The holder may die while this waits, so it is looked up again on each pass.
         while True:
             self._wait_for_batch(submitted)
             assert submitted.worker is not None
@@ -225,6 +245,7 @@ class WorkerPool:
         return min(candidates, key=lambda worker: self._loads[worker].busy, default=None)
 
     def _send_batch(self, worker: int, slot: int, submitted: _SubmittedBatch) -> None:
+        """Send a batch to a worker. It occupies the worker and the slot until it is answered or the worker dies."""
         submitted.worker = worker
         submitted.slot = slot
         self._loads[worker].busy += 1
@@ -256,6 +277,7 @@ class WorkerPool:
         return None
 
     def _send_call(self, worker: int, call: _Call) -> None:
+        """Send a call to an idle worker, or mark it to run locally if it cannot be sent."""
         frame = _encode_call(call)
         if frame is None:
             call.answer = Called(returned=False, value=None)  # so that it runs locally
@@ -277,6 +299,7 @@ class WorkerPool:
         self._dispatch()
 
     def _on_response(self, worker: int, answer: Answer) -> None:
+        """Store a response with its request, where the waiting caller finds it, and release the worker's capacity."""
         load = self._loads[worker]
         if isinstance(answer, Ran):
             load.busy -= 1
@@ -288,7 +311,7 @@ class WorkerPool:
             assert load.call is not None
             load.call.answer = answer
             load.call = None
-        else:
+        else:  # a worker answers its queries in order
             load.queries.popleft().answer = answer
 
     def _on_worker_lost(self, worker: int) -> None:
@@ -316,7 +339,7 @@ class WorkerPool:
                 self._slots[submitted.slot].users -= 1
                 self._queue.appendleft(submitted)
             else:
-                submitted.lost = True
+                submitted.lost = True  # it runs again only if its result or rows are needed
 
             submitted.worker = None
             submitted.answer = None
@@ -396,6 +419,8 @@ class _RemoteRows(Rows):
         self.dtype = dtype
         self._finite = response.finite.array
         self._norms: dict[int, npt.NDArray[np.float64]] = {}
+
+        # The worker frees the rows once no update refers to this proxy.
         weakref.finalize(self, pool.forget, response.ticket).atexit = False
 
     def weighted_sum(self, coefficients: npt.NDArray[np.float64]) -> Array:

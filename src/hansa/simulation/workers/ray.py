@@ -8,6 +8,7 @@ Ray processes trust each other and unpickle what they receive, so use only trust
 from __future__ import annotations
 
 import copy
+import math
 import warnings
 from collections import deque
 from collections.abc import Collection, Mapping
@@ -80,25 +81,27 @@ class RayWorkers(Workers):
         self._owns_ray = not ray.is_initialized()
         if self._owns_ray:
             _connect(address, count * threads)
-        elif address not in ("", "auto", current_address := ray.get_runtime_context().gcs_address):
-            raise ConfigError(
-                f"this process is connected to the Ray cluster at {current_address}, not {address}; call ray.shutdown() first"
-            )
+        else:
+            _check_same_cluster(address)
 
         self._actors: list[Any] = []
         try:
             self.count = _count_workers(count, threads, gpus)
             self._head = ray._raylet.GcsClient(address=ray.get_runtime_context().gcs_address)  # type: ignore[attr-defined]
             self._last_health_check = monotonic()
-            self._models: list[list[Any]] = [[]] * MODEL_SLOTS
 
-            # The workers that have the model of each slot.
-            self._holders: list[set[int]] = [set() for _ in range(MODEL_SLOTS)]
+            # For each slot, its model as inline chunks or one object reference, and the workers that already have it.
             self._chunks = _count_chunks(params)
-            self._refs: list[deque[Any]] = [deque() for _ in range(self.count)]
+            self._models: list[list[Any]] = [[]] * MODEL_SLOTS
+            self._holders: list[set[int]] = [set() for _ in range(MODEL_SLOTS)]
 
-            # Deferred Forget requests, piggybacked on the next request to each worker.
+            # For each worker, its outstanding responses in order. Each is a list with one object reference per chunk.
+            self._responses: list[deque[Any]] = [deque() for _ in range(self.count)]
+
+            # For each worker, the Forget requests that are piggybacked on its next request.
             self._deferred: list[list[bytes]] = [[] for _ in range(self.count)]
+
+            # The class and its arguments are kept so that a dead worker can be replaced.
             self._actor_class = ray.remote(num_cpus=threads, num_gpus=gpus, scheduling_strategy="SPREAD")(_Actor)
             self._arguments: tuple[Any, ...] = (_put(learner, _drop_origin(data)), params, threads)
             self._actors = [self._actor_class.remote(*self._arguments) for _ in range(self.count)]
@@ -123,6 +126,7 @@ class RayWorkers(Workers):
 
         frames = [*self._deferred[worker], request]
         self._deferred[worker] = []
+
         model: list[Any] = []
         if slot is not None and worker not in self._holders[slot]:
             model = self._models[slot]
@@ -133,21 +137,24 @@ class RayWorkers(Workers):
             method = method.options(num_returns=self._chunks)
 
         refs = method.remote(frames, *model)
-        self._refs[worker].append(refs if isinstance(refs, list) else [refs])
+        self._responses[worker].append(refs if isinstance(refs, list) else [refs])
 
     def receive(self, workers: Collection[int]) -> list[tuple[int, Answer | None]]:
-        first = {self._refs[worker][0][0]: worker for worker in workers}
+        # A worker answers in order, so it is enough to wait for the first chunk of its oldest response.
+        worker_by_ref = {self._responses[worker][0][0]: worker for worker in workers}
         ready: list[Any] = []
         while not ready:
             if monotonic() - self._last_health_check > _HEALTH_CHECK_INTERVAL:
                 self._check_head()
-            ready, _ = ray.wait(list(first), num_returns=1, timeout=_HEAD_TIMEOUT)
+            ready, _ = ray.wait(list(worker_by_ref), num_returns=1, timeout=_HEAD_TIMEOUT)
 
-        return [(first[ref], self._fetch_response(first[ref])) for ref in ready]
+        ready_workers = [worker_by_ref[ref] for ref in ready]
+        return [(worker, self._fetch_response(worker)) for worker in ready_workers]
 
     def _fetch_response(self, worker: int) -> Answer | None:
+        """Return a worker's oldest outstanding response; None if the worker died. An error of its code is raised."""
         try:
-            answer = ray.get(self._refs[worker].popleft())
+            answer = ray.get(self._responses[worker].popleft())
         except _STORE_FULL_ERRORS:
             raise WorkerLost(
                 _STORE_FULL_MESSAGE, remedy=f"{_STORE_FULL_HINT}; a run in a folder can be resumed"
@@ -176,11 +183,10 @@ class RayWorkers(Workers):
 
     def replace(self, worker: int) -> None:
         ray.kill(self._actors[worker])
-        self._refs[worker].clear()
-        for have in self._holders:
-            have.discard(worker)
-
+        self._responses[worker].clear()
         self._deferred[worker].clear()
+        for holders in self._holders:
+            holders.discard(worker)
 
         # The worker's machine may be gone with its CPUs, so the replacement reserves none.
         self._actors[worker] = self._actor_class.options(num_cpus=0).remote(*self._arguments)
@@ -190,7 +196,7 @@ class RayWorkers(Workers):
             raise WorkerLost(f"a Ray worker died and could not be replaced: {error}") from None
 
     def _wait_for_start(self, actors: list[Any]) -> None:
-        """Wait for actors to start.
+        """Wait for actors to start, and warn if their numerical backend differs from this process's.
 
         Raises:
             ConfigError: an actor fails to start or times out.
@@ -203,16 +209,16 @@ class RayWorkers(Workers):
             )
 
         try:
-            backends = set(ray.get(probes)) - {_describe_numerics()}
+            other_backends = set(ray.get(probes)) - {_describe_numerics()}
         except RayError as error:
             cause = str(error).strip().splitlines()[-1]
             raise ConfigError(
                 f"a Ray worker cannot start: {cause}; all machines need the same packages, the plan's modules and its data"
             ) from None
 
-        if backends:
+        if other_backends:
             warnings.warn(
-                f"Ray's workers use {', '.join(sorted(backends))}, but this process uses {_describe_numerics()}: "
+                f"Ray's workers use {', '.join(sorted(other_backends))}, but this process uses {_describe_numerics()}: "
                 "results may not be bit-identical across runs",
                 stacklevel=2,
             )
@@ -225,7 +231,7 @@ class RayWorkers(Workers):
         # Drop references now: garbage collection may be late, and they pin a connection, the model and the data.
         self._actors = []
         self._models = []
-        self._refs = []
+        self._responses = []
         self._arguments = ()
         self._head = None
         if self._owns_ray:
@@ -235,9 +241,9 @@ class RayWorkers(Workers):
 class _Actor:
     """The Ray actor that wraps a :class:`Worker`."""
 
-    def __init__(self, sent: tuple[Any, Population], params: Params, threads: int) -> None:
-        learner, data = sent
-        if isinstance(learner, Mapping):
+    def __init__(self, learner_and_data: tuple[Any, Population], params: Params, threads: int) -> None:
+        learner, data = learner_and_data
+        if isinstance(learner, Mapping):  # it could not be pickled, so _put() sent its plan table
             learner = schema.read(Learner, learner, "learner", _raise_config_error)
 
         self.worker = Worker(learner, data, params)
@@ -275,7 +281,7 @@ class _Actor:
 def _count_chunks(params: Params) -> int:
     """Return the number of inline chunks for a model, or 0 if it goes through the object store."""
     if params.flat.nbytes < _OBJECT_STORE_MIN_BYTES:
-        return -(-params.flat.nbytes // _MAX_CHUNK_BYTES)
+        return math.ceil(params.flat.nbytes / _MAX_CHUNK_BYTES)
     return 0
 
 
@@ -321,14 +327,23 @@ def _connect(address: str, cpus: int) -> None:
         if "Version mismatch" not in str(error):
             raise
 
-        versions = [
-            line.split()[-1] for line in str(error).splitlines() if line.startswith(("    Ray:", "    Python:"))
-        ]
+        # Ray's error lists the cluster's versions, and then this process's.
+        version_lines = [line for line in str(error).splitlines() if line.startswith(("    Ray:", "    Python:"))]
+        versions = [line.split()[-1] for line in version_lines]
         raise ConfigError(
             "the cluster at {} has Ray {} on Python {}, but this process has Ray {} on Python {}; install the same versions".format(
                 address, *versions
             )
         ) from None
+
+
+def _check_same_cluster(address: str) -> None:
+    """Check that ``address`` does not name another cluster than the one to which this process is connected."""
+    current_address = ray.get_runtime_context().gcs_address
+    if address not in ("", "auto", current_address):
+        raise ConfigError(
+            f"this process is connected to the Ray cluster at {current_address}, not {address}; call ray.shutdown() first"
+        )
 
 
 def _count_workers(count: int, threads: int, gpus: float) -> int:

@@ -1,4 +1,8 @@
-"""A pool worker and its request and response messages. It keeps the updates that it computes and sums them on request."""
+"""A pool worker and its request and response messages. It keeps the updates that it computes and sums them on request.
+
+The updates of a batch are the *rows* of one matrix, which the worker keeps under the batch's id, its *ticket*.
+:mod:`hansa.simulation.workers.pool` describes the side that sends the requests.
+"""
 
 from __future__ import annotations
 
@@ -132,7 +136,7 @@ class Called(Message, frozen=True):
 
 
 class Failed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The failure of one call of a batch."""
+    """The failure of one call of a batch. ``place`` is the call's index, and ``kind`` the exception's class name."""
 
     place: int
     kind: str
@@ -141,10 +145,18 @@ class Failed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Ran(Message, frozen=True):
-    """The results of a batch, without the update vectors.
+    """The results of a batch, without the update vectors. Each call that succeeded has one result.
 
-    ``scalars`` has one row per result and one column per name; ``present`` masks the entries that exist. ``seconds`` is
-    the learner's run time.
+    Args:
+        ticket: the batch's id.
+        names: the names of all scalars or metrics in the results.
+        scalars: their values, of shape (results, names).
+        present: a mask of the same shape, which marks the values that exist.
+        weights: each update's weight; empty after an evaluation.
+        finite: whether each update is finite; empty after an evaluation.
+        size: the number of elements in an update; 0 if the batch has no updates.
+        failed: the calls that raised.
+        seconds: the learner's run time.
     """
 
     tag = "hansa.pool.ran/2"
@@ -203,6 +215,7 @@ def serialize_works(works: Sequence[LocalWork]) -> list[Work]:
 
 
 def _deserialize_work(work: Work) -> LocalWork:
+    """Convert one entry of :func:`serialize_works` back to local work."""
     return LocalWork(
         round=work.round,
         proximal=work.proximal,
@@ -290,7 +303,7 @@ def _run(
     finite = np.zeros(0, bool)
     size = 0
     if request.name == "fit" and results:
-        rows = results[0].delta.rows
+        rows = results[0].delta.rows  # all updates of a batch share this matrix
         rows_by_ticket[request.ticket] = rows
         weights = np.array([update.weight for update in results])
         finite = rows.finite()
@@ -321,12 +334,13 @@ def _build_calls(data: Population, request: Run) -> list[tuple[Any, ...]]:
         return [(examples,) for examples in all_examples]
 
     works = [_deserialize_work(work) for work in request.works]
-    if len(works) == 1:
+    if len(works) == 1:  # one entry stands for all calls
         works = works * len(all_examples)
     return list(zip(all_examples, works, map(Key, request.keys), strict=True))
 
 
 def _call(request: Call) -> Called:
+    """Run the requested function, and return its packed result or the fact that it failed."""
     try:
         function = import_by_name(request.module, request.name)
         return Called(returned=True, value=pack(function(*unpack(request.arguments))))
@@ -335,6 +349,7 @@ def _call(request: Call) -> Called:
 
 
 def _resolve_examples(shard: Callable[[int], Shard], ref: tuple[int, int]) -> Examples:
-    party, split = ref
+    """Return the examples that an entry of :attr:`Run.refs` refers to."""
+    party, is_test = ref
     data = shard(party)
-    return data.test if split else data.train
+    return data.test if is_test else data.train

@@ -15,6 +15,7 @@ from hansa.data.dataset import Dataset
 from hansa.data.readers.encoding.columns import parse_column
 from hansa.data.readers.encoding.source_table import SourceTable
 from hansa.data.readers.table import build
+from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
 from hansa.vertical.engine.metrics import Targets
 from hansa.vertical.engine.training_schema import TrainedOn
@@ -55,6 +56,7 @@ def read_labels(me: Party, trained_on: TrainedOn, kind: Targets, positions: Arra
     else:
         return None
 
+    # ``known`` masks the positions that have a label, and ``rows`` holds their indices in ``y``.
     if labelled_rows is None:
         known = np.ones(len(positions), bool)
         rows = positions
@@ -66,7 +68,8 @@ def read_labels(me: Party, trained_on: TrainedOn, kind: Targets, positions: Arra
 
     y = y[rows]
     if classes and is_numeric and has_integer_names(classes):  # numbers that were read as classes
-        y = np.array([float(name) for name in classes])[y]
+        class_values = np.array([float(name) for name in classes])
+        y = class_values[y]
     elif classes and trained_on.classes:
         y = _match_classes(y, classes, trained_on.classes, me.name)
 
@@ -76,10 +79,23 @@ def read_labels(me: Party, trained_on: TrainedOn, kind: Targets, positions: Arra
 def _read_targets(source: SourceTable, trained_on: TrainedOn, is_numeric: bool, name: str) -> Dataset | None:
     """Return a dataset of only the targets and weights, without the rows that lack one; None if no row has a target."""
     options = source.options
-    fitted = trained_on.preprocessor
     if not options.target:
         return None
 
+    options = _build_target_options(options, trained_on, is_numeric)
+    needed = {options.target, options.weight, options.event, options.exposure}
+    columns = {column: cells for column, cells in source.table.columns.items() if column in needed}
+    table = replace(source.table, columns=columns)
+
+    if parse_column(options.target, table, options).absent.all():
+        return None
+    return build(table, options, name)
+
+
+def _build_target_options(options: TableOptions, trained_on: TrainedOn, is_numeric: bool) -> TableOptions:
+    """Return the options that read a table's targets as the training did, without the settings for its features."""
+    # The training's threshold for binarizing the target takes precedence over the table's.
+    fitted = trained_on.preprocessor
     threshold = options.threshold
     if fitted is not None and fitted.threshold is not None:
         threshold = fitted.threshold
@@ -95,8 +111,8 @@ def _read_targets(source: SourceTable, trained_on: TrainedOn, is_numeric: bool, 
 
     markers = tuple(options.spelling.missing_markers(options.target))
 
-    # Unlike a codebook's order, the names do not depend on which classes this table holds.
-    options = replace(
+    # The codebook is dropped because classes are matched by name, which does not depend on which ones this table holds.
+    return replace(
         options,
         party="",
         drop=(),
@@ -111,15 +127,16 @@ def _read_targets(source: SourceTable, trained_on: TrainedOn, is_numeric: bool, 
         spelling=replace(options.spelling, parse_dates=(), na_values=markers),
     )
 
-    needed = {options.target, options.weight, options.event, options.exposure}
-    table = replace(source.table, columns={key: cells for key, cells in source.table.columns.items() if key in needed})
-    if parse_column(options.target, table, options).absent.all():
-        return None
-    return build(table, options, name)
-
 
 def _match_classes(y: Array, names: Sequence[str], trained: Sequence[str], party: str) -> Array:
-    """Return the model's class index for each label. Where one side only numbers its classes, the order decides."""
+    """Return the model's class index for each label. Where one side only numbers its classes, the order decides.
+
+    Args:
+        y: each row's label, as an index into ``names``.
+        names: the class names of the new table.
+        trained: the class names of the model.
+        party: the party's name, for the error.
+    """
     # Match by name: exactly if possible, and otherwise ignoring case.
     indices = {name.casefold(): index for index, name in enumerate(trained)}
     indices |= {name: index for index, name in enumerate(trained)}
@@ -138,7 +155,8 @@ def _match_classes(y: Array, names: Sequence[str], trained: Sequence[str], party
     if has_index_names(trained) and not has_integer_names(names) and len(names) == len(trained):
         return y
 
+    unknown_label = names[y[matched.argmin()]]
     raise DataError(
-        f"the table of '{party}' has the label '{names[y[matched.argmin()]][:60]}', but the model's classes are "
+        f"the table of '{party}' has the label '{unknown_label[:60]}', but the model's classes are "
         f"{', '.join(trained[:10])}; correct the label, or remove target="
     )

@@ -2,6 +2,10 @@
 
 Nothing is fitted on these rows, and only those that are predicted get encoded. So a row's prediction does not depend
 on the other rows, and an unseen category outside the intersection does no harm.
+
+The rows are encoded in one of two ways. Normally the party's table is parsed again with the training's options, and the
+stored preprocessor encodes it. If the model has no preprocessor, or the dataset already holds encoded features, the
+model's features are selected from the dataset as it was loaded.
 """
 
 from __future__ import annotations
@@ -68,6 +72,7 @@ class NewRows:
         self.total = len(all_ids)
         self.positions: Array = np.arange(self.total) if all_ids is self.ids else dataset.raw.kept
 
+        # ``_parsed`` is None if the dataset's features are used as they were loaded.
         self._parsed = _parse(dataset, trained_on)
         if self._parsed is None:
             if dataset is not None and dataset.raw.error:
@@ -100,7 +105,7 @@ class NewRows:
         else:
             x = self._preprocess(self._parsed, fitted, rows)
             if trained_on.weighted is not None:
-                x = trained_on.weighted.read(x)
+                x = trained_on.weighted.read(x)  # the weight-of-evidence encoding
 
         if not self._accepts_nan and x.dtype.kind == "f" and np.isnan(x).any():
             raise DataError(
@@ -159,16 +164,12 @@ def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
     features = sorted(_find_features(fitted, trained_on))
     columns = list(dict.fromkeys(fitted.columns[index] for index in features))
 
-    # A matrix may hold encoded features, such as "city=oslo", and a model of a matrix may name them.
     if source is None:
-        needs_no_preprocessing = fitted.from_arrays and fitted.moments is None and dataset.standardize == "none"
-        has_columns = set(columns) <= set(dataset.features)
-        has_codes = any(code.categories or code.mean or code.std != 1 for code in options.codebook.values())
-        is_encoded = has_codes and _has_same_codes(dataset, options)
-        if needs_no_preprocessing or not has_columns or is_encoded:
+        if not _needs_encoding(dataset, fitted, options, columns):
             return None
         source = _to_table(dataset)
     elif fitted.from_arrays:
+        # A model that was trained on a matrix may name encoded features, such as "city=oslo", instead of columns.
         has_columns = set(columns) <= set(source.table.columns)
         has_encoded_features = set(trained_on.names) <= set(dataset.features)
         if has_encoded_features and not has_columns:
@@ -178,9 +179,18 @@ def _parse(dataset: Dataset | None, trained_on: TrainedOn) -> ParsedRows | None:
     return parse_new_rows(source.table, options, columns, dataset.name)
 
 
-def _has_same_codes(dataset: Dataset, options: TableOptions) -> bool:
-    """Return whether a dataset without a source table was encoded from one, and so must not be encoded again."""
-    return any(dataset.codes.get(column) for column in options.codebook)
+def _needs_encoding(dataset: Dataset, fitted: PartyPreprocessor, options: TableOptions, columns: list[str]) -> bool:
+    """Return whether a dataset without a source table holds the model's raw columns, which must be preprocessed."""
+    needs_no_preprocessing = fitted.from_arrays and fitted.moments is None and dataset.standardize == "none"
+
+    # A matrix may hold encoded features, such as "city=oslo", instead of the columns.
+    has_columns = set(columns) <= set(dataset.features)
+
+    # A matrix that a codebook has already encoded must not be encoded again.
+    has_codes = any(code.categories or code.mean or code.std != 1 for code in options.codebook.values())
+    is_encoded = has_codes and any(dataset.codes.get(column) for column in options.codebook)
+
+    return has_columns and not needs_no_preprocessing and not is_encoded
 
 
 def _to_table(dataset: Dataset) -> SourceTable:
