@@ -14,7 +14,7 @@ import typing
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Annotated, Any, Final, Literal, Union, final, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, NamedTuple, Union, final, get_args, get_origin
 
 import numpy as np
 
@@ -25,11 +25,22 @@ from hansa.errors import ConfigError
 REQUIRED: Final = dataclasses.MISSING
 """The sentinel default of a required setting."""
 
-_SCALARS: Final[Mapping[Any, tuple[Any, Any, str]]] = {
-    bool: (bool, np.bool_, "true or false"),
-    int: (int, np.integer, "an integer"),
-    float: (int | float, np.floating | np.integer, "a number"),
-    str: (str, np.str_, "a string"),
+_MAX_SHOWN_CHARS: Final = 80
+
+
+class _Scalar(NamedTuple):
+    """The Python and NumPy types that a scalar setting accepts, and the words for them in an error."""
+
+    python_type: Any
+    numpy_type: Any
+    expected: str
+
+
+_SCALARS: Final[Mapping[Any, _Scalar]] = {
+    bool: _Scalar(bool, np.bool_, "true or false"),
+    int: _Scalar(int, np.integer, "an integer"),
+    float: _Scalar(int | float, np.floating | np.integer, "a number"),
+    str: _Scalar(str, np.str_, "a string"),
 }
 
 
@@ -55,22 +66,30 @@ def settings(part: Any) -> list[Setting]:
     Args:
         part: a dataclass, or a function whose first parameter is not a setting.
     """
-    if dataclasses.is_dataclass(part):
-        defaults = {field.name: _default(field) for field in list_setting_fields(part)}
-    else:
-        defaults = {}
-        for parameter in list(inspect.signature(part).parameters.values())[1:]:
-            if parameter.kind is not parameter.VAR_KEYWORD:
-                defaults[parameter.name] = REQUIRED if parameter.default is parameter.empty else parameter.default
-
+    defaults = _read_defaults(part)
     descriptions = _parse_descriptions(part)
     renames = renames_of(part)
+
     entries = []
-    for former, default in defaults.items():
-        name = renames.standard(former)
-        entries.append(Setting(name, renames.standard_value(name, default), descriptions.get(name, "")))
+    for declared_name, declared_default in defaults.items():
+        name = renames.standard(declared_name)
+        default = renames.standard_value(name, declared_default)
+        entries.append(Setting(name, default, descriptions.get(name, "")))
 
     return sorted(entries, key=lambda setting: setting.default is not REQUIRED)
+
+
+def _read_defaults(part: Any) -> dict[str, Any]:
+    """Return each setting's default or :data:`REQUIRED`, by the name that the component's code declares."""
+    if dataclasses.is_dataclass(part):
+        return {field.name: _get_default(field) for field in list_setting_fields(part)}
+
+    defaults = {}
+    parameters = list(inspect.signature(part).parameters.values())
+    for parameter in parameters[1:]:
+        if parameter.kind is not parameter.VAR_KEYWORD:
+            defaults[parameter.name] = REQUIRED if parameter.default is parameter.empty else parameter.default
+    return defaults
 
 
 def coerce_fields(part: Any, *names: str) -> None:
@@ -81,14 +100,15 @@ def coerce_fields(part: Any, *names: str) -> None:
 
     Args:
         part: the dataclass instance.
-        names: the fields to coerce; all by default.
+        names: the fields to coerce, in the standard or a former spelling; all by default.
 
     Raises:
         ConfigError: a value has the wrong type.
     """
     kind: type = type(part)
     for name, hint in _hints(kind):
-        if names and name not in names and renames_of(kind).former(name) not in names:
+        is_selected = not names or name in names or renames_of(kind).former(name) in names
+        if not is_selected:
             continue
 
         original = getattr(part, name)
@@ -117,7 +137,9 @@ def shown(value: object) -> str:
         return f"the function {value.__name__}"
 
     text = " ".join(repr(value).split())
-    return text if len(text) <= 80 else f"{text[:77]}..."
+    if len(text) <= _MAX_SHOWN_CHARS:
+        return text
+    return text[: _MAX_SHOWN_CHARS - len("...")] + "..."
 
 
 class _TypeMismatch(Exception):
@@ -148,21 +170,29 @@ def _coerce(hint: Any, value: Any) -> Any:
         return _coerce_mapping(arguments[1], value)
 
     if origin is Literal:
-        if type(value) not in {type(literal) for literal in arguments}:  # the component validates the value itself
+        # Only the type is checked here. The component validates the value itself.
+        literal_types = {type(literal) for literal in arguments}
+        if type(value) not in literal_types:
             raise _TypeMismatch(" or ".join(map(repr, arguments)))
         return value
 
     is_component = isinstance(hint, type) and (dataclasses.is_dataclass(hint) or inspect.isabstract(hint))
     if is_component and not isinstance(value, hint):
-        article = "an" if hint.__name__[0] in "AEIO" else "a"
-        expected = f"{article} {hint.__name__}"
-        if isinstance(value, type) and issubclass(value, hint):
-            expected += f": write {value.__name__}(...)"
-        raise _TypeMismatch(expected)
+        raise _TypeMismatch(_describe_component(hint, value))
     return value
 
 
+def _describe_component(kind: type, value: Any) -> str:
+    """Name the expected component class, with a hint if ``value`` is such a class instead of an instance."""
+    article = "an" if kind.__name__[0] in "AEIO" else "a"
+    expected = f"{article} {kind.__name__}"
+    if isinstance(value, type) and issubclass(value, kind):
+        expected += f": write {value.__name__}(...)"
+    return expected
+
+
 def _coerce_scalar(hint: type, value: Any) -> Any:
+    """Convert a Python or NumPy scalar to exactly the type ``hint``."""
     python_type, numpy_type, expected = _SCALARS[hint]
     is_boolean_for_number = hint is not bool and isinstance(value, bool | np.bool_)  # bool is a subclass of int
     if is_boolean_for_number or not isinstance(value, python_type | numpy_type):
@@ -171,6 +201,7 @@ def _coerce_scalar(hint: type, value: Any) -> Any:
 
 
 def _coerce_mapping(value_hint: Any, value: Any) -> Any:
+    """Coerce each value of a mapping. Its keys are not checked."""
     if not isinstance(value, Mapping):
         raise _TypeMismatch("a table")
 
@@ -180,8 +211,11 @@ def _coerce_mapping(value_hint: Any, value: Any) -> Any:
 
 
 def _coerce_union(choices: tuple[Any, ...], value: Any) -> Any:
-    if sum(map(dataclasses.is_dataclass, choices)) > 1:
-        return value  # the component checks the union itself and gives a better error
+    """Coerce ``value`` to the first of the types ``choices`` that accepts it."""
+    # A component that accepts one of several dataclasses checks the value itself, and gives a better error.
+    dataclass_choices = [choice for choice in choices if dataclasses.is_dataclass(choice)]
+    if len(dataclass_choices) > 1:
+        return value
 
     expected = []
     for choice in choices:
@@ -198,30 +232,37 @@ def _coerce_union(choices: tuple[Any, ...], value: Any) -> Any:
 
 
 def _coerce_tuple(hints: tuple[Any, ...], value: Any) -> Any:
-    if isinstance(value, np.ndarray) and value.ndim:
+    """Convert a list, tuple or array to a tuple. ``hints`` are the arguments of ``tuple[A, B]`` or ``tuple[A, ...]``."""
+    if isinstance(value, np.ndarray) and value.ndim > 0:
         value = value.tolist()
 
-    variadic = len(hints) == 2 and hints[1] is Ellipsis
-    if not isinstance(value, list | tuple) or not (variadic or len(value) == len(hints)):
-        raise _TypeMismatch("a list" if variadic else f"a list of {len(hints)}")
+    is_sequence = isinstance(value, list | tuple)
+    has_any_length = len(hints) == 2 and hints[1] is Ellipsis
+    if has_any_length:
+        if not is_sequence:
+            raise _TypeMismatch("a list")
+        hints = (hints[0],) * len(value)
+    elif not is_sequence or len(value) != len(hints):
+        raise _TypeMismatch(f"a list of {len(hints)}")
 
-    hints = (hints[0],) * len(value) if variadic else hints
     coerced = tuple(_coerce(hint, item) for hint, item in zip(hints, value, strict=True))
-    unchanged = isinstance(value, tuple) and all(
-        item is original for item, original in zip(coerced, value, strict=True)
-    )
-    return value if unchanged else coerced
+    if not isinstance(value, tuple):
+        return coerced
+
+    is_unchanged = all(item is original for item, original in zip(coerced, value, strict=True))
+    return value if is_unchanged else coerced
 
 
 @lru_cache(maxsize=256)
 def _hints(kind: Hashable) -> tuple[tuple[str, Any], ...]:
+    """Return the standard name and the annotated type of each setting of a dataclass."""
     assert isinstance(kind, type) and dataclasses.is_dataclass(kind)
     hints = typing.get_type_hints(kind, include_extras=True)
     fields = [field.name for field in list_setting_fields(kind)]
     return tuple((renames_of(kind).standard(name), hints[name]) for name in fields)
 
 
-def _default(field: dataclasses.Field[Any]) -> Any:
+def _get_default(field: dataclasses.Field[Any]) -> Any:
     if field.default_factory is dataclasses.MISSING:
         return field.default
     return field.default_factory()
@@ -248,13 +289,18 @@ def _parse_descriptions(part: Hashable) -> Mapping[str, str]:
 
 def _parse_args_section(docstring: str) -> dict[str, str]:
     """Return the description of each argument as one line, without Sphinx markup. One entry may name several."""
+    # The section consists of the indented and the blank lines after its heading.
     section = re.search(r"^Args:\n((?:[ ]{4}.*\n?|\n)+)", docstring, re.MULTILINE)
     if section is None:
         return {}
 
+    # An entry is "name, name: text" at an indentation of four, and continues on lines at an indentation of eight.
+    entries = re.findall(r"^ {4}(\w[\w, ]*): (.*(?:\n {8}.*)*)", section[1], re.MULTILINE)
+
     descriptions = {}
-    for names, markup in re.findall(r"^ {4}(\w[\w, ]*): (.*(?:\n {8}.*)*)", section[1], re.MULTILINE):
-        text = re.sub(r":\w+:`~?([^`]*)`", r"\1", markup).replace("``", "")
+    for names, markup in entries:
+        without_roles = re.sub(r":\w+:`~?([^`]*)`", r"\1", markup)
+        text = without_roles.replace("``", "")
         for name in names.split(","):
             descriptions[name.strip()] = " ".join(text.split())
     return descriptions
@@ -262,6 +308,10 @@ def _parse_args_section(docstring: str) -> dict[str, str]:
 
 def plain_value(place: str, value: Any) -> Any:
     """Convert a setting to the types that a plan file can hold: numbers, strings, tuples and string-keyed tables.
+
+    Args:
+        place: the setting's name in an error.
+        value: the setting's value.
 
     Raises:
         ConfigError: the value cannot be serialized.

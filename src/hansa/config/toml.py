@@ -17,17 +17,23 @@ from hansa.errors import ConfigError
 
 MOST: Final = 1 << 20
 """The maximum input length in characters; parsing that many takes a few seconds."""
-_MAX_KEY_SEGMENTS: Final = 16
-"""The maximum number of segments in a dotted key, because tomllib's time and memory are quadratic in it."""
-_NULL = re.compile(rf"{STRING_OR_COMMENT.pattern}|=[ \t]*+null\b", re.DOTALL)
-_NULL_FLOAT: Final = "+0e-0_0_0"
-"""Stands for the ``null`` of earlier releases while parsing: a float in a spelling that no writer uses."""
 NONE: Final = "{ none = true }"
 """The spelling of None. TOML has no null, and an omitted setting takes its default, which need not be None."""
+
+_NULL = re.compile(rf"{STRING_OR_COMMENT.pattern}|=[ \t]*+null\b", re.DOTALL)
+"""Matches ``= null``. It also matches strings and comments, so that a ``null`` within them is skipped."""
+_NULL_FLOAT: Final = "+0e-0_0_0"
+"""Stands for the ``null`` of earlier releases while parsing: a float in a spelling that no writer uses."""
+
+_MAX_KEY_SEGMENTS: Final = 16
+"""The maximum number of segments in a dotted key, because tomllib's time and memory are quadratic in it."""
 _LONG_KEY = re.compile(rf"(?<![\w-])(?:[\w-]++[ \t]*+\.[ \t]*+){{{_MAX_KEY_SEGMENTS}}}")
+
 # Lines are untrusted: adjacent subpatterns must not overlap, or a long line causes catastrophic backtracking (ReDoS).
 _HEADER = re.compile(r"(\[\[?)([^\[\]]+)\]\]?\s*(?:#.*)?$")
+"""Matches ``[table]`` or ``[[table]]``. Its groups are the opening brackets and the key."""
 _ASSIGNMENT = re.compile(r"([A-Za-z0-9_.\-\"' ]+)=")
+"""Matches the start of ``key = value``. Its group is the key."""
 
 
 def tables_of(text: str) -> dict[str, Any]:
@@ -44,12 +50,15 @@ def tables_of(text: str) -> dict[str, Any]:
     if len(text) > MOST:
         raise ConfigError(f"has {len(text):,} characters, but the limit is {MOST:,}")
 
-    text = text.removeprefix("\ufeff")
-    if _LONG_KEY.search(STRING_OR_COMMENT.sub("_", text)):
+    text = text.removeprefix("\ufeff")  # a byte order mark
+    without_strings = STRING_OR_COMMENT.sub("_", text)
+    if _LONG_KEY.search(without_strings):
         raise ConfigError(f"has a key of more than {_MAX_KEY_SEGMENTS} parts; quote it if its dots are not separators")
 
     try:
-        tables = tomllib.loads(_NULL.sub(_replace_null, text), parse_float=_parse_float_or_null)
+        # tomllib has a hook only for floats, so null is written as a special float, which the hook turns into None.
+        without_null = _NULL.sub(_replace_null, text)
+        tables = tomllib.loads(without_null, parse_float=_parse_float_or_null)
         return {key: restore_none(value) for key, value in tables.items()}
     except RecursionError:
         raise ConfigError("is not TOML that can be parsed: its lists or tables nest too deep") from None
@@ -58,7 +67,7 @@ def tables_of(text: str) -> dict[str, Any]:
 
 
 def _replace_null(match: re.Match[str]) -> str:
-    """Rewrite an assignment of ``null``. The pattern also matches strings and comments, in order to skip them."""
+    """Rewrite a match of :data:`_NULL` if it is an assignment, and keep a string or comment as it is."""
     return f"= {_NULL_FLOAT}" if match[0].startswith("=") else match[0]
 
 
@@ -80,16 +89,24 @@ def read_toml_text(path: Path) -> str:
 def describe_error(text: str, error: ValueError) -> str:
     """Describe a TOML syntax error, with its likely cause and remedy."""
     position = re.search(r"at line (\d+)", str(error))
-    line = int(position[1]) if position else text.rstrip().count("\n") + 1
+    if position:
+        line = int(position[1])
+    else:  # The error is taken to be on the last line that has text.
+        line = text.rstrip().count("\n") + 1
     return f"is not TOML: {error}{explain_syntax_error(text, line)}"
 
 
 def restore_none(value: Any) -> Any:
     """Return a parsed value with None in place of each :data:`NONE`."""
-    if isinstance(value, dict):
-        is_none = len(value) == 1 and value.get("none") is True
-        return None if is_none else {key: restore_none(item) for key, item in value.items()}
-    return [restore_none(item) for item in value] if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [restore_none(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+
+    is_none = len(value) == 1 and value.get("none") is True
+    if is_none:
+        return None
+    return {key: restore_none(item) for key, item in value.items()}
 
 
 @final
@@ -115,27 +132,27 @@ class Lines:
     def of(text: str, source: str) -> Lines:
         """Read the lines of headers and plain assignments; any other key gets the line of its table."""
         numbers: dict[str, int] = {}
-        counts: dict[str, int] = {}
-        prefix = ""
-        for number, line in enumerate(text.splitlines(), 1):
+        array_lengths: dict[str, int] = {}  # how often each [[header]] has occurred so far
+        table_prefix = ""
+        for number, line in enumerate(text.splitlines(), start=1):
             line = line.strip()
             header = _HEADER.match(line)
             if header:
                 brackets, key = header.groups()
                 name = _unquote(key)
                 if brackets == "[[":
-                    index = counts.get(name, 0)
-                    counts[name] = index + 1
+                    index = array_lengths.get(name, 0)
+                    array_lengths[name] = index + 1
                     numbers.setdefault(name, number)
                     name = f"{name}[{index}]"
 
-                prefix = f"{name}."
+                table_prefix = f"{name}."
                 numbers.setdefault(name, number)
                 continue
 
             assignment = _ASSIGNMENT.match(line)
             if assignment:
-                numbers.setdefault(prefix + _unquote(assignment[1]), number)
+                numbers.setdefault(table_prefix + _unquote(assignment[1]), number)
 
         # Errors name a setting by its standard spelling, whichever one the file has.
         for path, number in list(numbers.items()):
@@ -148,8 +165,8 @@ class Lines:
         while place:
             if place in self.numbers:
                 return self.numbers[place]
-            # Drop the last key or index.
-            place = place[: max(place.rfind("."), place.rfind("["), 0)]
+            last_key_or_index = max(place.rfind("."), place.rfind("["), 0)
+            place = place[:last_key_or_index]
         return 0
 
     def place(self, place: str) -> str:
@@ -169,6 +186,7 @@ def _to_standard_path(path: str) -> str:
     for part in path.split("."):
         key, bracket, index = part.partition("[")
         parts.append(renames.standard(key) + bracket + index)
+        # The next key belongs to this table, which has its own renamed keys.
         renames = renames_in(renames.former(key))
     return ".".join(parts)
 
@@ -199,13 +217,17 @@ def put(data: dict[str, Any], path: str, value: Any) -> None:
 
 def to_toml(table: Mapping[str, Any]) -> str:
     """Return TOML text for plain data: scalars first, then tables; nested tables inline."""
-    scalars = {key: value for key, value in table.items() if _is_scalar(value)}
-    blocks = [_format_assignments(scalars)] if scalars else []
+    assignments = {key: value for key, value in table.items() if not _needs_header(value)}
+    blocks = []
+    if assignments:
+        blocks.append(_format_assignments(assignments))
 
     for key, value in table.items():
+        if key in assignments:
+            continue
         if isinstance(value, Mapping):
             blocks.append(f"[{key}]\n{_format_assignments(value)}")
-        elif key not in scalars:
+        else:
             blocks += [f"[[{key}]]\n{_format_assignments(item)}" for item in value]
 
     return "\n".join(blocks)
@@ -229,17 +251,18 @@ def respell_text(text: str, spelling: Spelling) -> str:
         if respelled == tables:
             return text
 
-        # The text may be a stranger's, and an owner approves what is shown, so check that it means the same.
+        # The text is untrusted, and an owner approves what is shown, so check that the result means the same.
         written = to_toml(respelled)
         return written if tables_of(written) == respelled else text
     except (ConfigError, AttributeError, TypeError):  # to_toml expects a plan's types, and no dates
         return text
 
 
-def _is_scalar(value: Any) -> bool:
+def _needs_header(value: Any) -> bool:
+    """Return whether a top-level value is a table or a list of tables, which are written under headers."""
     if isinstance(value, list):
-        return not (value and isinstance(value[0], Mapping))
-    return not isinstance(value, Mapping)
+        return bool(value) and isinstance(value[0], Mapping)
+    return isinstance(value, Mapping)
 
 
 def inline(value: Any) -> str:
@@ -250,14 +273,15 @@ def inline(value: Any) -> str:
     if isinstance(value, Mapping):
         if not value:
             return "{}"
-        return "{ " + ", ".join(f"{_format_key(k)} = {inline(v)}" for k, v in value.items()) + " }"
+        entries = [f"{_format_key(key)} = {inline(item)}" for key, item in value.items()]
+        return "{ " + ", ".join(entries) + " }"
 
     if isinstance(value, list | tuple):
         return "[" + ", ".join(inline(item) for item in value) + "]"
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, float):
-        return {"inf": "inf", "-inf": "-inf", "nan": "nan"}.get(repr(value), repr(value))
+        return repr(value)  # Python and TOML also spell inf and nan alike.
     if isinstance(value, int):
         return str(value)
 

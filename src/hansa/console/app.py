@@ -7,6 +7,11 @@
 ``GET /static/NAME``           a file of ``static/``
 =============================  ===========================================================
 
+A session belongs to the console's *owner*, who logs in with the link from the console's terminal; to a *guest*, another
+member of the federation who logs in with a token signed under its certificate; or to a single sign-on user. Each sees the
+runs and pages of its own :class:`~hansa.console.member_view.MemberView`. A request passes :class:`_SecurityMiddleware`,
+and then :meth:`Console._dispatch`, which finds its session and view before it calls the page's handler.
+
 *Guarantees*: only the login pages and static files are served without a session. The Host header is checked against an
 allowlist, which prevents DNS rebinding. A state-changing request needs a matching Origin and the session's CSRF token.
 The Content Security Policy allows only the console's own scripts and styles, whatever a run or party is named.
@@ -139,27 +144,10 @@ class Console:
         self._owner_view = MemberView(source, member)
         self._oidc = oidc
         self._exclusive = oidc is not None and oidc.settings.exclusive
-        self._views = lru_cache(_VIEW_CACHE_SIZE)(self._open_view)
-
-        oidc_routes: list[Route] = []
-        if oidc is not None:
-            from hansa.console.oidc.routes import OidcRoutes
-
-            oidc_routes = OidcRoutes(oidc, self._owner_view.federation, secure, self._start_oidc_session).routes
-
-        routes = [
-            Route("/login", self._login, methods=["GET", "POST"]),
-            *oidc_routes,
-            Route("/static/{name}", _serve_static),
-        ]
-
-        # All further routes need a session.
-        logout = routing.Route("/logout", self._logout, methods=["POST"], scriptable=True)
-        for route in (logout, *ROUTES):
-            routes.append(Route(route.path, partial(self._dispatch, route), methods=list(route.methods)))
+        self._get_view = lru_cache(_VIEW_CACHE_SIZE)(self._open_view)
 
         app = Starlette(
-            routes=routes,
+            routes=self._build_routes(),
             middleware=[
                 Middleware(_SecurityMiddleware, hosts=hosts, scheme="https" if secure else "http"),
                 Middleware(GZipMiddleware),
@@ -168,6 +156,22 @@ class Console:
         )
         app.state.closing = closing
         self.app: ASGIApp = app
+
+    def _build_routes(self) -> list[Route]:
+        """Return the public routes, followed by those that need a session."""
+        routes = [Route("/login", self._login, methods=["GET", "POST"])]
+        if self._oidc is not None:
+            from hansa.console.oidc.routes import OidcRoutes
+
+            federation = self._owner_view.federation
+            routes += OidcRoutes(self._oidc, federation, self._secure, self._start_oidc_session).routes
+        routes.append(Route("/static/{name}", _serve_static))
+
+        logout = routing.Route("/logout", self._logout, methods=["POST"], scriptable=True)
+        for route in (logout, *ROUTES):
+            routes.append(Route(route.path, partial(self._dispatch, route), methods=list(route.methods)))
+
+        return routes
 
     async def _dispatch(self, route: routing.Route, request: Request) -> Response:
         """Authenticate a request, check the CSRF token of a POST, and call the route's handler."""
@@ -178,14 +182,13 @@ class Console:
                 return redirect("/login")
             raise
 
+        # Authentication may have to ask the hub, which must not block the event loop.
         context = await to_thread.run_sync(self._authenticate, request)
+
         if request.method == "POST":
             body = (await _read_body(request)).decode("ascii", "replace")
             context = replace(context, form=dict(parse_qsl(body)))
-            # Only a browser can be made to send a forged request, and a page cannot remove its fetch metadata.
-            exempt = route.scriptable and "sec-fetch-site" not in request.headers
-            token = context.form.get(pages.CSRF_FIELD, "").encode()
-            if not exempt and not secrets.compare_digest(token, context.csrf_token.encode()):
+            if not _passes_csrf_check(route, context):
                 return context.error("missing or invalid CSRF token: reload the page and try again", 403)
 
         if iscoroutinefunction(route.handler):
@@ -195,6 +198,7 @@ class Console:
         return HTMLResponse(result) if isinstance(result, str) else result
 
     def _open_view(self, principal: Principal) -> MemberView:
+        """Open the view of a guest or a single sign-on user. ``_get_view`` caches the result."""
         if principal.user is not None and self._oidc is not None:
             return MemberView(*self._oidc.open_view(principal.user))
         if principal.certificate and self._guests is not None:
@@ -209,22 +213,34 @@ class Console:
         """
         token = _session_token(request)
         session = self._require_member(token)
-        certificate = "" if session.principal is None else session.principal.certificate
-        view = self._owner_view if session.principal is None else self._views(session.principal)
+        if session.principal is None:
+            certificate = ""
+            view = self._owner_view
+        else:
+            certificate = session.principal.certificate
+            view = self._get_view(session.principal)
 
         def is_cached() -> bool:
             self._sessions.require(token)
-            return not certificate or self._guests is None or self._guests.is_cached(certificate)
+            if certificate and self._guests is not None:
+                return self._guests.is_cached(certificate)
+            return True  # Only a guest's membership is checked with the hub.
 
-        principal = session.principal or view.owner
-        return Context(request, view, principal, session.csrf_token, partial(self._require_member, token), is_cached)
+        return Context(
+            request=request,
+            view=view,
+            principal=session.principal or view.owner,
+            csrf_token=session.csrf_token,
+            reauthenticate=partial(self._require_member, token),
+            is_cached=is_cached,
+        )
 
     def _require_member(self, token: str) -> Session:
         """Return a valid session, and end it if the hub has revoked its member."""
         session = self._sessions.require(token)
         if session.principal is not None and session.principal.certificate and self._guests is not None:
             try:
-                self._guests.kind(session.principal.certificate)
+                self._guests.kind(session.principal.certificate)  # raises if the guest is no longer a member
             except (IdentityError, NotAuthorized):
                 self._sessions.close(token)
                 raise
@@ -234,42 +250,48 @@ class Console:
     async def _login(self, request: Request) -> Response:
         """Show the login page, or start a session for the secret or the login token that the page posts."""
         if request.method == "GET":
-            self._offer_link()
-            provider = "" if self._oidc is None else urlsplit(self._oidc.settings.issuer).netloc
-            guests = self._guests is not None
-            federation = self._owner_view.federation
-            return HTMLResponse(pages.login(guests, federation, provider=provider, exclusive=self._exclusive))
-
+            return self._show_login_page()
         if self._exclusive:
             return PlainTextResponse("this console accepts only single sign-on", 403)
 
-        text = (await _read_body(request)).decode("ascii", "replace")
-        if self._guests is not None and len(text) > _MAX_SECRET_CHARS:
+        # Only its length tells a guest's signed token from the secret of the owner's link.
+        credential = (await _read_body(request)).decode("ascii", "replace")
+        if self._guests is not None and len(credential) > _MAX_SECRET_CHARS:
             try:
-                guest = await to_thread.run_sync(self._guests.admit, text, request.headers["origin"])
+                guest = await to_thread.run_sync(self._guests.admit, credential, request.headers["origin"])
             except HansaError as error:
                 return PlainTextResponse(str(error), 403)
-            return self._start_session(request, self._sessions.begin(guest))
+            return self._confirm_login(request, self._sessions.begin(guest))
 
         try:
-            session = self._sessions.open(text)
+            session_token = self._sessions.open(credential)
         except TrustError as error:
             self._offer_link()
             return PlainTextResponse(f"{error}; the console's terminal shows a valid one", 403)
 
-        return self._start_session(request, session)
+        return self._confirm_login(request, session_token)
 
-    def _start_session(self, request: Request, session: str) -> Response:
+    def _show_login_page(self) -> Response:
+        """Return the login page, after making sure that the console's terminal shows a valid link."""
+        self._offer_link()
+
+        provider = "" if self._oidc is None else urlsplit(self._oidc.settings.issuer).netloc
+        admits_guests = self._guests is not None
+        federation = self._owner_view.federation
+        return HTMLResponse(pages.login(admits_guests, federation, provider=provider, exclusive=self._exclusive))
+
+    def _confirm_login(self, request: Request, session_token: str) -> Response:
+        """Return the reply to a successful login, which sets the session's cookie."""
         response = PlainTextResponse("open")
-        self._set_cookie(request, response, session, SESSION_TTL)
+        self._set_cookie(request, response, session_token, SESSION_TTL)
         return response
 
     def _start_oidc_session(self, request: Request, response: Response, principal: Principal, ttl: float) -> None:
         self._set_cookie(request, response, self._sessions.begin(principal, ttl=ttl), ttl)
 
-    def _set_cookie(self, request: Request, response: Response, session: str, ttl: float) -> None:
+    def _set_cookie(self, request: Request, response: Response, token: str, ttl: float) -> None:
         name = _cookie_name(request)
-        response.set_cookie(name, session, max_age=int(ttl), httponly=True, samesite="strict", secure=self._secure)
+        response.set_cookie(name, token, max_age=int(ttl), httponly=True, samesite="strict", secure=self._secure)
 
     def _offer_link(self) -> None:
         """Show a new login link unless one is pending, so that unauthenticated requests cannot invalidate the owner's link."""
@@ -285,7 +307,7 @@ class Console:
             status = error.status_code
             message = "there is no such page" if error.status_code == 404 else error.detail
         else:
-            status = next((status for kind, status in _ERROR_STATUSES if isinstance(error, kind)), 500)
+            status = _get_error_status(error)
             message = str(error)
         return HTMLResponse(pages.render_error(self._render_error_header(request), message, status), status)
 
@@ -298,9 +320,10 @@ class Console:
             return pages.header({"Log in": "/login"}, view.federation)
 
         principal: Principal = session.principal or view.owner
-        is_at_node = principal.user is not None and view.owner.role == "node"
-        links = view.links
-        if session.principal is not None and not is_at_node:
+        is_oidc_user_at_node = principal.user is not None and view.owner.role == "node"
+        if session.principal is None or is_oidc_user_at_node:
+            links = view.links
+        else:
             links = view.member.list_links(principal.role, owner=False)
 
         return pages.header(links, view.federation, principal, session.csrf_token)
@@ -326,17 +349,33 @@ class _SecurityMiddleware:
                 message["headers"] = other_headers + security_headers
             await send(message)
 
-        rejection = self._reject(Request(scope))
+        rejection = self._find_rejection(Request(scope))
         responder = rejection or self._app
         await responder(scope, receive, with_headers)
 
-    def _reject(self, request: Request) -> Response | None:
+    def _find_rejection(self, request: Request) -> Response | None:
+        """Return the error response for a request with a wrong Host or Origin; None if the request may proceed."""
         host = request.headers.get("host", "")
         if host not in self._hosts:
             return PlainTextResponse("invalid Host header", 421)
         if request.method not in ("GET", "HEAD") and request.headers.get("origin") != f"{self._scheme}://{host}":
             return PlainTextResponse("cross-origin request rejected", 403)
         return None
+
+
+def _passes_csrf_check(route: routing.Route, context: Context) -> bool:
+    """Return whether a POST request has its session's CSRF token, or needs none."""
+    # Only a browser can be made to send a forged request, and a page cannot remove its fetch metadata.
+    is_exempt = route.scriptable and "sec-fetch-site" not in context.request.headers
+    token = context.form.get(pages.CSRF_FIELD, "").encode()
+    return is_exempt or secrets.compare_digest(token, context.csrf_token.encode())
+
+
+def _get_error_status(error: Exception) -> int:
+    for kind, status in _ERROR_STATUSES:
+        if isinstance(error, kind):
+            return status
+    return 500
 
 
 def _cookie_name(request: Request) -> str:

@@ -1,4 +1,10 @@
-"""The table of runs, which ``runs.js`` keeps up to date. It is sorted and filtered on the server, across all pages."""
+"""The table of runs, which ``runs.js`` keeps up to date. It is sorted and filtered on the server, across all pages.
+
+This module renders what :mod:`hansa.console.runs.selection` selects. A column is identified by its *key*. A fixed column
+has a plain key, such as ``status``. The others contain a colon: ``final:METRIC`` and ``best:METRIC`` are a metric's last
+and best value, which share one column, and ``setting:NAME`` is a setting of the plan. The whole selection is in the
+page's URL, so every link and form must carry it along.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +35,7 @@ from hansa.reporting.svg_charts import shorten, text
 
 _MAX_CHOICES: Final = 60
 """The maximum number of values in a drop-down filter, and of metrics and settings in the column chooser."""
+_ALWAYS_SHOWN: Final = ("name", "status")
 _NUMERIC: Final = frozenset({"round", "seconds", "epsilon"})
 _SEARCH_HINT: Final = "name, or test_accuracy > 0.8 seed = 1"
 
@@ -54,19 +61,22 @@ def render_run_list(top: str, rows: Sequence[RunRow], notice: str, selection: Se
 
     last_page = max(1, math.ceil(len(matches) / size))
     page = min(page, last_page)
-    shown = matches[(page - 1) * size : page * size]
+    rows_on_page = matches[(page - 1) * size : page * size]
 
-    if rows:
-        empty = "No run matches."
+    bar = ""
+    if rows_on_page:
+        listing = _render_table(rows_on_page, columns, selection)
+        bar = _render_bar(len(matches), len(rows), selection, page, size)
+    elif rows:
+        listing = paragraph("No run matches.", "lead")
     else:
-        empty = "No runs yet. Start one with: hansa simulate plan.toml, or hansa submit plan.toml"
+        listing = paragraph("No runs yet. Start one with: hansa simulate plan.toml, or hansa submit plan.toml", "lead")
 
-    listing = _render_table(shown, columns, selection) if shown else paragraph(empty, "lead")
-    bar = _render_bar(len(matches), len(rows), selection, page, size) if shown else ""
+    filters = _render_filters(rows, matches, varying, columns, selection) if rows else ""
     content = [
         top,
         '<main><h1>Runs</h1><p id="live" role="status"></p>',
-        _render_filters(rows, matches, varying, columns, selection) if rows else "",
+        filters,
         f'<form id="runs" action="/compare">{paragraph(notice, "notice open")}{panel("", bar, listing)}</form></main>',
     ]
     return frame("Runs", content, ["runs.js"], styles=["runs.css"])
@@ -74,12 +84,10 @@ def render_run_list(top: str, rows: Sequence[RunRow], notice: str, selection: Se
 
 def _list_columns(matches: Sequence[RunRow], varying: Sequence[str], selection: Selection) -> list[str]:
     """Return the keys of the fixed columns that have a value, and then those of metrics and settings."""
-    fixed = [
-        key for key in FIELDS if key in ("name", "status") or any(get_value(row, key) is not None for row in matches)
-    ]
+    fixed = [key for key in FIELDS if key in _ALWAYS_SHOWN or _has_values(matches, key)]
 
-    chosen = list(dict.fromkeys(key for key in selection.columns if ":" in key))[:_MAX_CHOICES]
-    extra = chosen or choose_columns(matches, varying)
+    chosen_by_user = list(dict.fromkeys(key for key in selection.columns if ":" in key))
+    extra = chosen_by_user[:_MAX_CHOICES] or choose_columns(matches, varying)
 
     # The column that orders the table is always shown. A best value appears in the column of the final one.
     sort_key = selection.sort.removeprefix("-").replace("best:", "final:", 1)
@@ -89,7 +97,12 @@ def _list_columns(matches: Sequence[RunRow], varying: Sequence[str], selection: 
     return fixed + extra
 
 
+def _has_values(rows: Sequence[RunRow], key: str) -> bool:
+    return any(get_value(row, key) is not None for row in rows)
+
+
 def _make_url(selection: Selection, page: int = 1) -> str:
+    """Return the URL of one page of a selection, escaped for an HTML attribute."""
     parameters = [("text", selection.text), *selection.facets.items(), ("sort", selection.sort)]
     parameters += [("column", key) for key in selection.columns]
     if page > 1:
@@ -100,6 +113,7 @@ def _make_url(selection: Selection, page: int = 1) -> str:
 
 
 def _label(key: str) -> str:
+    """Return the heading of a column."""
     kind, _, name = key.partition(":")
     if not name:
         return FIELDS.get(key, key)
@@ -110,9 +124,10 @@ def _label(key: str) -> str:
     return f"best {metric}" if kind == "best" else metric
 
 
-def _render_select(name: str, label: str, options: Sequence[tuple[str, str]], chosen: str, kind: str = "") -> str:
-    listed = "".join(option(value, shorten(shown, 40), chosen) for value, shown in options)
-    return f'<label class="{kind}">{label}<select name="{name}" aria-label="{label}">{listed}</select></label>'
+def _render_select(name: str, label: str, options: Sequence[tuple[str, str]], chosen: str, css_class: str = "") -> str:
+    """Render the drop-down list for the query parameter ``name``. Each option is a value and its caption."""
+    listed = "".join(option(value, shorten(caption, 40), chosen) for value, caption in options)
+    return f'<label class="{css_class}">{label}<select name="{name}" aria-label="{label}">{listed}</select></label>'
 
 
 def _render_filters(
@@ -122,8 +137,10 @@ def _render_filters(
     columns: Sequence[str],
     selection: Selection,
 ) -> str:
+    """Render the toolbar. The drop-down filters offer the values of all ``rows``, and not only of the ``matches``."""
     search = f'<input type="search" name="text" value="{text(selection.text)}" placeholder="{text(_SEARCH_HINT)}">'
     controls = [f'<label class="query">Search{search}</label>']
+
     for name in FACETS:
         chosen = selection.facets.get(name, "")
         occurring = list(dict.fromkeys(getattr(row, name) for row in rows))[:_MAX_CHOICES]
@@ -156,6 +173,7 @@ def _render_sort_select(columns: Sequence[str], selection: Selection) -> str:
 def _render_column_chooser(
     matches: Sequence[RunRow], varying: Sequence[str], columns: Sequence[str], selection: Selection
 ) -> str:
+    """Render a checkbox for each metric of the matching runs, and for each setting in which they differ."""
     metric_names = dict.fromkeys(name for row in matches for name in row.final)
     metrics = [f"final:{name}" for name in metric_names][:_MAX_CHOICES]
     settings = [f"setting:{name}" for name in varying[:_MAX_CHOICES]]
@@ -177,6 +195,7 @@ def _render_checkbox(key: str, is_checked: bool) -> str:
 
 
 def _render_bar(matches: int, total: int, selection: Selection, page: int, size: int) -> str:
+    """Render the bar above the table: the buttons that compare runs, the number of runs and the page links."""
     first = (page - 1) * size + 1
     last = min(matches, page * size)
 
@@ -219,7 +238,7 @@ def _render_sort_link(key: str, label: str, selection: Selection) -> str:
     return f'<a href="{url}" aria-label="Sort by {text(_label(key))}">{content}</a>'
 
 
-def _get_class(key: str) -> str:
+def _get_css_class(key: str) -> str:
     if key in _NUMERIC or key.startswith("final:"):
         return "number"
     return "setting" if ":" in key else key
@@ -227,18 +246,7 @@ def _get_class(key: str) -> str:
 
 def _render_table(rows: Sequence[RunRow], columns: Sequence[str], selection: Selection) -> str:
     head = ['<th scope="col" class="pick"><span class="hidden">compare</span></th>']
-    for key in columns:
-        best = key.replace("final:", "best:", 1)
-        links = _render_sort_link(key, _label(key), selection)
-        if best != key and any(get_value(row, best) is not None for row in rows):
-            links += f"<small>{_render_sort_link(best, 'best', selection)}</small>"
-
-        sorted_by = ""
-        if selection.sort.removeprefix("-") in (key, best):
-            order = "descending" if selection.sort.startswith("-") else "ascending"
-            sorted_by = f' aria-sort="{order}"'
-        head.append(f'<th scope="col" class="{_get_class(key)}"{sorted_by}>{links}</th>')
-
+    head += [_render_heading(key, rows, selection) for key in columns]
     body = "".join(_render_row(row, columns) for row in rows)
     return (
         '<div class="wide" tabindex="0" role="region" aria-label="Runs"><table class="runs">'
@@ -246,14 +254,31 @@ def _render_table(rows: Sequence[RunRow], columns: Sequence[str], selection: Sel
     )
 
 
+def _render_heading(key: str, rows: Sequence[RunRow], selection: Selection) -> str:
+    """Render a column's heading, which sorts by it. A metric has a second link, which sorts by its best value."""
+    links = _render_sort_link(key, _label(key), selection)
+
+    best_key = key.replace("final:", "best:", 1)
+    is_metric = best_key != key
+    if is_metric and _has_values(rows, best_key):
+        links += f"<small>{_render_sort_link(best_key, 'best', selection)}</small>"
+
+    sorted_by = ""
+    if selection.sort.removeprefix("-") in (key, best_key):
+        order = "descending" if selection.sort.startswith("-") else "ascending"
+        sorted_by = f' aria-sort="{order}"'
+    return f'<th scope="col" class="{_get_css_class(key)}"{sorted_by}>{links}</th>'
+
+
 def _render_row(row: RunRow, columns: Sequence[str]) -> str:
+    """Render a run's row. The first of ``columns`` is always the name, which becomes the row's heading."""
+    box = f'<input type="checkbox" name="run" value="{text(row.key)}" aria-label="compare {text(row.name)}">'
     link = f'<a href="{make_run_url(row.key)}">{text(row.name)}</a>'
     identifier = f"<small>{text(row.key[:8])}</small>" if row.key != row.name else ""
     cells = "".join(
-        f'<td class="{_get_class(key)}" data-name="{text(_label(key))}">{_render_cell(row, key)}</td>'
+        f'<td class="{_get_css_class(key)}" data-name="{text(_label(key))}">{_render_cell(row, key)}</td>'
         for key in columns[1:]
     )
-    box = f'<input type="checkbox" name="run" value="{text(row.key)}" aria-label="compare {text(row.name)}">'
 
     return (
         f'<tr data-run="{text(row.key)}"><td class="pick">{box}</td><th scope="row">{link}{identifier}</th>{cells}</tr>'

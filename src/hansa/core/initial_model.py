@@ -1,4 +1,13 @@
-"""Warm start from a model file, named by the plan's ``[inputs] model``."""
+"""Warm start from a model file, named by the plan's ``[inputs] model``.
+
+A model's :class:`~hansa.core.params.Params` hold only the tensors that parties send: the trained ones and the running
+statistics. Every party builds the *frozen* parts itself, and ``layout.frozen`` is their fingerprint. A *base*, such as
+the pretrained model under a LoRA adapter, is a frozen part that model files omit (``layout.omits_base``).
+
+:func:`load_into_layout` therefore has two tasks. It takes the sent tensors from the file, and it verifies that the file
+was trained on the same frozen parts: by their fingerprint if Hansa wrote the file, and otherwise by their values. Its
+errors call the plan's model "here" and the file "there".
+"""
 
 from __future__ import annotations
 
@@ -25,7 +34,9 @@ ADDED_LAYERS: Final = (
     "the trainer adds adapters, which the initial model lacks. Return get_peft_model(model, peft_config) from the model"
     " factory instead; or give the plan a [data] table of sample data, and use 'hansa submit --build-model'"
 )
+"""The error message for an initial model that lacks the layers that a party's trainer adds."""
 _PEFT_PREFIX: Final = "base_model.model."
+"""The prefix of every tensor's name in an adapter file of the ``peft`` library."""
 
 
 def serialize_layout(layout: Layout) -> dict[str, Any]:
@@ -102,13 +113,14 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
     Raises:
         ConfigError: the file holds a different model; the message names the first mismatch.
     """
-    if fresh.layout.omits_base and given.layout.frozen:
+    has_fingerprint = bool(given.layout.frozen)
+    if fresh.layout.omits_base and has_fingerprint:
         return load_trained_tensors(learner, fresh, given)
 
     loaded = given.tensors()
     layout = fresh.layout
     is_adapter = layout.omits_base and all(name.startswith(_PEFT_PREFIX) for name in loaded)
-    if is_adapter and not loaded.keys() >= set(layout.names):
+    if is_adapter and not set(layout.names).issubset(loaded):
         loaded = _rename_from_peft(loaded, layout)
 
     _check_sent_tensors(loaded, fresh)
@@ -116,25 +128,32 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
 
     # What remains is to verify the parts of the model that are not in the flat vector.
     has_same_frozen_parts = is_adapter or layout.frozen == given.layout.frozen
-    if has_same_frozen_parts and set(loaded) == set(layout.names):
+    has_only_sent_tensors = set(loaded) == set(layout.names)
+    if has_same_frozen_parts and has_only_sent_tensors:
         return model
 
-    # A file that Hansa wrote identifies the frozen parts by their fingerprint.
-    if given.layout.frozen:
-        extra = sorted(loaded.keys() - given.layout.buffers - set(layout.names))
-        if extra:
-            raise _make_mismatch_error(f"it trains {extra[0]!r}, which is frozen or missing here")
-        adopted = adopt_frozen(learner, model, given.layout.frozen)
-        if adopted is None:
-            raise _make_mismatch_error("the parts that are frozen here were others when it was trained")
-        return adopted
+    if has_fingerprint:
+        return _adopt_file_fingerprint(learner, model, given.layout)
 
-    # Any other file holds their values.
+    # A file without a fingerprint holds the values of the frozen parts.
     expected: Mapping[str, Array] = {}
     if isinstance(learner, SupportsUnsharedTensors):
         expected = with_standard_names(learner).to_state_dict(model)
     _check_unsent_tensors(loaded, expected, model)
     return model
+
+
+def _adopt_file_fingerprint(learner: Learner, model: Params, file_layout: Layout) -> Params:
+    """Return ``model`` with the fingerprint of a file that Hansa wrote, if both freeze the same parts."""
+    trained_in_file = set(file_layout.names) - file_layout.buffers
+    only_in_file = sorted(trained_in_file - set(model.layout.names))
+    if only_in_file:
+        raise _make_mismatch_error(f"it trains {only_in_file[0]!r}, which is frozen or missing here")
+
+    adopted = adopt_frozen(learner, model, file_layout.frozen)
+    if adopted is None:
+        raise _make_mismatch_error("the parts that are frozen here were others when it was trained")
+    return adopted
 
 
 def _rename_from_peft(loaded: Mapping[str, Array], layout: Layout) -> dict[str, Array]:
@@ -172,7 +191,8 @@ def adopt_frozen(learner: Learner, model: Params, fingerprint: bytes) -> Params 
     """
     if fingerprint == model.layout.frozen:
         return model
-    if not (fingerprint and model.layout.frozen and isinstance(learner, SupportsNativeModel)):
+    both_have_frozen_parts = bool(fingerprint and model.layout.frozen)
+    if not both_have_frozen_parts or not isinstance(learner, SupportsNativeModel):
         return None
 
     adopted = Params(model.flat, replace(model.layout, frozen=fingerprint))
@@ -191,16 +211,16 @@ def load_trained_tensors(learner: Learner, fresh: Params, given: Params) -> Para
         ConfigError: its trained tensors or its base differ from the plan's.
     """
     layout = given.layout
-    count = len(fresh.layout.names)
-    has_extra_tensors = layout.omits_base and len(layout.names) != count
-    if has_extra_tensors or layout.shapes[:count] != fresh.layout.shapes:
+    n_tensors = len(fresh.layout.names)
+    has_other_count = layout.omits_base and len(layout.names) != n_tensors
+    if has_other_count or layout.shapes[:n_tensors] != fresh.layout.shapes:
         raise _make_mismatch_error(f"it trains {given!r}, and the plan {fresh!r}")
 
-    # Release 0.2.0 stored the base after the trained tensors.
-    names = layout.names[:count]
+    # Release 0.2.0 stored the base after the trained tensors, so only the leading tensors are kept.
+    names = layout.names[:n_tensors]
     trained = Layout(
         names=names,
-        shapes=layout.shapes[:count],
+        shapes=layout.shapes[:n_tensors],
         dtype=layout.dtype,
         buffers=layout.buffers.intersection(names),
         frozen=mark_base_omitted(layout.frozen),

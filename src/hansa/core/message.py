@@ -20,6 +20,10 @@ in the tensor section (8 bytes). The encoding is canonical: the body is minimal 
 declaration order and other maps sorted by key, so frames can be compared, hashed and signed. The one exception is an
 integral value in a float field, which is sent as the int or the float that the sender stored.
 
+:func:`wire_size` computes a frame's length for the simulator without building the frame. It repeats the arithmetic of
+:func:`parts`, so the two must change together. :func:`tag_in`, :func:`fields_of` and :func:`open_fields` read a frame
+without knowing its class, and check less than :func:`decode`.
+
 *Guarantees of decoding*: the receiver lists the classes that it accepts, and any other tag is rejected. Sizes are
 checked before memory is allocated. Tensors are read-only views into the frame, except 16-bit floats, which are widened.
 Any invalid input raises a :class:`MessageError`.
@@ -47,6 +51,7 @@ MAX_BODY: Final = 1 << 26
 """The size limit of a frame's body, excluding tensors: 64 MiB."""
 
 _HEADER: Final = struct.Struct("<4sBBHIQ")
+"""The magic, the version, the tag's length, two zero bytes, the body's length and the tensor section's length."""
 _HEADER_SIZE: Final = _HEADER.size
 _MAGIC: Final = b"HNSA"
 _VERSION: Final = 1
@@ -176,12 +181,18 @@ def wire_size(message: Message) -> int:
 
 
 def list_wire_sizes(messages: Sequence[Message]) -> list[int]:
-    """Return the :func:`wire_size` of each message; fast if they have one class, and each holds one row of one batch."""
-    # The hook collects the values that MessagePack cannot encode without running Python code, and leaves one nil byte for each.
+    """Return the :func:`wire_size` of each message.
+
+    A vectorized simulation sends many messages of one class, whose only tensor is a row of one shared batch; see
+    :class:`~hansa.core.tensor.Tensor`. These tensors all have the same size, so such messages are measured without a
+    call of Python code for each. Any other messages are measured one by one.
+    """
+    # The hook collects each value that MessagePack cannot encode. It returns None, which is encoded as one nil byte.
     tensors: list[Any] = []
     encode_body = msgspec.msgpack.Encoder(enc_hook=tensors.append).encode
 
-    # The bodies are encoded one by one, and a length counts only if the hook has collected one value per message so far.
+    # The map is lazy, so ``tensors`` grows as the bodies are read. A length is kept only if the hook has collected
+    # as many values as there were messages so far.
     bodies = enumerate(map(encode_body, messages), start=1)
     body_lengths = [len(body) for count, body in bodies if len(tensors) == count]
 
@@ -198,6 +209,7 @@ def list_wire_sizes(messages: Sequence[Message]) -> list[int]:
 
 
 def _are_rows_of_one_batch(values: Sequence[Any]) -> bool:
+    """Return whether the values are all tensors of one dtype that refer to rows of the same batch."""
     if set(map(type, values)) != {Tensor}:
         return False
 
@@ -236,6 +248,7 @@ def decode(
     if len(view) < _HEADER.size:
         raise MalformedMessage(f"a frame of {len(view)} bytes is shorter than its header")
 
+    # Validate the header, and then the lengths that it states, before any part of the frame is parsed.
     magic, version, tag_length, zero, body_length, tensor_length = _HEADER.unpack_from(view)
     if magic == _MAGIC and version > _VERSION:
         raise MalformedMessage(f"not a Hansa frame of version 1: version {version} was written by a newer Hansa")
@@ -258,6 +271,7 @@ def decode(
     if kind is None or not tag:
         raise UnknownMessage(f"a message tagged {tag.decode('ascii', 'replace')[:80]!r} is not accepted here")
 
+    # The decoder calls the reader for each tensor that the body describes, in the order of the tensor section.
     reader = _TensorReader(view[tensor_start:])
     body = view[body_start:body_end]
     try:
@@ -429,6 +443,7 @@ class _TensorReader:
         return Tensor(array.reshape(shape))
 
     def finish(self) -> None:
+        """Check that the body has described the whole section. Call it after the last :meth:`read`."""
         if self.offset != len(self.section):
             raise MalformedMessage("bytes after the last tensor")
 
@@ -458,7 +473,7 @@ def _decode_custom(expected: type, value: Any) -> Any:
 
 
 class _WireParams(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """The form in which :class:`Params` travel: the flat vector, and the fields of its layout."""
+    """The form in which :class:`Params` are sent: the flat vector, and the fields of its layout."""
 
     flat: Tensor
     names: tuple[str, ...]
@@ -480,7 +495,7 @@ def _to_wire_params(params: Params) -> _WireParams:
         dtype=dtype,
         buffers=layout.buffers,
         frozen=layout.frozen,
-        groups={**layout.groups},
+        groups=dict(layout.groups),
     )
 
 
@@ -502,6 +517,7 @@ def _make_extension(tensor: Tensor, offset: int) -> msgspec.msgpack.Ext:
 
 @lru_cache(maxsize=_MAX_DIMENSIONS + 1)
 def _extension_format(dimensions: int) -> struct.Struct:
+    """Return the format of a tensor's extension: the dtype code, the number of dimensions, each one, and the offset."""
     return struct.Struct(f"<BB{dimensions}QQ")
 
 
@@ -511,7 +527,10 @@ def _align(size: int) -> int:
 
 
 class _Sizer:
-    """An encoder that measures a body and accumulates its tensors' sizes, which the hook cannot return."""
+    """The encoder of :func:`wire_size`, which writes a placeholder for each tensor and adds its size to ``tensor_bytes``.
+
+    Each thread reuses one instance, so the caller must reset ``tensor_bytes`` before it encodes a message.
+    """
 
     __slots__ = ("encoder", "tensor_bytes")
 
@@ -542,6 +561,7 @@ _PLACEHOLDERS: Final = tuple(
 )
 """By number of dimensions, an extension as long as a tensor's. Its length depends on nothing else."""
 _thread_state = threading.local()
+"""Holds each thread's :class:`_Sizer`."""
 
 
 MAX_SCALARS = 100

@@ -1,6 +1,12 @@
 """Run-time type checking of pipelines, for those that no static checker has seen, such as plan files.
 
-:func:`compose` reads the same type arguments of each stage's class as a static checker, so the two always agree.
+:func:`compose` reads the same type arguments of each stage's class as a static checker, so the two always agree. It
+starts from the type ``Update``, and for each stage matches the input type against the current type (:func:`_unify`),
+and derives the next one from the output type (:func:`_substitute`). For example, a stage that maps ``U`` to ``Mean[U]``
+binds the type variable ``U`` to ``Bounded`` after a clipping stage, and so gives ``Mean[Bounded]``. Separate checks cover
+what types cannot express: the conditions for central DP noise, and the order of stages that change a vector's length.
+
+The module also has the optional interfaces by which other code recognizes special stages, such as :class:`Verified`.
 """
 
 from __future__ import annotations
@@ -180,6 +186,7 @@ _DESCRIPTIONS: Final[Mapping[Any, str]] = {
 @lru_cache(maxsize=1024)
 def _get_stage_types(kind: Any) -> tuple[Any, Any]:
     """Return the input and output types of a stage class, from the type arguments of its generic base."""
+    # ``__orig_bases__`` lists the bases with their type arguments, as they were written in the class statement.
     for base in getattr(kind, "__orig_bases__", kind.__bases__):
         base_class = get_origin(base) or base
         is_stage = isinstance(base_class, type) and issubclass(base_class, _STAGE_BASES)

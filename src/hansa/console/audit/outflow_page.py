@@ -22,44 +22,33 @@ RUNS_PER_PAGE: Final = 20
 
 
 def _show_outflow(context: Context) -> str | Response:
+    """Render the totals of the messages that match the request's filter, and one page of their runs, newest first."""
     files = context.view.member.audit()
     page = context.page_number
 
     try:
-        wanted = read_filter(context)
+        log_filter = read_filter(context)
     except ConfigError as error:
         return context.error(str(error), 400)
 
-    log = files.view(wanted)
+    # A transfer is the total of the messages of one kind that a run sent to one receiver.
+    log = files.view(log_filter)
     by_run: dict[str, list[Transfer]] = {}
     for transfer in log.transfers:
         by_run.setdefault(transfer.run, []).append(transfer)
-
     runs = [run for run in reversed(list(log.runs)) if run in by_run]
-    machines = sorted({log.runs[run].locate(transfer.receiver) for run in runs for transfer in by_run[run]})
-    totals = [
-        ("runs", f"{len(runs):,}", ""),
-        ("receivers", f"{len(machines):,}", printable(", ".join(machines), 80)),
-        ("messages", f"{sum(transfer.messages for transfer in log.transfers):,}", ""),
-        ("size", size(sum(transfer.bytes for transfer in log.transfers)), ""),
-    ]
-    shown = runs[(page - 1) * RUNS_PER_PAGE : page * RUNS_PER_PAGE]
+
+    machines = set[str]()
+    for run in runs:
+        machines.update(log.runs[run].locate(transfer.receiver) for transfer in by_run[run])
 
     if runs:
-        panels = [_render_run(run, log.runs[run], by_run[run], wanted) for run in shown]
+        runs_on_page = runs[(page - 1) * RUNS_PER_PAGE : page * RUNS_PER_PAGE]
+        panels = [_render_run(run, log.runs[run], by_run[run], log_filter) for run in runs_on_page]
     elif log.receivers:
         panels = [pages.panel("", paragraph("No messages match."))]
     else:
         panels = [pages.panel("", paragraph("Nothing has left this site."))]
-
-    links = []
-    if page > 1:
-        links.append(f'<a class="button" href="{make_url("/sent", wanted, page=page - 1)}">Newer runs</a>')
-    older = len(runs) - page * RUNS_PER_PAGE
-    if older > 0:
-        links.append(
-            f'<a class="button" href="{make_url("/sent", wanted, page=page + 1)}">{count(older, "older run")}</a>'
-        )
 
     about = (
         "Every message of a run that this node sent, from its signed audit log."
@@ -73,22 +62,51 @@ def _show_outflow(context: Context) -> str | Response:
         "<main><h1>What left this site</h1>",
         paragraph(about, "faint"),
         render_integrity(log),
-        render_filter("/sent", wanted, log, log.message_kinds),
-        figures(totals),
+        render_filter("/sent", log_filter, log, log.message_kinds),
+        _render_totals(len(runs), sorted(machines), log.transfers),
         *panels,
-        f'<nav class="actions" aria-label="Pages">{"".join(links)}</nav>' if links else "",
+        _render_page_links(len(runs), page, log_filter),
         "</main>",
     ]
     return pages.frame("What left this site", content, styles=["audit.css"])
 
 
-def _render_run(run: str, label: RunLabel, transfers: Sequence[Transfer], wanted: Filter) -> str:
+def _render_totals(n_runs: int, machines: Sequence[str], transfers: Sequence[Transfer]) -> str:
+    """Render the figures at the top of the page, which cover the matching runs of all pages."""
+    n_messages = sum(transfer.messages for transfer in transfers)
+    n_bytes = sum(transfer.bytes for transfer in transfers)
+    totals = [
+        ("runs", f"{n_runs:,}", ""),
+        ("receivers", f"{len(machines):,}", printable(", ".join(machines), 80)),
+        ("messages", f"{n_messages:,}", ""),
+        ("size", size(n_bytes), ""),
+    ]
+    return figures(totals)
+
+
+def _render_page_links(n_runs: int, page: int, log_filter: Filter) -> str:
+    """Render the links to the newer and the older runs, if there are any."""
+    links = ""
+    if page > 1:
+        url = make_url("/sent", log_filter, page=page - 1)
+        links += f'<a class="button" href="{url}">Newer runs</a>'
+
+    n_older = n_runs - page * RUNS_PER_PAGE
+    if n_older > 0:
+        url = make_url("/sent", log_filter, page=page + 1)
+        links += f'<a class="button" href="{url}">{count(n_older, "older run")}</a>'
+
+    return f'<nav class="actions" aria-label="Pages">{links}</nav>' if links else ""
+
+
+def _render_run(run: str, label: RunLabel, transfers: Sequence[Transfer], log_filter: Filter) -> str:
+    """Render a run's panel, with a row for each receiver and kind of message that links to those entries of the log."""
     from hansa.deployment.audit_log.activity import name_kind
 
     rows = []
     for transfer in sorted(transfers, key=lambda transfer: (transfer.receiver, -transfer.bytes)):
         kind = name_kind(transfer.tag)
-        log_url = make_url("/audit", wanted, run=run, receiver=transfer.receiver, kind=kind)
+        log_url = make_url("/audit", log_filter, run=run, receiver=transfer.receiver, kind=kind)
         rows.append(
             [
                 f"<strong>{text(label.name_receiver(transfer.receiver))}</strong>",
@@ -99,7 +117,8 @@ def _render_run(run: str, label: RunLabel, transfers: Sequence[Transfer], wanted
             ]
         )
 
-    facts = [f"{label.time[:16].replace('T', ' ')} UTC"]
+    date_and_minute = label.time[:16].replace("T", " ")
+    facts = [f"{date_and_minute} UTC"]
     if label.submitter:
         facts.append(f"submitted by {label.submitter}")
     if label.data:

@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 from hansa.artifacts.strict_json import finite
 from hansa.config import spellings
@@ -44,8 +44,10 @@ _OPERATORS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
     ">": operator.gt,
 }
 _CONDITION: Final = re.compile(rf"(?<!\S)([\w.:\[\]]+)\s*({'|'.join(_OPERATORS)})=?\s*(\S+)")
+"""Matches a condition such as ``seed = 1`` or ``seed==1``. Its groups are the name, the operator and the operand."""
 _MAX_QUERY_CHARS: Final = 500
 _SHOWN_ELSEWHERE: Final = frozenset({"protocol.rounds", "data.source"})
+"""The settings that a fixed column already shows."""
 
 
 @final
@@ -66,6 +68,14 @@ class Selection:
     columns: Sequence[str] = ()
 
 
+class _Condition(NamedTuple):
+    """A comparison of a column's values with the text ``operand``."""
+
+    key: str
+    compare: Callable[[Any, Any], bool]
+    operand: str
+
+
 def get_value(row: RunRow, key: str) -> Any:
     """Return a row's value in a column; None if it has none."""
     kind, _, name = key.partition(":")
@@ -82,32 +92,52 @@ def select_rows(rows: Sequence[RunRow], selection: Selection) -> list[RunRow]:
     Raises:
         ConfigError: a condition names no column, or several.
     """
-    text = selection.text[:_MAX_QUERY_CHARS]
-    conditions = [(_resolve(rows, name), _OPERATORS[sign], value) for name, sign, value in _CONDITION.findall(text)]
-    words = _CONDITION.sub(" ", text).casefold().split()
-    if conditions:
-        words = [word for word in words if word != "and"]
+    conditions, words = _parse_search(selection.text[:_MAX_QUERY_CHARS], rows)
 
     def is_match(row: RunRow) -> bool:
         searched = f"{row.name} {row.key} {row.note} {row.owner} {row.data} {row.protocol}".casefold()
         return (
             all(getattr(row, name) == value for name, value in selection.facets.items())
             and all(word in searched for word in words)
-            and all(_holds(get_value(row, key), compare, value) for key, compare, value in conditions)
+            and all(_satisfies(row, condition) for condition in conditions)
         )
 
-    # Both sorts are stable, so rows with equal values stay newest first.
-    matches = sorted(filter(is_match, rows), key=lambda row: -(row.began or 0.0))
-    key = selection.sort.removeprefix("-")
-    with_value = [row for row in matches if get_value(row, key) is not None]
-    without_value = [row for row in matches if get_value(row, key) is None]
-    with_value.sort(key=lambda row: _make_sort_key(get_value(row, key)), reverse=selection.sort.startswith("-"))
+    matches = [row for row in rows if is_match(row)]
+    return _sort_rows(matches, selection.sort)
+
+
+def _parse_search(text: str, rows: Sequence[RunRow]) -> tuple[list[_Condition], list[str]]:
+    """Split the text of the search box into conditions on the columns of ``rows``, and the remaining words."""
+    conditions = []
+    for name, sign, operand in _CONDITION.findall(text):
+        conditions.append(_Condition(_find_column(rows, name), _OPERATORS[sign], operand))
+
+    words = _CONDITION.sub(" ", text).casefold().split()
+    if conditions:
+        # All conditions must hold anyway, so an "and" between them is not a word to search for.
+        words = [word for word in words if word != "and"]
+    return conditions, words
+
+
+def _sort_rows(rows: Sequence[RunRow], sort: str) -> list[RunRow]:
+    """Return the rows in the order of :attr:`Selection.sort`."""
+    key = sort.removeprefix("-")
+    is_descending = sort.startswith("-")
+
+    # The second sort is stable, so rows with equal values stay newest first.
+    newest_first = sorted(rows, key=lambda row: -(row.began or 0.0))
+    with_value = [row for row in newest_first if get_value(row, key) is not None]
+    without_value = [row for row in newest_first if get_value(row, key) is None]
+    with_value.sort(key=lambda row: _make_sort_key(get_value(row, key)), reverse=is_descending)
 
     return with_value + without_value
 
 
 def _make_sort_key(value: Any) -> tuple[bool, float, list[str]]:
-    """Order numbers before texts, and texts so that ``run-9`` precedes ``run-10``."""
+    """Order numbers before strings, and strings so that ``run-9`` precedes ``run-10``.
+
+    The key consists of whether the value is a string, its number, and its string's parts with zero-padded digits.
+    """
     number = finite(value)
     if number is not None:
         return False, number, []
@@ -116,7 +146,7 @@ def _make_sort_key(value: Any) -> tuple[bool, float, list[str]]:
     return True, 0.0, [part.zfill(20) if part.isdecimal() else part for part in parts]
 
 
-def _resolve(rows: Sequence[RunRow], name: str) -> str:
+def _find_column(rows: Sequence[RunRow], name: str) -> str:
     """Return the key of the column that a condition names. A setting may be named by its last parts."""
     metrics = {metric for row in rows for metric in row.final}
     settings = {setting for row in rows for setting in row.settings}
@@ -129,14 +159,15 @@ def _resolve(rows: Sequence[RunRow], name: str) -> str:
     if name in keys:
         return keys[name]
 
-    endings = sorted(setting for setting in settings if setting.endswith(f".{name}"))
-    if not endings:
-        endings = _find_renamed(settings, name)
-    if len(endings) > 1:
-        raise ConfigError(f"{name!r} is ambiguous; write {' or '.join(endings[:5])}")
-    if not endings:
+    candidates = sorted(setting for setting in settings if setting.endswith(f".{name}"))
+    if not candidates:
+        candidates = _find_renamed(settings, name)
+
+    if len(candidates) > 1:
+        raise ConfigError(f"{name!r} is ambiguous; write {' or '.join(candidates[:5])}")
+    if not candidates:
         raise ConfigError(f"no run has a metric or setting {name!r}; {nearest(name, keys)}")
-    return f"setting:{endings[0]}"
+    return f"setting:{candidates[0]}"
 
 
 def _find_renamed(settings: Iterable[str], name: str) -> list[str]:
@@ -147,18 +178,21 @@ def _find_renamed(settings: Iterable[str], name: str) -> list[str]:
     return sorted(setting for setting in settings if f".{setting}".endswith(endings))
 
 
-def _holds(value: Any, compare: Callable[[Any, Any], bool], wanted: str) -> bool:
+def _satisfies(row: RunRow, condition: _Condition) -> bool:
+    """Return whether a row meets a condition. Strings are compared ignoring case, and ``80%`` is read as 0.8."""
+    key, compare, operand = condition
+    value = get_value(row, key)
     if value is None:
         return False
 
     number = finite(value)
     if number is None:
-        return compare(str(value).casefold(), wanted.strip("'\"").casefold())
+        return compare(str(value).casefold(), operand.strip("'\"").casefold())
 
     try:
-        threshold = float(wanted[:-1]) / 100 if wanted.endswith("%") else float(wanted)
+        threshold = float(operand[:-1]) / 100 if operand.endswith("%") else float(operand)
     except ValueError:
-        return compare is operator.ne  # A number differs from any text, and has no order with it.
+        return compare is operator.ne  # A number differs from any string, and has no order with it.
     return compare(number, threshold)
 
 
@@ -167,7 +201,7 @@ def list_varying_settings(rows: Sequence[RunRow]) -> list[str]:
 
     A protocol's own settings are compared only among its runs, since protocols differ in their defaults.
     """
-    firsts: dict[tuple[str, str], Any] = {}
+    first_values: dict[tuple[str, str], Any] = {}
     counts = Counter[str]()
     varying = set[str]()
     for row in rows:
@@ -175,7 +209,7 @@ def list_varying_settings(rows: Sequence[RunRow]) -> list[str]:
         protocol = row.protocol
         for name, value in row.settings.items():
             compared_within = protocol if name.startswith("protocol.") else ""
-            first_value = firsts.setdefault((name, compared_within), value)
+            first_value = first_values.setdefault((name, compared_within), value)
             if value != first_value:
                 varying.add(name)
 
@@ -184,7 +218,8 @@ def list_varying_settings(rows: Sequence[RunRow]) -> list[str]:
 
 def choose_columns(rows: Sequence[RunRow], varying: Sequence[str]) -> list[str]:
     """Return the most common primary metrics, and the first settings that differ."""
-    metrics = [name for name, _ in Counter(row.primary for row in rows if row.primary).most_common(MAX_METRICS)]
+    primary_counts = Counter(row.primary for row in rows if row.primary)
+    metrics = [name for name, _ in primary_counts.most_common(MAX_METRICS)]
     if len(metrics) == 1:
         # A single metric leaves room for the loss on the same data.
         split, _, _ = metrics[0].partition("_")
@@ -193,4 +228,6 @@ def choose_columns(rows: Sequence[RunRow], varying: Sequence[str]) -> list[str]:
             metrics.append(loss)
 
     settings = [name for name in varying if name not in _SHOWN_ELSEWHERE][:MAX_SETTINGS]
-    return [*(f"final:{name}" for name in metrics), *(f"setting:{name}" for name in settings)]
+    metric_keys = [f"final:{name}" for name in metrics]
+    setting_keys = [f"setting:{name}" for name in settings]
+    return metric_keys + setting_keys

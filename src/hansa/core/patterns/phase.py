@@ -37,7 +37,11 @@ class Arrived:
 @final
 @dataclass(frozen=True, slots=True)
 class _Replies:
-    """The :class:`~hansa.core.party.BatchReceiver` of :func:`gather`, which shares that function's local state.
+    """The :class:`~hansa.core.party.BatchReceiver` through which a simulator hands many replies to :func:`gather` at once.
+
+    It holds the very ``pending``, ``parties`` and ``offline`` objects of :func:`gather`, so :meth:`take_many` changes
+    them while that function waits for a message. It accepts a batch only in the plain case, in which every message is
+    a valid reply and the phase continues after it. Otherwise it changes nothing, and the messages arrive one by one.
 
     Args:
         kind, take_all: as for :func:`gather`.
@@ -55,6 +59,7 @@ class _Replies:
     take_all: Callable[[Sequence[str], Sequence[Any]], bool]
 
     def awaits_all(self, senders: Sequence[str]) -> bool:
+        """Return whether each sender owes a reply and occurs once, all fit within the limit, and no party is offline."""
         distinct = set(senders)
         has_duplicates = len(distinct) < len(senders)
         exceeds_limit = len(self.parties) + len(senders) > self.limit
@@ -63,6 +68,7 @@ class _Replies:
         return self.pending.keys() >= distinct
 
     def take_many(self, senders: Sequence[str], messages: Sequence[Message]) -> bool:
+        """Consume all the messages and return True, or consume none and return False."""
         # The reply that ends the phase must reach the loop of gather itself.
         remaining = min(len(self.pending), self.limit - len(self.parties))
         if len(senders) >= remaining or not self.awaits_all(senders):
@@ -122,8 +128,12 @@ async def gather(
         take_all: does the work of ``take`` and ``after`` for several replies if all are valid; otherwise it returns False
             and changes nothing. It lets a simulator vectorize the round.
     """
-    pending = dict.fromkeys(waiting, round) if isinstance(round, int) else {party: round[party] for party in waiting}
-    kinds = (kind, Withdraw)
+    if isinstance(round, int):
+        pending = dict.fromkeys(waiting, round)
+    else:
+        pending = {party: round[party] for party in waiting}
+
+    # A party leaves ``pending`` for either ``parties`` or ``refused``. An offline party is still pending.
     parties: list[str] = []
     refused: dict[str, str] = {}
     offline = set[str]()
@@ -135,16 +145,18 @@ async def gather(
     elif enough is not None:
         limit = enough
 
-    # Replies can be taken in batches only if no callback must see each of them.
+    # Replies can be taken in batches only if no callback must see each of them. The receiver then updates ``pending``
+    # and ``parties`` during ``recv_batched``, which returns the first message that was not part of a batch.
     receiver = None
     if take_all is not None and is_done is None and late is None:
         receiver = _Replies(kind, pending, parties, offline, limit, take_all)
 
+    kinds = (kind, Withdraw)
     while pending and len(parties) < limit:
         if is_done is not None and is_done():
             break
-        are_others_offline = offline and len(offline) == len(pending)
-        if are_others_offline and has_quorum is not None and has_quorum(parties):
+        are_all_pending_offline = len(offline) == len(pending)
+        if are_all_pending_offline and has_quorum is not None and has_quorum(parties):
             break
 
         try:
@@ -155,6 +167,7 @@ async def gather(
         except DeadlineExpired:
             break
 
+        # The message is not awaited: it is a duplicate, or belongs to another round or party.
         if pending.get(sender) != message.round:
             if late is not None and isinstance(message, kind) and message.round < pending.get(sender, 0):
                 await late(sender, message.round)
@@ -167,7 +180,12 @@ async def gather(
         offline.discard(sender)
         del pending[sender]
 
-        error = message.reason[:_MAX_REASON_LENGTH] if isinstance(message, Withdraw) else take(sender, message)
+        error: str | None
+        if isinstance(message, Withdraw):
+            error = message.reason[:_MAX_REASON_LENGTH]
+        else:
+            error = take(sender, message)
+
         if error:
             refused[sender] = error
         else:

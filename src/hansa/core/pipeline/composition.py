@@ -1,7 +1,14 @@
 """A pipeline, which runs its stages in order and is itself an aggregation.
 
-A contributor runs the client stages, and hands the result to the aggregation. The aggregator collects the contributions through the
-aggregation, inverts the projections, runs the server stages, and finally updates the adaptive stage.
+A contributor runs the client stages, and hands the result to the aggregation. The aggregator collects the contributions
+through the aggregation, inverts the projections, runs the server stages, and finally updates the adaptive stage.
+
+The vector that a contributor sends has up to three parts, in this order::
+
+    trainable elements, shortened by each projection | the adaptive stage's scalar | running statistics
+
+The stages' state is one flat mapping, in which each name has its stage's index as a prefix. The settings that the
+aggregator broadcasts with a round, such as an adaptive clip norm, have the same form, and are ``context.told``.
 """
 
 from __future__ import annotations
@@ -181,6 +188,7 @@ class Pipeline(Aggregation[Any, Any]):
             stage.check(terms)
 
     def roles(self, protocol: Mapping[str, Role], contributor: str, collector: str) -> Mapping[str, Role]:
+        """Return the aggregation's roles, in which the aggregator also accepts the client stages' commands."""
         roles = self.core.roles(protocol, contributor, collector)
         orders = [kind for stage in self._client_stages for kind in stage.orders]
         if not orders:
@@ -196,6 +204,7 @@ class Pipeline(Aggregation[Any, Any]):
         self.core.admit(parties)
 
     def get_broadcast_settings(self, state: StageState) -> StageState:
+        """Return the settings that the aggregator broadcasts with the next round, given its ``state``."""
         broadcast: dict[str, Tensor] = {}
         for index, stage in enumerate(self.parts):
             has_aggregator_side = index >= self.place or isinstance(stage, Adaptive)
@@ -205,12 +214,16 @@ class Pipeline(Aggregation[Any, Any]):
         return broadcast
 
     async def contribute(self, me: Party, to: str, context: RoundContext, value: Any, state: StageState) -> StageState:
+        """Run the client stages on ``value``, contribute the result, and return this party's next state."""
         self._check_quorum(me, context)
         context = self._with_cohort(me, me.name, context)
 
+        # DP noise covers only the delta, so nothing else in the update may depend on the party's data.
         if any(map(is_mechanism, self.parts)):
             value = sanitize_update(value, context.scalars)
 
+        # Rounding to 16 bits can push a clipped update over its bound, which DP noise and norm proofs rely on. It is
+        # therefore clipped again before a mechanism, and before a secure aggregation.
         layout = context.params.layout
         n_statistics = layout.size - layout.trained
         new_state: dict[str, Tensor] = {}
@@ -251,6 +264,7 @@ class Pipeline(Aggregation[Any, Any]):
             )
 
     async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Any]:
+        """Collect a round's contributions, and return the aggregate after all stages, with the aggregator's next state."""
         sizes = self._list_sizes(request)
         request = self._complete_request(me, request, projected_size=sizes[-1])
         context = request.occasion
@@ -268,6 +282,7 @@ class Pipeline(Aggregation[Any, Any]):
             value, stage_state = stage.on_server(value, stage_context, get_stage_state(state, index))
             new_state |= prefix_stage_state(index, stage_state)
 
+        # The scalar is split off after the server stages, so that it is noised together with the update.
         adaptive = self.adaptive
         if adaptive is not None and context is not None:
             value, mean_scalar = _split_scalar(value, request.statistics)
@@ -352,7 +367,7 @@ class Pipeline(Aggregation[Any, Any]):
 
         (round,) = set(request.invited.values())  # projections need synchronous rounds
         indices = [index for index, stage in enumerate(self.parts) if isinstance(stage, Projection)]
-        sizes_before = sizes[:-1]
+        sizes_before = sizes[:-1]  # the length of each projection's input
 
         # The vector ends with the elements that were not projected: the adaptive stage's scalar and the running statistics.
         n_unprojected = request.statistics
@@ -378,6 +393,7 @@ def _get_parties_of_role(me: Party, member: str) -> Sequence[str]:
 
 
 def _unwrap_mean(aggregate: Any) -> Any:
+    """Return the mean of an aggregate, which a central DP stage may have wrapped in :class:`Noised`."""
     return aggregate.mean if isinstance(aggregate, Noised) else aggregate
 
 
@@ -394,6 +410,7 @@ def _split_scalar(aggregate: Any, n_statistics: int) -> tuple[Any, float]:
 
 
 def _concatenate(left: Any, right: Any) -> Any:
+    """Implement ``left | right``."""
     parts = (*stages(left), *stages(right))
     if any(isinstance(part, Aggregation) for part in parts):
         return Pipeline(parts)
@@ -424,5 +441,6 @@ def needs_secret_cohorts(terms: Terms, aggregation: Aggregation[Any, Any], popul
     return any(isinstance(event, PoissonSampled | SampledWithoutReplacement) for event in events)
 
 
+# The stage classes implement ``|`` with these functions, but cannot import this module, which imports them.
 Stage._concatenate = _concatenate
 Stage._list_stages = stages
