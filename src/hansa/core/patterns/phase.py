@@ -155,7 +155,7 @@ async def gather(
     while pending and len(parties) < limit:
         if is_done is not None and is_done():
             break
-        are_all_pending_offline = len(offline) == len(pending)
+        are_all_pending_offline = offline and len(offline) == len(pending)
         if are_all_pending_offline and has_quorum is not None and has_quorum(parties):
             break
 
