@@ -209,7 +209,14 @@ def _get_personal_model(global_model: Any, state: Any) -> Params:
 
 @dataclass(frozen=True)
 class _Server:
-    """The server's program."""
+    """The server's program.
+
+    In each round, the server broadcasts a :class:`Lesson`, aggregates the clients' contributions, updates its own model
+    if it has one, reports, and saves a checkpoint. After the last round, one more ``Lesson`` makes the clients distil
+    from the final average and evaluate their models.
+
+    In all methods, ``x`` holds the features of the public dataset, with one row per example.
+    """
 
     protocol: Distilling
     method: Method
@@ -220,26 +227,21 @@ class _Server:
     async def run(self) -> Params | AverageScores:
         """Run all rounds, and return the server's model, or the last average logits if it has none."""
         me = self.me
-        parties = self.me.roster["client"]
+        parties = me.roster["client"]
         self.aggregation.admit(parties)
         unknown = [name for name in self.method.learners if name not in parties]
         if unknown:
             raise ConfigError(f"{type(self.protocol).__name__}.learners: no party is named {unknown[0]!r}")
 
         x = load_public_dataset(me, self.method.generated)
-        state = me.saved
-        if not isinstance(state, AverageScores):
-            state = self._init_state(x)
-            await me.save(state)
-        elif state.agreement != me.agreement:
-            state = self._resume(state)
-            await me.save(state)
+        state = await self._start_or_resume(x)
 
         while state.round < self.method.rounds:
             task = self._make_task(state, x)
             await broadcast(me, parties, task)
             collected = await self._collect(task, len(x), state)
             state, mean = await self._apply_aggregate(task, state, collected, x)
+
             metrics = {f"train_{name}": value for name, value in sorted(mean.scalars.items())}
             metrics["contributors"] = mean.count
             await self._report(state, x, metrics, collected)
@@ -247,6 +249,17 @@ class _Server:
 
         if self.method.server_distils:
             return get_full_model(self.learner, state.params, me.data.test)
+        return state
+
+    async def _start_or_resume(self, x: Array) -> AverageScores:
+        """Return the state from which this attempt at the run continues, and save it if it is new."""
+        state = self.me.saved
+        if not isinstance(state, AverageScores):
+            state = self._init_state(x)
+            await self.me.save(state)
+        elif state.agreement != self.me.agreement:  # an earlier attempt saved it
+            state = self._resume(state)
+            await self.me.save(state)
         return state
 
     def _init_state(self, x: Array) -> AverageScores:
@@ -285,6 +298,7 @@ class _Server:
         return replaced(state, round=round, agreement=self.me.agreement)
 
     def _make_task(self, state: AverageScores, x: Array) -> Lesson:
+        """Return the task of the round that follows ``state``."""
         return Lesson(
             round=state.round + 1,
             classes=state.classes,
@@ -297,6 +311,7 @@ class _Server:
         )
 
     async def _collect(self, task: Lesson, rows: int, state: AverageScores) -> Collected[Any]:
+        """Aggregate the clients' answers to ``task``, for a public dataset of ``rows`` examples."""
         parties = self.me.roster["client"]
         context = make_round_context(self.me, self.learner, task, rows)
         request = CollectRequest(
@@ -339,42 +354,52 @@ class _Server:
         return new_state, mean
 
     async def _report(
-        self, state: AverageScores, x: Array, metrics: dict[str, float], collected: Collected[Any]
+        self, state: AverageScores, x: Array, train_metrics: dict[str, float], collected: Collected[Any]
     ) -> None:
         """Run the evaluations that are due, and report the round's progress to the run's owner."""
         me = self.me
-        parties = self.me.roster["client"]
-        method = self.method
+        metrics = dict(train_metrics)
+
+        # The clients evaluate only once. Their final task asks for no contribution, so it needs no stage settings.
         client_metrics: dict[str, dict[str, float]] = {}
         if state.round == self.method.rounds:
-            client_metrics = await self._collect_metrics(replaced(self._make_task(state, x), told={}))
+            final_task = replaced(self._make_task(state, x), told={})
+            client_metrics = await self._collect_metrics(final_task)
             metrics |= distribution(client_metrics, own_metrics(self.learner))
 
-        if method.server_distils and len(me.data.test):
-            test_metrics = values(await me.compute(self.learner.evaluate, state.params, me.data.test))
-            metrics |= {f"test_{name}": value for name, value in test_metrics.items()}
-
-        # For each client, why its logits are missing from the average; empty if they are in it.
-        invited = {}
-        if len(parties) <= MAX_LISTED_PARTIES:
-            contributors = set(collected.contributors)
-            for name in parties:
-                invited[name] = "" if name in contributors else collected.refused.get(name, "no answer in time")
+        model_digest = ""
+        if self.method.server_distils:
+            if len(me.data.test):
+                test_metrics = values(await me.compute(self.learner.evaluate, state.params, me.data.test))
+                metrics |= {f"test_{name}": value for name, value in test_metrics.items()}
+            model_digest = sha256(state.params.tensor.stored.data.cast("B")).hexdigest()
 
         remarks = {**collected.refused, **collected.notes}
-        note = "; ".join(f"{name}: {remark}" for name, remark in remarks.items())
-        model = sha256(state.params.tensor.stored.data.cast("B")).hexdigest() if method.server_distils else ""
-        per_client = {name: values(raw) for name, raw in client_metrics.items()}
         progress = Progress(
             round=state.round,
             metrics=metrics,
-            parties=per_client,
-            note=note,
+            parties={name: values(raw) for name, raw in client_metrics.items()},
+            note="; ".join(f"{name}: {remark}" for name, remark in remarks.items()),
             verdicts=dict(collected.verdicts),
-            invited=invited,
-            model=model,
+            invited=self._explain_absences(collected),
+            model=model_digest,
         )
         await me.send(OBSERVER, attach_counts(progress, pool_counts(client_metrics.values())))
+
+    def _explain_absences(self, collected: Collected[Any]) -> dict[str, str]:
+        """Return, for each client, why its logits are missing from the average, or "" if they are in it.
+
+        The result is empty if there are too many clients to list.
+        """
+        parties = self.me.roster["client"]
+        if len(parties) > MAX_LISTED_PARTIES:
+            return {}
+
+        contributors = set(collected.contributors)
+        reasons = {}
+        for name in parties:
+            reasons[name] = "" if name in contributors else collected.refused.get(name, "no answer in time")
+        return reasons
 
     async def _collect_metrics(self, task: Lesson) -> dict[str, dict[str, float]]:
         """Send the final task, and collect each client's test metrics."""
@@ -383,6 +408,7 @@ class _Server:
         metrics = dict[str, dict[str, float]]()
 
         def take(party: str, reply: Examined) -> str | None:
+            """Record a client's metrics, or return the reason for rejecting them."""
             try:
                 check_scalar_count(values(reply.metrics))
             except MessageError as error:  # too many metrics for the run's tables

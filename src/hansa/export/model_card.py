@@ -28,7 +28,10 @@ _MAX_PROSE: Final = 4000
 _FOLDERS: Final = re.compile(r"[^:=&?]*[/\\]")
 """Matches the directory part of a data source, which could leak a user or project name from the training machine."""
 _DISTRIBUTION_SUFFIXES: Final = ("_mean", "_median", "_worst_decile")
+"""The endings of the metrics that summarize the parties' individual results."""
 _MAX_LISTED_PARTIES: Final = 20
+_YAML_ESCAPES: Final = str.maketrans({'"': "", "\\": "", "\n": " "})
+"""Removes the characters that could end a quoted YAML string early."""
 
 
 def model_card(run: SavedRun, license: str = "") -> str:
@@ -43,37 +46,38 @@ def model_card(run: SavedRun, license: str = "") -> str:
     """
     params = run.params
     front_matter = {"license": license or "unknown", "library_name": "hansa", "tags": ["federated-learning"]}
-    front_lines = [f"{name}: {_yaml(value)}" for name, value in front_matter.items()]
+    front_lines = [f"{name}: {_format_yaml(value)}" for name, value in front_matter.items()]
 
     parts = [
         "\n".join(["---", *front_lines, "---"]),
         f"# {_escape_markdown(run.name)}",
-        f"A model of {params.size:,} parameters, trained by federated learning{_parties(run)}.",
+        f"A model of {params.size:,} parameters, trained by federated learning{_describe_party_count(run)}.",
         _section("Intended use", [_NOT_STATED]),
-        _section("Inputs and outputs", _signature(run)),
-        _section("Results", _results(run)),
-        _section("Data", [*_data(run), "Description of the data and the population: not stated."]),
-        _section("Privacy", _privacy(run)),
-        _section("Lineage", _lineage(run, params)),
-        _section("Limitations", _limits(run)),
+        _section("Inputs and outputs", _render_signature(run)),
+        _section("Results", _render_results(run)),
+        _section("Data", [*_render_data(run), "Description of the data and the population: not stated."]),
+        _section("Privacy", _render_privacy(run)),
+        _section("Lineage", _render_lineage(run, params)),
+        _section("Limitations", _render_limitations(run)),
         _section("License", [license or _NOT_STATED]),
     ]
     return "\n\n".join(part for part in parts if part) + "\n"
 
 
-def _yaml(value: object) -> str:
+def _format_yaml(value: object) -> str:
+    """Return a value of the front matter as a YAML list or quoted string."""
     if isinstance(value, list):
         return f"[{', '.join(map(str, value))}]"
-    return f'"{str(value).translate(_QUOTED)}"'
-
-
-_QUOTED: Final = str.maketrans({'"': "", "\\": "", "\n": " "})
+    return f'"{str(value).translate(_YAML_ESCAPES)}"'
 
 
 def _escape_markdown(value: object, limit: int = 500) -> str:
     """Escape a value so that Markdown renders it literally, with no markup, links or HTML."""
     escaped = re.sub(r"([\\`*_{}\[\]<>#|!~&@$])", r"\\\1", printable(str(value), limit))
-    return re.sub(r"(?i)\b(www)\.", r"\1\.", escaped.replace("://", "\\://"))
+
+    # Renderers also turn bare addresses into links.
+    escaped = escaped.replace("://", "\\://")
+    return re.sub(r"(?i)\b(www)\.", r"\1\.", escaped)
 
 
 def _section(title: str, lines: Iterable[str]) -> str:
@@ -82,7 +86,7 @@ def _section(title: str, lines: Iterable[str]) -> str:
     return f"## {title}\n\n{body}" if body else ""
 
 
-def _parties(run: SavedRun) -> str:
+def _describe_party_count(run: SavedRun) -> str:
     """Return the clause that counts the parties: the contributors, unless DP hides who they are, or else all."""
     count: float | None = None
     if not _hides_participation(run):
@@ -96,11 +100,13 @@ def _parties(run: SavedRun) -> str:
 
 
 def _hides_participation(run: SavedRun) -> bool:
+    """Return whether the run's DP guarantee also covers who took part, which the card must then not reveal."""
     statement = run.statement
     return statement is not None and statement.hides_participation
 
 
-def _signature(run: SavedRun) -> list[str]:
+def _render_signature(run: SavedRun) -> list[str]:
+    """Return the list of the model's inputs and outputs."""
     try:
         signature = run.signature
     except ConfigError:  # a run of 0.1.0 whose data has changed
@@ -110,11 +116,12 @@ def _signature(run: SavedRun) -> list[str]:
     ]
 
 
-def _results(run: SavedRun) -> list[str]:
-    last = {name: finite(value) for name, value in run.metrics.items() if saved_run.is_quality_metric(name)}
+def _render_results(run: SavedRun) -> list[str]:
+    """Return the table of the final metrics, without the training metrics and the means over parties."""
+    metrics = {name: finite(value) for name, value in run.metrics.items() if saved_run.is_quality_metric(name)}
 
     rows = []
-    for name, value in last.items():
+    for name, value in metrics.items():
         if value is None or name.startswith("train_") or name.endswith("_mean"):
             continue
         metric = strip_split(name)
@@ -123,17 +130,19 @@ def _results(run: SavedRun) -> list[str]:
     if not rows:
         return ["No test results were recorded."]
 
-    has_distribution = any(name.endswith(_DISTRIBUTION_SUFFIXES) for name in last)
+    has_distribution = any(name.endswith(_DISTRIBUTION_SUFFIXES) for name in metrics)
     caveat = "" if has_distribution else "\nPer-party results were not recorded."
     return ["| metric | measured | value |", "|---|---|---|", *rows, caveat]
 
 
-def _data(run: SavedRun) -> list[str]:
+def _render_data(run: SavedRun) -> list[str]:
+    """Return the paragraphs that name the data's source and the parties."""
     lines = []
 
     # A Hugging Face id is owner/name, not a local path.
     names = [name if name.startswith("hf:") else _FOLDERS.sub("", name) for name in facts.list_datasets(run)]
-    source = ", ".join(names) if run.virtual and names else facts.describe_data(run)
+    is_simulated = run.virtual
+    source = ", ".join(names) if is_simulated and names else facts.describe_data(run)
     if source:
         lines.append(f"Source: {_escape_markdown(source)}.\n")
 
@@ -151,7 +160,8 @@ def _data(run: SavedRun) -> list[str]:
     return lines
 
 
-def _privacy(run: SavedRun) -> list[str]:
+def _render_privacy(run: SavedRun) -> list[str]:
+    """Return the privacy guarantees, the epsilon that was spent, and the effect of each protection."""
     statement = run.statement
     if statement is None:
         return ["Not recorded."]
@@ -173,13 +183,14 @@ def _privacy(run: SavedRun) -> list[str]:
     return lines
 
 
-def _lineage(run: SavedRun, params: Params) -> list[str]:
+def _render_lineage(run: SavedRun, params: Params) -> list[str]:
+    """Return the list of what identifies the model, its run and the runs from which it derives."""
     statement = run.statement
     packages = dict(run.environment.get("packages") or {})
     software_label = "software" if run.virtual else "software at the hub"
     entries: dict[str, Any] = {
         "plan digest": run.status.get("digest"),
-        "SHA-256 of `model.safetensors`": _digest(run.folder / model_file.FILE),
+        "SHA-256 of `model.safetensors`": _hash_file(run.folder / model_file.FILE),
         "method": None if statement is None else statement.method,
         "model": None if statement is None else statement.model,
         "tensors": len(params.layout.names),
@@ -194,12 +205,13 @@ def _lineage(run: SavedRun, params: Params) -> list[str]:
     return lines
 
 
-def _digest(file: Path) -> str:
+def _hash_file(file: Path) -> str:
     with file.open("rb") as content:
         return hashlib.file_digest(content, "sha256").hexdigest()
 
 
-def _limits(run: SavedRun) -> list[str]:
+def _render_limitations(run: SavedRun) -> list[str]:
+    """Return the caveats that follow from how the run went."""
     caveats = []
     status = str(run.status.get("status") or "unknown")
     if status != "completed":

@@ -93,7 +93,7 @@ def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...
     is_dense = isinstance(learner, Linear | Softmax | MLP)
     restored = with_standard_names(learner).to_native(params) if isinstance(learner, SupportsNativeModel) else None
 
-    # A model can only be of a library that is already imported.
+    # The restored model can only be of a library that is already imported, so neither has to be imported here.
     torch = sys.modules.get("torch")
     sklearn = sys.modules.get("sklearn.base")
     if torch is not None and isinstance(restored, torch.nn.Module):
@@ -109,13 +109,19 @@ def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...
         raise ConfigError(f"{type(learner).__name__} cannot be converted to ONNX; export a {formats} file instead")
 
     _require_shape(shape)
-    _require_size(4 * params.size)
+    _require_size(np.dtype(np.float32).itemsize * params.size)
 
     if isinstance(learner, Linear | Softmax | MLP):
         model = _convert_dense(learner, params)
     else:
         model = _convert_sklearn(restored, shape)
 
+    _check_predictions(model, learner, params, shape)
+    return model
+
+
+def _check_predictions(model: Any, learner: SupportsPredict, params: Params, shape: tuple[int, ...]) -> None:
+    """Check that the graph of a NumPy or scikit-learn model predicts as the learner does, on normal inputs."""
     rng = Key.root(0).child("export").generator()
     x = rng.normal(size=(_PARITY_SAMPLES, *shape)).astype(_get_input_dtype(model))
     expected = np.asarray(learner.predict(params, x))
@@ -125,12 +131,11 @@ def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...
         expected = _probabilities(expected)
     _check_parity(model, {"features": x}, expected)
 
-    return model
-
 
 def _build_torch_graph(
     learner: Learner, params: Params, module: Any, shape: tuple[int, ...], are_integers: bool
 ) -> Any:
+    """Convert the learner's PyTorch ``module``, and check the graph on inputs of two sizes."""
     from hansa.export import torch_onnx
 
     is_text_model = torch_onnx.is_text_model(module)
@@ -149,14 +154,16 @@ def _build_torch_graph(
     for rows, example_shape in ((_PARITY_SAMPLES, shape), (1, other_shape)):
         inputs = torch_onnx.make_inputs(module, example_shape, rows, are_integers)
         if isinstance(learner, SupportsPredict) and not is_text_model:
-            _check_parity(model, inputs, np.asarray(learner.predict(params, inputs["features"])))
+            expected = np.asarray(learner.predict(params, inputs["features"]))
         else:
-            _check_parity(model, inputs, torch_onnx.run(module, inputs))
+            expected = torch_onnx.run(module, inputs)
+        _check_parity(model, inputs, expected)
 
     return model
 
 
 def _require_size(size: int) -> None:
+    """Check that weights of ``size`` bytes fit in an ONNX file."""
     if size > _MAX_BYTES:
         raise ConfigError(
             f"the model has {size / 1e9:.1f} GB, and an ONNX file at most 2 GiB; export a .safetensors file instead"
@@ -181,7 +188,7 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
     from onnx import helper, numpy_helper
 
     network = learner.network(params)
-    layers = network.layers(params.flat[None])
+    layers = network.layers(params.flat[None])  # it takes a stack of models, so each array has a leading axis of 1
     elem_type = helper.np_dtype_to_tensor_dtype(params.flat.dtype)
 
     nodes = []
@@ -209,25 +216,32 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
 
 
 def _convert_sklearn(estimator: Any, shape: tuple[int, ...]) -> Any:
+    """Convert an estimator with skl2onnx, to a graph with the input ``features`` and the single output ``output``."""
     try:
         from skl2onnx import to_onnx as convert
     except ImportError:
         raise MissingExtra("ONNX export of a scikit-learn estimator", "export") from None
 
     example = np.zeros((1, *shape), np.float32)
-    classifies = "classes_" in vars(estimator)
-    model = convert(estimator, example, options={"zipmap": False} if classifies else None, target_opset=_OPSET)
+    is_classifier = "classes_" in vars(estimator)
+    options = {"zipmap": False} if is_classifier else None  # probabilities as a tensor, not as a list of maps
+    model = convert(estimator, example, options=options, target_opset=_OPSET)
+
     graph = model.graph
     while len(graph.output) > 1:  # drop the predicted label: the learner returns scores only
         del graph.output[0]
 
-    for old, new in ((graph.input[0], "features"), (graph.output[0], "output")):
-        for node in graph.node:
-            node.input[:] = [new if name == old.name else name for name in node.input]
-            node.output[:] = [new if name == old.name else name for name in node.output]
-        old.name = new
-
+    _rename_value(graph, graph.input[0], "features")
+    _rename_value(graph, graph.output[0], "output")
     return model
+
+
+def _rename_value(graph: Any, value: Any, new_name: str) -> None:
+    """Rename an input or output of a graph, and every reference of a node to it."""
+    for node in graph.node:
+        node.input[:] = [new_name if name == value.name else name for name in node.input]
+        node.output[:] = [new_name if name == value.name else name for name in node.output]
+    value.name = new_name
 
 
 def _check_parity(model: Any, inputs: Mapping[str, Array], expected: Array) -> None:
@@ -294,6 +308,7 @@ def _prepend_preprocessing(model: Any, affine: Affine) -> None:
     if affine.needs_float64 or _get_input_dtype(model).kind != "f":
         graph_input.type.tensor_type.elem_type = TensorProto.DOUBLE
 
+    # ONNX requires the nodes in topological order, so the new ones go first.
     model_nodes = list(graph.node)
     del graph.node[:]
     graph.node.extend([*nodes, *model_nodes])

@@ -1,9 +1,15 @@
-"""Conversion of a PyTorch module to an ONNX graph, for real features or for token IDs."""
+"""Conversion of a PyTorch module to an ONNX graph, for real features or for token IDs.
+
+PyTorch exports a module by tracing it on example inputs. A run does not keep its data, so :func:`make_inputs` infers
+from the module what it takes, and draws random inputs of that kind. :func:`convert` traces the module on them, and
+:func:`run` computes the outputs with which the caller checks the graph.
+"""
 
 from __future__ import annotations
 
 import logging
 import warnings
+from collections.abc import Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -15,7 +21,9 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError, MissingExtra
 
 _TRACED_ROWS: Final = 3
-"""PyTorch fixes an axis of size 0 or 1 as a constant."""
+"""The batch size of the trace. PyTorch would fix an axis of size 0 or 1 as a constant."""
+_MAX_BELOW_ONE: Final = 0.99
+"""A feature from 0 to this value becomes index 0 when it is cast to an integer, and every embedding has that index."""
 
 
 class TextModel(torch.nn.Module):
@@ -38,26 +46,28 @@ def is_text_model(module: torch.nn.Module) -> bool:
 
 
 def make_inputs(module: torch.nn.Module, shape: tuple[int, ...], rows: int, are_integers: bool) -> dict[str, Array]:
-    """Return random inputs by their name in the graph: token IDs if the module needs them, else normal numbers."""
+    """Return random inputs by their name in the graph: token IDs if the module needs them, else normal numbers.
+
+    Args:
+        module: the module that will take them.
+        shape, rows: each input has the shape ``(rows, *shape)``.
+        are_integers: whether the training features were integers.
+    """
     rng = Key.root(0).child("export").generator()
     dtype = next((parameter.dtype for parameter in module.parameters()), torch.float32)
-    reals = rng.normal(size=(rows, *shape)).astype(np.float64 if dtype == torch.float64 else np.float32)
-    layers = [layer for layer in module.modules() if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag)]
-    if not layers:
+    real_dtype = np.float64 if dtype == torch.float64 else np.float32
+    reals = rng.normal(size=(rows, *shape)).astype(real_dtype)
+
+    embeddings = [layer for layer in module.modules() if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag)]
+    if not embeddings:
         return {"features": reals}
 
+    # A module may take real features, and cast some of their columns to indices for its embeddings.
     may_take_reals = not are_integers and not is_text_model(module)
-    if may_take_reals and _accepts(module, reals):
-        return {"features": reals}
+    if may_take_reals and _accepts(module, np.zeros_like(reals)):
+        return {"features": np.minimum(np.abs(reals), _MAX_BELOW_ONE)}
 
-    # A transformer's first embedding is its vocabulary. Elsewhere, each column may have a smaller one of its own.
-    is_transformer = any(is_text_model(layer) for layer in module.modules())
-    size = layers[0].num_embeddings if is_transformer else min(layer.num_embeddings for layer in layers)
-    tokens = rng.integers(0, size, (rows, *shape))
-    padding = getattr(module, "padding", None)
-    if isinstance(padding, int) and shape[-1] > 1:
-        tokens[0, ..., -1] = padding
-
+    tokens = _draw_tokens(module, embeddings, rows, shape, rng)
     if not is_text_model(module):
         return {"features": tokens}
 
@@ -68,18 +78,34 @@ def make_inputs(module: torch.nn.Module, shape: tuple[int, ...], rows: int, are_
     return {"input_ids": tokens, "attention_mask": mask}
 
 
-def _accepts(module: torch.nn.Module, x: Array) -> bool:
-    """Return whether the module takes real features, as one does that casts some columns for its embeddings.
+def _draw_tokens(
+    module: torch.nn.Module,
+    embeddings: Sequence[torch.nn.Embedding | torch.nn.EmbeddingBag],
+    rows: int,
+    shape: tuple[int, ...],
+    rng: np.random.Generator,
+) -> Array:
+    """Return valid token IDs of shape ``(rows, *shape)``. The first row ends with the padding token, if there is one."""
+    # A transformer's first embedding is its vocabulary. Elsewhere, each column may have a smaller one of its own.
+    if any(is_text_model(layer) for layer in module.modules()):
+        vocabulary_size = embeddings[0].num_embeddings
+    else:
+        vocabulary_size = min(layer.num_embeddings for layer in embeddings)
+    tokens = rng.integers(0, vocabulary_size, (rows, *shape))
 
-    If it does, ``x`` is changed in place so that all of its values are valid there.
-    """
+    padding = getattr(module, "padding", None)
+    if isinstance(padding, int) and shape[-1] > 1:
+        tokens[0, ..., -1] = padding
+    return tokens
+
+
+def _accepts(module: torch.nn.Module, x: Array) -> bool:
+    """Return whether the module runs on the features ``x``."""
     try:
         with torch.no_grad():
-            module(torch.from_numpy(np.zeros_like(x)))
+            module(torch.from_numpy(x))
     except (RuntimeError, TypeError, ValueError, IndexError):
         return False
-
-    x[:] = np.minimum(np.abs(x), 0.99)  # such a column becomes index 0, which every embedding has
     return True
 
 
@@ -91,6 +117,7 @@ def run(module: torch.nn.Module, inputs: dict[str, Array]) -> Array:
 
 
 def _wrap(module: torch.nn.Module) -> torch.nn.Module:
+    """Return the module as a function from positional tensors to one tensor."""
     return TextModel(module).eval() if is_text_model(module) else module
 
 
@@ -109,8 +136,10 @@ def convert(module: torch.nn.Module, shape: tuple[int, ...], are_integers: bool)
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # silence warnings about missing vision packages
     inputs = make_inputs(module, shape, _TRACED_ROWS, are_integers)
     examples = tuple(map(torch.from_numpy, inputs.values()))
+
     axes = {0: torch.export.Dim.DYNAMIC}
-    if not examples[0].is_floating_point() and len(shape) == 1 and _takes_shorter(module, inputs):
+    is_token_sequence = not examples[0].is_floating_point() and len(shape) == 1
+    if is_token_sequence and _takes_shorter(module, inputs):
         axes[1] = torch.export.Dim.AUTO
 
     try:
@@ -155,6 +184,7 @@ def _name_axes(graph: Any) -> None:
         for dim, name in zip(value.type.tensor_type.shape.dim, ("rows", "length"), strict=False):
             if dim.dim_param:
                 names[dim.dim_param] = name
+
     for value in (*graph.input, *graph.output, *graph.value_info):
         for dim in value.type.tensor_type.shape.dim:
             if dim.dim_param in names:

@@ -7,7 +7,7 @@ by the effect on the model, not by intent.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final, Literal, final
@@ -168,7 +168,8 @@ class Attribution:
         equally.
 
         Args:
-            seen: the updates, keyed by the parties that each covers.
+            seen: each update that the server saw and its weight, keyed by the parties that it covers: a single one, or
+                the members of a secure group.
             trained: the number of leading coordinates that are trainable parameters, not running statistics.
             evaluated: None if the server cannot evaluate the model.
             rng: samples the permutations, reproducibly.
@@ -181,12 +182,12 @@ class Attribution:
         contributions = [seen[group] for group in groups]
         vectors = Vectors([update for update, _ in contributions], trained)
         weights = np.array([weight for _, weight in contributions])
-        names = [group[0] for group in groups]
+        names = [group[0] for group in groups]  # used only where every group is a single party
         is_ungrouped = all(len(group) == 1 for group in groups)
 
         valuation = None
         try:
-            if self.invites_all:
+            if self.method == "comfedsv":
                 # ComFedSV values the whole run, so a round's credit is the change in each party's value.
                 valuation = update_valuation(before, names, self._make_utility(vectors, weights, evaluated))
                 earlier_values = 0.0 if before is None else before.values
@@ -202,14 +203,10 @@ class Attribution:
             late = [party for party in names if party not in valuation.parties]
             notes |= dict.fromkeys(late, "has no credit, because it missed the first round")
 
-        credits = {}
-        for group, value, standard_error in zip(groups, estimate.values, estimate.errors, strict=True):
-            for party in group:
-                credits[party] = Credit(float(value) / len(group), float(standard_error) / len(group))
-
-        return credits, notes, valuation
+        return _share_credits(groups, estimate), notes, valuation
 
     def _compute_values(self, vectors: Vectors, weights: Floats, evaluated: Evaluator | None, rng: Key) -> Estimate:
+        """Return the value of each player in this round's game, for any method but ComFedSV."""
         if self.method == "inner_product":
             return _as_estimate(inner_products(vectors.gram, weights))
         if self.method == "cosine":
@@ -218,7 +215,7 @@ class Attribution:
         players = len(weights)
         utility = self._make_utility(vectors, weights, evaluated)
         if evaluated is None and self.method == "shapley":
-            return _as_estimate(linear_shapley(vectors.gram @ weights / weights.sum(), weights))
+            return _as_estimate(linear_shapley(_compute_alignments(vectors, weights), weights))
         if self.method == "leave_one_out":
             return _as_estimate(leave_one_out(players, utility))
         if self.method == "shapley" or players <= _MAX_PLAYERS_FOR_EXACT:
@@ -228,11 +225,27 @@ class Attribution:
         return tmc_shapley(players, utility, rng)
 
     def _make_utility(self, vectors: Vectors, weights: Floats, evaluated: Evaluator | None) -> Utility:
+        """Return the utility of a coalition: a metric if the server can evaluate models, or else the alignment."""
         if evaluated is not None:
             return cache(_make_metric_utility(self.metric or "loss", vectors, weights, evaluated))
         if self.metric:
             raise ConfigError("attribution: the server cannot evaluate the model on test rows, so remove the metric")
-        return _make_alignment_utility(vectors.gram @ weights / weights.sum(), weights)
+        return _make_alignment_utility(_compute_alignments(vectors, weights), weights)
+
+
+def _share_credits(groups: Sequence[Sequence[str]], estimate: Estimate) -> dict[str, Credit]:
+    """Divide each group's value, and its standard error, equally among its members."""
+    credits = {}
+    for group, value, standard_error in zip(groups, estimate.values, estimate.errors, strict=True):
+        for party in group:
+            credits[party] = Credit(float(value) / len(group), float(standard_error) / len(group))
+    return credits
+
+
+def _compute_alignments(vectors: Vectors, weights: Floats) -> Floats:
+    """Return the inner product of each update and the weighted mean of all, shape (players,)."""
+    alignments: Floats = vectors.gram @ weights / weights.sum()
+    return alignments
 
 
 def _as_estimate(values: Floats) -> Estimate:
@@ -256,10 +269,11 @@ def _make_metric_utility(metric: str, vectors: Vectors, weights: Floats, evaluat
     """Return the utility that is a metric of the coalition's model, signed so that larger is better."""
 
     def utility(coalition: frozenset[int]) -> float:
-        members = np.isin(np.arange(len(weights)), list(coalition))
         model = evaluated.before
         if coalition:
-            model = evaluated.model(vectors.weighted_sum(weights * members / weights[members].sum()))
+            is_member = np.isin(np.arange(len(weights)), list(coalition))
+            shares = weights * is_member / weights[is_member].sum()
+            model = evaluated.model(vectors.weighted_sum(shares))
 
         metrics = evaluated.evaluate(model)
         if metric not in metrics:

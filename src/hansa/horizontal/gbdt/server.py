@@ -86,7 +86,18 @@ _RESOLUTION_ULPS: Final = 1 << 12
 """The resolution of a leaf's median in float32 ULPs, about 0.05%."""
 _MAX_ENTRIES: Final = 1 << 20
 """The maximum number of histogram entries per request, which keeps client messages small."""
+_SUMS_PER_BIN: Final = 3
+"""A bin of a histogram holds the gradient sum, the Hessian sum and the row count."""
 _LOSS_TASKS: Final[Mapping[str, tuple[type[Message], ...]]] = {"cox": (RiskTask,), "absolute_error": (MedianTask,)}
+"""The further requests that some losses need."""
+_ROOT: Final = Tree(
+    column=np.full(1, -1, np.int32),
+    left=np.zeros((1, 1), np.bool_),
+    child=np.zeros(1, np.int32),
+    value=np.zeros(1),
+    gain=np.zeros(1),
+)
+"""A tree before its first split."""
 
 
 class GroveState(Message, frozen=True):
@@ -249,48 +260,31 @@ class FederatedGBDT(Protocol):
         if not isinstance(learner, GrowsTrees):
             raise ConfigError(f"FederatedGBDT grows trees, and {type(learner).__name__} has none; use 'boosted_trees'")
 
-        form = learner.form
+        # The server handles every model as ``BoostedTrees``, even if another library grows the trees.
+        native_learner = learner.form
         if not (isinstance(learner, BoostedTrees) or self.apart):
             raise ConfigError(
                 f"{type(learner).__name__} sees the rows of one party; set bagging = true or cyclic = true,"
-                " or use 'boosted_trees' for the trees of"
-                " all parties' rows"
+                " or use 'boosted_trees' for the trees of all parties' rows"
             )
 
-        require_linear("FederatedGBDT", aggregation)
-        if is_noisy(aggregation):
-            raise ConfigError(
-                "FederatedGBDT: every row enters the quantile search and every level of every tree, and the aggregation's"
-                " privacy budget does not compose these releases; use record_level_dp instead of the aggregation's noise"
-            )
-
+        _require_exact_sums(aggregation)
         noise = None
         if self.record_level_dp is not None:
-            noise = HistogramNoise(self.record_level_dp, self.ranges, form, self.rounds)
-
-        noise_suffices = self.record_level_dp is not None and self.record_level_dp.suffices
-        if not (aggregation.is_secure or self.reveal_histograms or noise_suffices):
-            raise ConfigError(
-                "FederatedGBDT: the server would see each party's histograms, which can reveal individual rows; end the"
-                " aggregation with 'secure_sum', or set reveal_histograms = true if the parties trust the server"
-            )
+            noise = HistogramNoise(self.record_level_dp, self.ranges, native_learner, self.rounds)
+        self._require_protected_histograms(aggregation)
 
         async def server(me: Party) -> Params:
-            return await _Server(protocol=self, learner=form, aggregation=aggregation, noise=noise, me=me).run()
+            program = _Server(protocol=self, learner=native_learner, aggregation=aggregation, noise=noise, me=me)
+            return await program.run()
 
         async def client(me: Party) -> None:
             if self.apart:
                 await run_tree_client(learner, aggregation, me)
             else:
-                await run_histogram_client(form, aggregation, noise, me)
+                await run_histogram_client(native_learner, aggregation, noise, me)
 
-        requests: tuple[type[Message], ...]
-        if noise is not None:
-            requests = (LeafTask,)  # a client must answer nothing that the noise does not cover
-        elif self.apart:
-            requests = (BinTask, TreeTask, EvaluateTask)
-        else:
-            requests = (BinTask, LeafTask, *_LOSS_TASKS.get(form.loss, ()), EvaluateTask)
+        requests = self._list_requests(native_learner)
         answers: tuple[type[Message], ...] = (*aggregation.messages, Withdraw, Scores)
         if self.apart:
             answers += (OwnTrees,)
@@ -316,6 +310,33 @@ class FederatedGBDT(Protocol):
         }
         return aggregation.roles(roles, "client", "server")
 
+    def _require_protected_histograms(self, aggregation: Aggregation[Any, Any]) -> None:
+        """Check that secure aggregation or DP noise protects each client's histograms, unless the plan waives that."""
+        noise_suffices = self.record_level_dp is not None and self.record_level_dp.suffices
+        if not (aggregation.is_secure or self.reveal_histograms or noise_suffices):
+            raise ConfigError(
+                "FederatedGBDT: the server would see each party's histograms, which can reveal individual rows; end the"
+                " aggregation with 'secure_sum', or set reveal_histograms = true if the parties trust the server"
+            )
+
+    def _list_requests(self, learner: BoostedTrees) -> tuple[type[Message], ...]:
+        """Return the kinds of request that a client accepts from the server."""
+        if self.record_level_dp is not None:
+            return (LeafTask,)  # a client must answer nothing that the noise does not cover
+        if self.apart:
+            return (BinTask, TreeTask, EvaluateTask)
+        return (BinTask, LeafTask, *_LOSS_TASKS.get(learner.loss, ()), EvaluateTask)
+
+
+def _require_exact_sums(aggregation: Aggregation[Any, Any]) -> None:
+    """Check that the aggregation is linear and adds no noise."""
+    require_linear("FederatedGBDT", aggregation)
+    if is_noisy(aggregation):
+        raise ConfigError(
+            "FederatedGBDT: every row enters the quantile search and every level of every tree, and the aggregation's"
+            " privacy budget does not compose these releases; use record_level_dp instead of the aggregation's noise"
+        )
+
 
 class _TaskHeader(NamedTuple):
     """The leading fields of every request: those of :class:`SumTask`, in their order."""
@@ -332,6 +353,10 @@ class _TaskHeader(NamedTuple):
 class _Server:
     """The server's program.
 
+    A boosting round consists of many sums over the clients, about one per level of its trees. Messages are therefore
+    numbered by sum: a request's ``round`` is its sequence number, ``state.sums + 1``, and its ``number`` is the
+    boosting round. Each step takes the state and returns the next one, because every sum advances that count.
+
     Any sum may lose a client. The step that asked for it then returns None in place of its result, with a state that
     lacks the client, and the setup or the boosting round starts again.
     """
@@ -344,30 +369,27 @@ class _Server:
 
     async def run(self) -> Params:
         """Grow the trees, and return the model."""
-        protocol = self.protocol
-        learner = self.learner
-        me = self.me
-        self.aggregation.admit(me.roster["client"])
+        self.aggregation.admit(self.me.roster["client"])
         if self.noise is not None:
-            require_unweighted(me.data.test)
+            require_unweighted(self.me.data.test)
 
+        state = await self._start_or_resume()
+        if not state.binned:
+            state = replaced(await self._compute_bins(state), binned=True)
+            await self.me.save(state)
+
+        while state.round < self.protocol.rounds and not self.protocol.stop.reached(state.best):
+            state = await self._run_round(state)
+            await self.me.save(state)
+
+        return state.params
+
+    async def _start_or_resume(self) -> GroveState:
+        """Return the state from which this attempt at the run continues, and save it if it is new."""
+        me = self.me
         state = me.saved
         if not isinstance(state, GroveState):
-            params = get_initial_model(me, learner, me.rng("init"), me.data.test)
-            best = await report(
-                settings=protocol,
-                learner=learner,
-                me=me,
-                round=0,
-                params=params,
-                best=Best(),
-                metrics={},
-                notes=self._describe_loss(),
-                last=False,
-            )
-            state = GroveState(
-                round=0, params=params, best=best, sums=0, parties=list(me.roster["client"]), agreement=me.agreement
-            )
+            state = await self._init_state()
             await me.save(state)
         elif state.agreement != me.agreement:
             # The interrupted attempt may have revealed the next sum, so from now on no client may be missing. With DP,
@@ -375,28 +397,52 @@ class _Server:
             skipped = 1 if self.noise is None else self.noise.releases_per_round
             state = replaced(state, sums=state.sums + skipped, agreement=me.agreement)
             await me.save(state)
+        return state
 
-        if not state.binned:
-            state = replaced(await self._compute_bins(state), binned=True)
-            await me.save(state)
+    async def _init_state(self) -> GroveState:
+        """Report the initial model as round 0, and return the state before the setup."""
+        me = self.me
+        params = get_initial_model(me, self.learner, me.rng("init"), me.data.test)
+        best = await report(
+            settings=self.protocol,
+            learner=self.learner,
+            me=me,
+            round=0,
+            params=params,
+            best=Best(),
+            metrics={},
+            notes=self._describe_loss(),
+            last=False,
+        )
+        return GroveState(
+            round=0, params=params, best=best, sums=0, parties=list(me.roster["client"]), agreement=me.agreement
+        )
 
-        while state.round < protocol.rounds and not protocol.stop.reached(state.best):
-            before = replaced(state, best=protocol.evaluation.holding(state.best, state.params))
-            grown, state = await self._grow_round(before)
-            while grown is None:
-                grown, state = await self._grow_round(state)
+    async def _run_round(self, state: GroveState) -> GroveState:
+        """Run the next boosting round, again after each dropout; report it, and return the state after it."""
+        protocol = self.protocol
+        parties_before = state.parties
+        state = replaced(state, best=protocol.evaluation.holding(state.best, state.params))
 
-            state = replaced(state, round=state.round + 1, params=grown)
-            dropped = sorted(set(before.parties) - set(state.parties))
-            notes = dict.fromkeys(dropped, "sent nothing usable, and is in no later tree")
-            n_contributors = 1 if protocol.cyclic else len(state.parties)
-            metrics = {"contributors": float(n_contributors)}
-            last = state.round == protocol.rounds
-            best = await report(protocol, learner, me, state.round, state.params, state.best, metrics, notes, last)
-            state = replaced(state, best=best)
-            await me.save(state)
+        params = None
+        while params is None:
+            params, state = await self._grow_round(state)
+        state = replaced(state, round=state.round + 1, params=params)
 
-        return state.params
+        dropped = sorted(set(parties_before) - set(state.parties))
+        n_contributors = 1 if protocol.cyclic else len(state.parties)
+        best = await report(
+            settings=protocol,
+            learner=self.learner,
+            me=self.me,
+            round=state.round,
+            params=state.params,
+            best=state.best,
+            metrics={"contributors": float(n_contributors)},
+            notes=dict.fromkeys(dropped, "sent nothing usable, and is in no later tree"),
+            last=state.round == protocol.rounds,
+        )
+        return replaced(state, best=best)
 
     def _describe_loss(self) -> dict[str, str]:
         """Return the note that says which Cox model the run fits."""
@@ -487,7 +533,7 @@ class _Server:
 
         learner = self.learner
         model = learner.trees(state.params)
-        n_trees = len(model.start) * learner.num_parallel_tree
+        n_trees = len(model.start) * learner.num_parallel_tree  # ``start`` has a base score for each output
         previous_trees = encode_without_covers(model, model.trees[-n_trees:])
         if self.noise is not None:
             self.noise.require_left(state.sums)
@@ -498,9 +544,27 @@ class _Server:
             if hazards is None:
                 return None, state
 
-        # The round's trees grow side by side. ``leaves`` holds the (tree, node) of each leaf that needs a histogram.
+        trees, state = await self._grow_trees(state, model, n_trees, previous_trees, hazards)
+        if trees is None:
+            return None, state
+
+        if model.loss == "absolute_error":
+            return await self._refit_medians(state, model, trees)
+        return append_trees(state.params, model, trees), state
+
+    async def _grow_trees(
+        self, state: GroveState, model: Trees, n_trees: int, previous_trees: Params, hazards: Tensor | None
+    ) -> tuple[list[Tree] | None, GroveState]:
+        """Grow a round's trees side by side; return them (None after a dropout), and the new state.
+
+        Each pass sums the histograms of the pending leaves of all trees, and then splits the leaves. The first request
+        also carries ``previous_trees``, the last round's, which the clients have yet to add to their scores.
+        """
+        shrinkage = self.learner.learning_rate / self.learner.num_parallel_tree
         frontiers: list[Frontier] = []
         growing = [_ROOT] * n_trees
+
+        # Each row is the (tree, node) of a leaf that needs a histogram.
         leaves = np.array([(number, 0) for number in range(n_trees)], np.int32)
         while len(leaves):
             is_root_level = not frontiers
@@ -513,14 +577,13 @@ class _Server:
                 frontiers = [self._start_tree(state, number, n_trees, root) for number, root in enumerate(histograms)]
             for number, frontier in enumerate(frontiers):
                 if frontier.pending:
-                    frontier.find_splits(histograms[leaves[:, 0] == number])
+                    is_in_tree = leaves[:, 0] == number
+                    frontier.find_splits(histograms[is_in_tree])
 
             leaves = _split_leaves(frontiers)
-            growing = [frontier.tree(learner.learning_rate / learner.num_parallel_tree) for frontier in frontiers]
+            growing = [frontier.tree(shrinkage) for frontier in frontiers]
 
-        if model.loss == "absolute_error":
-            return await self._refit_medians(state, model, growing)
-        return append_trees(state.params, model, growing), state
+        return growing, state
 
     async def _sum_histograms(
         self,
@@ -533,9 +596,10 @@ class _Server:
     ) -> tuple[Array | None, GroveState]:
         """Return the pooled histograms of ``leaves`` (None after a dropout), and the new state.
 
-        ``growing``, ``leaves``, ``grown`` and ``hazards`` are as in :class:`LeafTask`.
+        The histograms have the shape (leaves, columns, bins, 3). ``growing``, ``leaves``, ``grown`` and ``hazards`` are
+        as in :class:`LeafTask`.
         """
-        entries_per_leaf = len(model.bins.edges) * model.bins.count * 3
+        entries_per_leaf = len(model.bins.edges) * model.bins.count * _SUMS_PER_BIN
         hessian_step = 2.0**-PRECISION if state.setup is None else state.setup.hessian_step
 
         # With DP a level is never split across requests: the budget covers one release per level.
@@ -559,7 +623,8 @@ class _Server:
             if total is None:
                 return None, state
 
-            histograms.append(np.rint(total).reshape(len(batch), -1, model.bins.count, 3) * task.units)
+            fixed_point = np.rint(total).reshape(len(batch), -1, model.bins.count, _SUMS_PER_BIN)
+            histograms.append(fixed_point * task.units)
             grown = None  # the clients have now added these trees to their scores
 
         return np.concatenate(histograms), state
@@ -569,6 +634,8 @@ class _Server:
         assert state.setup is not None
         times = state.setup.times
         task = RiskTask(*self._make_task_header(state), number=state.round + 1, grown=grown, times=times)
+
+        # Each time bin has two sums, of the events and of the risks, and each sum is sent as several limbs.
         total, state = await self._aggregate(state, task, 2 * len(times.array) * LIMBS)
         if total is None:
             return None, state
@@ -580,14 +647,15 @@ class _Server:
     async def _refit_medians(
         self, state: GroveState, model: Trees, trees: Sequence[Tree]
     ) -> tuple[Params | None, GroveState]:
-        """Set each leaf to its pooled median residual; return the new model (None after a dropout) and state."""
-        setup = state.setup
-        growing = encode_without_covers(model, trees)
-        assert setup is not None
+        """Set each leaf to its pooled median residual; return the new model (None after a dropout) and state.
 
-        leaves = np.array(
-            [(index, node) for index, tree in enumerate(trees) for node in np.flatnonzero(tree.column < 0)], np.int32
-        )
+        No client sends its residuals. The server instead keeps an interval per leaf, asks for the weight of the rows
+        up to some thresholds in it, and narrows it to the part that holds the median. ``trees`` is changed in place.
+        """
+        setup = state.setup
+        assert setup is not None
+        growing = encode_without_covers(model, trees)
+        leaves = _list_leaves(trees)
         search = QuantileSearch.begin(len(leaves), 1)
         is_filled = np.ones((len(leaves), 1), np.bool_)
         while not search.ended(_RESOLUTION_ULPS):
@@ -618,8 +686,8 @@ class _Server:
 
         return append_trees(state.params, model, trees), state
 
-    def _start_tree(self, state: GroveState, number: int, trees: int, root: Array) -> Frontier:
-        """Start growing one of the round's trees from its root histogram."""
+    def _start_tree(self, state: GroveState, number: int, n_trees: int, root: Array) -> Frontier:
+        """Start tree ``number`` of the round's ``n_trees`` from its root histogram, of shape (columns, bins, 3)."""
         column_sampler = make_column_sampler(
             self.me.rng("columns", state.round, number), len(root), self.learner.colsample_bynode
         )
@@ -629,9 +697,9 @@ class _Server:
         limits = self.learner.limits
         if self.noise is not None:  # each column's total has independent noise, so average them
             total = root.sum(axis=1).mean(axis=0)
-            limits = self.noise.limits(len(root), trees, len(state.parties))
+            limits = self.noise.limits(len(root), n_trees, len(state.parties))
 
-        return Frontier(total, limits, np.zeros(len(root), np.bool_), column_sampler)
+        return Frontier(total, limits, categorical=np.zeros(len(root), np.bool_), sample_columns=column_sampler)
 
     def _make_task_header(self, state: GroveState) -> _TaskHeader:
         """Return the leading fields of the next request."""
@@ -653,6 +721,7 @@ class _Server:
         await broadcast(self.me, state.parties, task)
         exact_sum = make_exact_sum(self.aggregation, task, size)
         total, responders, memory = await exact_sum.collect(self.me, state.parties, state.stage_memory)
+
         setup = {key: tensor for key, tensor in state.memory.items() if key in SETUP_KEYS}
         after = replaced(state, sums=task.round, parties=responders, memory={**memory, **setup})
 
@@ -661,25 +730,26 @@ class _Server:
         return total, after
 
 
-_ROOT: Final = Tree(
-    column=np.full(1, -1, np.int32),
-    left=np.zeros((1, 1), np.bool_),
-    child=np.zeros(1, np.int32),
-    value=np.zeros(1),
-    gain=np.zeros(1),
-)
-"""A tree before its first split."""
+def _list_leaves(trees: Sequence[Tree]) -> Array:
+    """Return the (tree, node) of every leaf, shape (leaves, 2)."""
+    leaves = []
+    for number, tree in enumerate(trees):
+        leaves += [(number, node) for node in np.flatnonzero(tree.column < 0)]
+    return np.array(leaves, np.int32)
 
 
 def _split_leaves(frontiers: Sequence[Frontier]) -> Array:
     """Apply the worthwhile splits, and return the (tree, node) of each leaf whose histogram is needed next."""
+    # A split whose children cannot be split again needs no histogram, so go on until one is needed or no split is left.
     needed: list[tuple[int, int]] = []
     while not needed:
         splits = [(frontier, split) for frontier in frontiers for split in frontier.select_splits()]
         if not splits:
             break
+
         for frontier, split in splits:
             frontier.apply_split(split)
-        needed = [(output, node) for output, frontier in enumerate(frontiers) for node in frontier.pending]
+        for number, frontier in enumerate(frontiers):
+            needed += [(number, node) for node in frontier.pending]
 
     return np.array(needed, np.int32).reshape(-1, 2)

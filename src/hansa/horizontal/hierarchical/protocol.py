@@ -1,7 +1,8 @@
 """HierFAVG: hierarchical federated averaging over clients, edge servers and a root server.
 
 Each edge runs FedAvg with the clients of its region, and the server runs FedAvg with the edges. The paper has one
-level of edges; here they can be nested.
+level of edges; here they can be nested. A *leaf edge* has clients as its children, which form its *region*, and an
+*inner edge* has other edges. To its parent, an edge looks like a client whose local training is some rounds of FedAvg.
 
 Source: Liu, Zhang, Song and Letaief, "Client-Edge-Cloud Hierarchical Federated Learning", ICC 2020, arXiv:1905.06641.
 """
@@ -13,7 +14,7 @@ import math
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, ClassVar, Final, Literal, final
+from typing import Any, ClassVar, Final, Literal, NamedTuple, final
 
 import numpy as np
 from msgspec import structs
@@ -55,7 +56,7 @@ THREAT_MODEL: Final = ThreatModel(
 
 _RESERVED_NAMES: Final = {SERVER, "client"}
 _ASSIGNMENT: Final = "places"
-"""The server slot that holds each client's edge index under latency-based grouping."""
+"""The key of the server's state that holds each client's edge index under latency-based grouping."""
 _log = logging.getLogger(__name__)
 
 
@@ -108,6 +109,20 @@ class Hierarchical(Protocol):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
+        self._check_counts()
+        self._check_topology()
+        if self.evaluation.held_out_clients:
+            raise ConfigError(
+                "Hierarchical: each edge samples from its whole region, so no party is held out;"
+                " remove evaluation.held_out_clients"
+            )
+
+        # Building the FedAvg protocol of the server and of each edge validates the remaining settings.
+        for name in (SERVER, *self.tree.depths):
+            self.collecting(name, self._min_cohort)
+
+    def _check_counts(self) -> None:
+        """Check that every number in ``edges`` and ``edge_rounds`` is a positive integer."""
         for setting in ("edges", "edge_rounds"):
             value = getattr(self, setting)
             if isinstance(value, Mapping):
@@ -118,6 +133,8 @@ class Hierarchical(Protocol):
             for number in numbers:
                 validation.count(f"Hierarchical.{setting}", number)
 
+    def _check_topology(self) -> None:
+        """Check that the edges form a tree, and that ``cohort``, ``grouping`` and ``edge_rounds`` fit it."""
         if self._fan_outs and self.cohort is None:
             raise ConfigError("Hierarchical: give a cohort, or the names of the parties of each edge")
         if isinstance(self.edges, Mapping) and (not self.edges or _RESERVED_NAMES & self.edges.keys()):
@@ -132,14 +149,6 @@ class Hierarchical(Protocol):
         depth = max(self.tree.depths.values())
         if isinstance(self.edge_rounds, tuple) and len(self.edge_rounds) != depth:
             raise ConfigError(f"Hierarchical: edge_rounds must have a number for each of the {depth} levels of edges")
-        if self.evaluation.held_out_clients:
-            raise ConfigError(
-                "Hierarchical: each edge samples from its whole region, so no party is held out;"
-                " remove evaluation.held_out_clients"
-            )
-
-        for name in (SERVER, *self.tree.depths):
-            _ = self.collecting(name, self._min_cohort)  # validates the remaining settings
 
     @property
     def _fan_outs(self) -> tuple[int, ...]:
@@ -188,13 +197,13 @@ class Hierarchical(Protocol):
                 name: [clients[i] for i in np.flatnonzero(places == index).tolist()]
                 for index, name in enumerate(members)
             }
-        elif self._fan_outs:
-            ends = [index * len(clients) // len(members) for index in range(len(members) + 1)]
+        elif self._fan_outs:  # equal shares, in roster order
+            bounds = [index * len(clients) // len(members) for index in range(len(members) + 1)]
             members = {
-                name: [clients[i] for i in range(start, end)]
-                for name, start, end in zip(members, ends, ends[1:], strict=False)
+                name: [clients[i] for i in range(bounds[index], bounds[index + 1])]
+                for index, name in enumerate(members)
             }
-        else:
+        else:  # the plan names the regions, which must hold exactly the run's clients
             named = {name for names in members.values() for name in names}
             mismatched = sorted(named ^ set(clients))
             if mismatched:
@@ -218,7 +227,11 @@ class Hierarchical(Protocol):
         return self.edge_rounds
 
     def collecting(self, name: str, members: int) -> FedAvg:
-        """Return the FedAvg protocol that the server or an edge runs with its ``members`` children."""
+        """Return the FedAvg protocol that the server or an edge runs with its ``members`` children.
+
+        An edge's ``rounds`` count over the whole run. ``members`` affects only an edge's cohort, so a caller that needs
+        nothing else may pass any positive number.
+        """
         if name == SERVER:
             return FedAvg(
                 rounds=self.rounds,
@@ -319,17 +332,7 @@ class Hierarchical(Protocol):
         if self._groups_by_latency:
             roles = add_latency_probing(roles, SERVER, tuple(tree.regions), "client")
 
-        # An aggregation that needs no further roles or messages returns the same table.
-        extended = aggregation.roles(roles, "client", next(iter(tree.regions)))
-        if extended.keys() != roles.keys():
-            raise PlanError(
-                ["Hierarchical: this aggregation needs parties of its own, which edges lack; use secure_sum"]
-            )
-        if extended is not roles:
-            raise PlanError(
-                ["Hierarchical: operators cannot inspect an edge's quarantine or release a party from it; use 'screen'"]
-            )
-
+        _require_no_further_roles(aggregation, roles, aggregator=next(iter(tree.regions)))
         return roles
 
     def _make_client_role(self, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any]) -> Role:
@@ -354,6 +357,19 @@ class Hierarchical(Protocol):
         leaf_edges = tuple(self.tree.regions)
         receives = {kind: (SERVER,) if kind is EvaluateTask else leaf_edges for kind in role.receives}
         return replace(role, receives=receives)
+
+
+def _require_no_further_roles(aggregation: Aggregation[Any, Any], roles: Mapping[str, Role], aggregator: str) -> None:
+    """Check that the aggregation, run by the leaf edge ``aggregator``, adds no roles or messages to ``roles``."""
+    extended = aggregation.roles(roles, "client", aggregator)
+    if extended.keys() != roles.keys():
+        raise PlanError(["Hierarchical: this aggregation needs parties of its own, which edges lack; use secure_sum"])
+
+    # An aggregation that adds nothing returns the same table. Quarantine adds the messages of its operators.
+    if extended is not roles:
+        raise PlanError(
+            ["Hierarchical: operators cannot inspect an edge's quarantine or release a party from it; use 'screen'"]
+        )
 
 
 async def _run_server(
@@ -410,81 +426,135 @@ def _weighs_by_cohort(aggregation: Aggregation[Any, Any]) -> bool:
 async def _run_edge(protocol: Hierarchical, learner: Learner, aggregation: Aggregation[Any, Any], me: Party) -> None:
     """Run an edge's local rounds for one round of its parent, and contribute the resulting update."""
     parent, task = await me.recv(TrainTask, within=None)
-    tree = protocol.tree
-    assignment = task.shared.get(_ASSIGNMENT)
     clients_answer_once = answers_once(learner, aggregation)
+    edge = _make_edge(protocol, learner, aggregation, me, task)
 
-    is_inner = me.name in tree.below
-    if is_inner:
-        members = tree.below[me.name]
-        aggregation = mean()
-    else:
-        edge_indices = None if assignment is None else assignment.array
-        members = protocol.regions(me.roster["client"], edge_indices)[me.name]
-        aggregation = protocol.bind_region(aggregation, me.name)
-
-    fedavg = protocol.collecting(me.name, len(members))
+    # An edge numbers its rounds through the whole run, so each round of its parent has a range of its own.
     repeats = protocol.repeats(me.name)
     last_round = task.round * repeats
-
-    # An inner edge passes the server's state, which holds the assignment, on to the edges below it.
-    forwarded_state = tuple(task.shared) if is_inner else ()
-    algorithm = replace(fedavg.algorithm(learner), broadcast_state=forwarded_state)
+    rounds = range(last_round - repeats + 1, last_round + 1)
 
     state = me.saved if isinstance(me.saved, RoundState) else RoundState(0, task.params, {}, Best())
-    if clients_answer_once and state.agreement == me.agreement and state.round >= last_round:
-        return  # a repeated invitation: the clients would not answer these rounds again
+    is_repeated_invitation = state.agreement == me.agreement and state.round >= last_round
+    if clients_answer_once and is_repeated_invitation:
+        return  # the clients would not answer these rounds again
 
     state = structs.replace(state, params=task.params, slots=task.shared)
     weights: list[float] = []
     scalars: dict[str, float] = {}
+
+    # After a failure the edge withdraws, so that the parent neither waits nor mistakes it for a zero update.
     try:
-        for round in range(last_round - repeats + 1, last_round + 1):
-            gathered = await gather(
-                protocol=fedavg,
-                algorithm=algorithm,
-                learner=learner,
-                aggregation=aggregation,
-                me=me,
-                clients=members,
-                state=state,
-                round=round,
-                secret=False,
-            )
-            if gathered is None:
-                continue
-
-            collected = gathered[0]
-            state = apply_step(
-                algorithm,
-                confirmed=aggregation.is_stateful,
-                state=state,
-                collected=collected,
-                round=round,
-                population=len(members),
-                server=me.name,
-            )
-            if "rounding" in collected.notes:  # only the server writes to the run's record
-                _log.warning("%s, round %d: %s", me.name, round, collected.notes["rounding"])
-
-            aggregate = unwrap_mean(collected)
-            if _weighs_by_cohort(aggregation):
-                weights.append(fedavg.terms().target_contributions(members))
-            else:
-                weights.append(aggregate.weight)
-            scalars = dict(aggregate.scalars)
-    except Exception as error:
-        # Withdraw, so that the parent neither waits nor mistakes a missed quorum for a zero update.
-        reason = type(error).__name__
-        if isinstance(error, QuorumNotReached) and is_inner:
-            reason = error.what  # safe to forward: it names only edges, which are public in the plan
+        for round in rounds:
+            outcome = await edge.run_round(state, round)
+            if outcome is not None:
+                state = outcome.state
+                scalars = outcome.scalars
+                weights.append(outcome.weight)
+    except QuorumNotReached as error:
+        # An inner edge's text is safe to forward: it names only edges, which are public in the plan.
+        reason = error.what if edge.is_inner else type(error).__name__
         await me.send(parent, Withdraw(task.round, reason))
-        if isinstance(error, QuorumNotReached):
-            return
+        return
+    except Exception as error:
+        await me.send(parent, Withdraw(task.round, type(error).__name__))
         raise
 
     await me.save(structs.replace(state, round=last_round, agreement=me.agreement))
 
     mean_weight = math.fsum(weights) / len(weights)
     update = Update(Tensor(state.params.flat - task.params.flat), mean_weight, scalars)
-    await mean().contribute(me, parent, make_round_context(me, algorithm, learner, task), update, NOTHING)
+    await mean().contribute(me, parent, make_round_context(me, edge.algorithm, learner, task), update, NOTHING)
+
+
+class _EdgeRound(NamedTuple):
+    """The outcome of one of an edge's rounds.
+
+    Args:
+        state: the edge's state after the round.
+        weight: the weight that the edge reports to its parent for this round.
+        scalars: the mean training metrics of the contributors.
+    """
+
+    state: RoundState
+    weight: float
+    scalars: dict[str, float]
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class _Edge:
+    """An edge in its role as the FedAvg server of its ``children``, which are edges if it ``is_inner``."""
+
+    me: Party
+    is_inner: bool
+    children: Sequence[str]
+    fedavg: FedAvg
+    algorithm: Algorithm
+    learner: Learner
+    aggregation: Aggregation[Any, Any]
+
+    async def run_round(self, state: RoundState, round: int) -> _EdgeRound | None:
+        """Run one round with the children; return None if it yields no aggregate."""
+        gathered = await gather(
+            protocol=self.fedavg,
+            algorithm=self.algorithm,
+            learner=self.learner,
+            aggregation=self.aggregation,
+            me=self.me,
+            clients=self.children,
+            state=state,
+            round=round,
+            secret=False,
+        )
+        if gathered is None:
+            return None
+
+        collected, _, _ = gathered
+        state = apply_step(
+            self.algorithm,
+            confirmed=self.aggregation.is_stateful,
+            state=state,
+            collected=collected,
+            round=round,
+            population=len(self.children),
+            server=self.me.name,
+        )
+        if "rounding" in collected.notes:  # only the server writes to the run's record
+            _log.warning("%s, round %d: %s", self.me.name, round, collected.notes["rounding"])
+
+        aggregate = unwrap_mean(collected)
+        weight = aggregate.weight
+        if _weighs_by_cohort(self.aggregation):
+            weight = self.fedavg.terms().target_contributions(self.children)
+        return _EdgeRound(state, weight, dict(aggregate.scalars))
+
+
+def _make_edge(
+    protocol: Hierarchical, learner: Learner, aggregation: Aggregation[Any, Any], me: Party, task: TrainTask
+) -> _Edge:
+    """Set up the edge ``me`` for its parent's ``task``. Only a leaf edge uses the plan's ``aggregation``."""
+    is_inner = me.name in protocol.tree.below
+    if is_inner:
+        children = protocol.tree.below[me.name]
+        aggregation = mean()
+    else:
+        assignment = task.shared.get(_ASSIGNMENT)
+        edge_indices = None if assignment is None else assignment.array
+        children = protocol.regions(me.roster["client"], edge_indices)[me.name]
+        aggregation = protocol.bind_region(aggregation, me.name)
+
+    # An inner edge passes the server's state, which holds the assignment, on to the edges below it.
+    forwarded_state = tuple(task.shared) if is_inner else ()
+    fedavg = protocol.collecting(me.name, len(children))
+    algorithm = replace(fedavg.algorithm(learner), broadcast_state=forwarded_state)
+
+    return _Edge(
+        me=me,
+        is_inner=is_inner,
+        children=children,
+        fedavg=fedavg,
+        algorithm=algorithm,
+        learner=learner,
+        aggregation=aggregation,
+    )

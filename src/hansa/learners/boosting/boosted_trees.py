@@ -31,6 +31,9 @@ from hansa.learners.boosting.weighted_metrics import measure_weighted, require_w
 from hansa.learners.loss_checks import infer_class_count
 
 _SCORES: Final = ScoreCache()
+_INVALID_PARAMS: Final = "these parameters do not encode a model of boosted trees"
+_TENSOR_NAMES: Final = ("edges", "start", "ends", "column", "child", "value", "gain", "left")
+"""The tensors of every encoded ensemble, in order; see :func:`encode_trees`."""
 
 
 @final
@@ -158,8 +161,10 @@ class BoostedTrees:
         if not self.numbers and not classes:
             classes = infer_class_count("BoostedTrees", example.base[1], "set loss = 'squared_error'")
 
+        # The edges are placeholders, which the protocol replaces once it has computed the bins.
         bins = Bins(self.max_bins, (np.zeros(self.max_bins - 2),) * example.shape[0])
-        start = np.zeros(1 if classes <= 2 else classes)
+        outputs = 1 if classes <= 2 else classes
+        start = np.zeros(outputs)
         return encode_trees(Trees(self.loss_name(len(start)), bins, start, ()))
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
@@ -200,7 +205,16 @@ class BoostedTrees:
     def grow(
         self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
     ) -> Sequence[Tree]:
-        """Grow one round's trees on one party's rows; see :class:`~hansa.learners.boosting.external_trees.GrowsTrees`."""
+        """Grow one round's trees on one party's rows; see :class:`~hansa.learners.boosting.external_trees.GrowsTrees`.
+
+        Args:
+            model: the ensemble so far.
+            codes: the bin of each value, shape (columns, rows).
+            y: the targets, shape (rows,).
+            scores: the ensemble's raw scores, shape (rows, outputs).
+            rng: samples the rows of each tree and the features of each split.
+            weights: the sample weights, shape (rows,); None weights the rows equally.
+        """
         outputs = len(model.start)
         columns = len(codes)
 
@@ -211,11 +225,11 @@ class BoostedTrees:
         trees: list[Tree] = []
         for index in range(outputs * self.num_parallel_tree):
             key = rng.child("tree", index)
-            sampled = np.zeros(len(y), np.bool_)
-            sampled[key.permutation(len(y))[: round(self.subsample * len(y))]] = True
+            output = index % outputs
+            sampled = _sample_rows(key, len(y), self.subsample)
 
             growth = Growth(
-                grad_hess=quantize(grad_hess[:, index % outputs]),
+                grad_hess=quantize(grad_hess[:, output]),
                 sampled=sampled,
                 limits=self.limits,
                 categorical=np.zeros(columns, np.bool_),
@@ -223,6 +237,7 @@ class BoostedTrees:
             )
             grow_tree(growth, codes, model.bins.count)
             tree = growth.tree(rate)
+
             if self.loss == "absolute_error":
                 sampled_leaves = np.where(sampled, tree.leaves(codes), -1)
                 tree = refit_medians(tree, sampled_leaves, y - scores[:, 0], weights, rate)
@@ -277,6 +292,13 @@ def get_weights(data: Examples) -> Array:
     return np.ones(len(data)) if weights is None else weights.astype(np.float64)
 
 
+def _sample_rows(rng: Key, rows: int, fraction: float) -> Array:
+    """Sample a fraction of the rows without replacement, and return them as a mask of shape (rows,)."""
+    sampled = np.zeros(rows, np.bool_)
+    sampled[rng.permutation(rows)[: round(fraction * rows)]] = True
+    return sampled
+
+
 def make_column_sampler(rng: Key, columns: int, fraction: float) -> Callable[[int], Array] | None:
     """Return a function that samples the candidate features of a node, or None if all features are candidates."""
 
@@ -289,6 +311,15 @@ def make_column_sampler(rng: Key, columns: int, fraction: float) -> Callable[[in
 
 def encode_trees(trees: Trees) -> Params:
     """Encode an ensemble as parameters, with one row per node and all trees concatenated.
+
+    The tensors are:
+
+    - ``edges``, shape (columns, bins - 2): each feature's bin edges. One bin lies above the last edge, and one more holds
+      the missing values.
+    - ``start``, shape (outputs,): the base score.
+    - ``ends``, shape (trees,): the index after each tree's last node.
+    - ``column``, ``child``, ``value`` and ``gain``, shape (nodes,), and ``cover``, shape (nodes, 2): as in :class:`Tree`.
+    - ``left``, shape (nodes, ceil(bins / 8)): a bit per bin that says whether its rows go to the left child.
 
     Args:
         trees: the ensemble; every feature is numeric. One with fewer than ``bins.count - 2`` edges repeats its last.
@@ -342,11 +373,13 @@ def _pad_directions(tree: Tree, last_bins: Array, count: int) -> Array:
 
 
 def _pad_edges(edges: Array, count: int) -> Array:
+    """Repeat a feature's last edge until it has ``count`` of them."""
     last_edge = edges[-1] if len(edges) else 0.0
     return np.append(edges, np.full(count - len(edges), last_edge))
 
 
 def _concatenate(parts: Sequence[Array]) -> Array:
+    """Concatenate vectors as float64, even if there are none."""
     return np.concatenate([np.zeros(0), *parts])
 
 
@@ -378,18 +411,16 @@ def decode_trees(params: Params, loss: LossName) -> Trees:
     return Trees(name, bins, start, trees)
 
 
-_INVALID_PARAMS: Final = "these parameters do not encode a model of boosted trees"
-_TENSOR_NAMES: Final = ("edges", "start", "ends", "column", "child", "value", "gain", "left")
-
-
 def _has_valid_layout(layout: Layout) -> bool:
     """Return whether a layout has the names and shapes that :func:`encode_trees` writes."""
     if layout.names not in (_TENSOR_NAMES, (*_TENSOR_NAMES, "cover")):
         return False
 
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
-    if any(len(shape) != (2 if name in ("edges", "left", "cover") else 1) for name, shape in shapes.items()):
-        return False
+    for name, shape in shapes.items():
+        expected_ndim = 2 if name in ("edges", "left", "cover") else 1
+        if len(shape) != expected_ndim:
+            return False
 
     columns, edges = shapes["edges"]
     (outputs,) = shapes["start"]

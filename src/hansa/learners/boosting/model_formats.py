@@ -1,5 +1,9 @@
 """Export of boosted trees to XGBoost's and LightGBM's model formats, without needing either library.
 
+Hansa's trees split on bins of scaled features, whereas both libraries compare raw values with thresholds. Each split is
+therefore converted to the edge of its last left bin, and the training's feature scaling (the ``recipe``) is undone on
+that edge. The base scores become single-leaf trees at the start of the ensemble.
+
 TreeSHAP and the importance by cover read each node's cover: its Hessian sum in XGBoost, its row count in LightGBM. A
 file states where they come from in the attribute ``cover``; see :mod:`hansa.learners.boosting.covers`.
 
@@ -48,6 +52,10 @@ _ZERO_MARGINS: Final = {"squared_error": "0", "absolute_error": "0", "poisson": 
 _XGBOOST_SPELLINGS: Final = str.maketrans({"[": "(", "]": ")", "<": "lt_"})
 """Replaces the characters that a ``DMatrix`` rejects in feature names."""
 _NO_PARENT: Final = 2**31 - 1
+_FLOAT32_ROUNDING: Final = 2.0**-24
+"""The largest relative error of rounding to float32."""
+_MAX_BIN_SHIFT: Final = 1e-3
+"""The fraction of a bin by which rounding may move a split before the export warns."""
 _FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
 _FLOAT64_MAX: Final = float(np.finfo(np.float64).max)
 _NAN_IS_MISSING: Final = 8
@@ -92,14 +100,6 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
     }
     sizes = {"num_class": str(outputs if outputs > 1 else 0), "num_feature": str(columns), "num_target": "1"}
 
-    objective: dict[str, Any] = {"name": _XGBOOST_OBJECTIVES[trees.loss]}
-    if trees.loss == "softmax":
-        objective["softmax_multiclass_param"] = {"num_class": str(outputs)}
-    elif trees.loss == "poisson":
-        objective["poisson_regression_param"] = {"max_delta_step": "0.7"}
-    elif trees.loss in ("logistic", "squared_error"):
-        objective["reg_loss_param"] = {"scale_pos_weight": "1"}
-
     base = _ZERO_MARGINS.get(trees.loss, "0.5")
     learner = {
         "attributes": {"cover": describe_covers(trees)},
@@ -107,9 +107,21 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
         "feature_types": ["float"] * len(names),
         "gradient_booster": {"model": model, "name": "gbtree"},
         "learner_model_param": {"base_score": base, "boost_from_average": "0", **sizes},
-        "objective": objective,
+        "objective": _encode_xgboost_objective(trees.loss, outputs),
     }
     return json.dumps({"learner": learner, "version": [2, 1, 0]}, separators=(",", ":")).encode()
+
+
+def _encode_xgboost_objective(loss: str, outputs: int) -> dict[str, Any]:
+    """Return XGBoost's objective for a loss, with the parameters that its schema has for it."""
+    objective: dict[str, Any] = {"name": _XGBOOST_OBJECTIVES[loss]}
+    if loss == "softmax":
+        objective["softmax_multiclass_param"] = {"num_class": str(outputs)}
+    elif loss == "poisson":
+        objective["poisson_regression_param"] = {"max_delta_step": "0.7"}
+    elif loss in ("logistic", "squared_error"):
+        objective["reg_loss_param"] = {"scale_pos_weight": "1"}
+    return objective
 
 
 def _deduplicate(names: Sequence[str], cleaned: Sequence[str]) -> list[str]:
@@ -139,26 +151,34 @@ def _find_unresolved_columns(trees: Trees, recipe: Mapping[str, Any]) -> list[in
 
 
 def _is_unresolved(trees: Trees, column: int, splits: set[int], recipe: Mapping[str, Any]) -> bool:
+    """Return whether float32 is too coarse for any of a feature's ``splits``, each given as its number of left bins."""
     edges = _to_raw(trees.bins.edges[column], column, recipe)
-    thresholds = edges[[bins - 1 for bins in splits if 0 < bins <= len(edges)]]
+
+    # A split that sends all values the same way has no threshold.
+    edge_indices = [bins - 1 for bins in splits if 0 < bins <= len(edges)]
+    thresholds = edges[edge_indices]
 
     # A threshold that is a float32, or a rounding boundary between two, is exact.
     is_inexact = (to_float32(thresholds) != thresholds) & (to_rounding_boundary(thresholds) != thresholds)
     thresholds = thresholds[is_inexact]
 
-    # A lone edge has no bin to compare with: a scaled one has the column's spread, any other splits equal float32s.
-    if "mean" in recipe:
-        lone_width = recipe["deviation"][column]
-    elif recipe.get("scale", 1.0) != 1:
-        lone_width = np.inf
-    else:
-        lone_width = 0.0
-
+    # A bin's width is the distance from the threshold to the nearest other edge.
     distances = np.abs(thresholds[:, None] - edges)
     bin_widths = np.where(distances > 0, distances, np.inf).min(axis=1, initial=np.inf)
-    bin_widths = np.where(np.isfinite(bin_widths), bin_widths, lone_width)
-    rounding_errors = np.abs(thresholds) * 2.0**-24
-    return bool((rounding_errors > 1e-3 * bin_widths).any())
+    bin_widths = np.where(np.isfinite(bin_widths), bin_widths, _get_lone_edge_width(column, recipe))
+
+    rounding_errors = np.abs(thresholds) * _FLOAT32_ROUNDING
+    return bool((rounding_errors > _MAX_BIN_SHIFT * bin_widths).any())
+
+
+def _get_lone_edge_width(column: int, recipe: Mapping[str, Any]) -> float:
+    """Return the bin width to assume for a feature that has only one distinct edge."""
+    if "mean" in recipe:  # a standardized feature has a known spread
+        deviation: float = recipe["deviation"][column]
+        return deviation
+    if recipe.get("scale", 1.0) != 1:  # the spread is unknown, so do not warn
+        return math.inf
+    return 0.0  # an unscaled edge is inexact only if it separates values that are equal as float32
 
 
 def _prepend_base_scores(trees: Trees) -> list[Tree]:
@@ -180,6 +200,7 @@ def _prepend_base_scores(trees: Trees) -> list[Tree]:
 
 
 def _encode_xgboost_tree(trees: Trees, tree: Tree, index: int, recipe: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of ``tree``, which is at position ``index`` in the file. Each list has an entry per node."""
     count = len(tree.column)
     inner = tree.column >= 0
     parents = np.full(count, _NO_PARENT)
@@ -193,13 +214,15 @@ def _encode_xgboost_tree(trees: Trees, tree: Tree, index: int, recipe: Mapping[s
             conditions.append(_xgboost_threshold(trees.bins.edges[column], left, column, recipe))
         else:
             conditions.append(_round_to_float32(value))
+
+    goes_left_if_missing = inner & tree.left[:, -1]
     return {
         "base_weights": tree.value.tolist(),
         "categories": [],
         "categories_nodes": [],
         "categories_segments": [],
         "categories_sizes": [],
-        "default_left": [int(split and left[-1]) for split, left in zip(inner, tree.left, strict=True)],
+        "default_left": goes_left_if_missing.astype(int).tolist(),
         "id": index,
         "left_children": np.where(inner, tree.child, -1).tolist(),
         "loss_changes": tree.gain.tolist(),
@@ -281,6 +304,7 @@ def lightgbm_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names:
         "feature_infos": " ".join(["[-inf:inf]"] * columns),
         "cover": describe_covers(trees),
     }
+
     blocks = [
         {"Tree": index, **_encode_lightgbm_tree(trees, tree, recipe or {})}
         for index, tree in enumerate(_prepend_base_scores(trees))
@@ -298,13 +322,16 @@ def _encode_lightgbm_tree(trees: Trees, tree: Tree, recipe: Mapping[str, Any]) -
     split_numbers = np.cumsum(inner) - 1
     leaf_numbers = np.cumsum(~inner, dtype=np.int64) - 1
     node_ids = np.where(inner, split_numbers, -leaf_numbers - 1)
+
     edges = [
         _raw_threshold(trees.bins.edges[tree.column[node]], tree.left[node], tree.column[node], recipe)
         for node in splits
     ]
+
     goes_left_if_missing = tree.left[splits, -1]
     decision_types = np.where(goes_left_if_missing, _NAN_IS_MISSING | _MISSING_GOES_LEFT, _NAN_IS_MISSING)
     hessians, rows = compute_covers(tree, trees.bins).T
+
     fields: dict[str, Sequence[Any]] = {
         "split_feature": tree.column[splits].tolist(),
         "split_gain": tree.gain[splits].tolist(),

@@ -1,4 +1,11 @@
-"""The :class:`Flower` learner."""
+"""The :class:`Flower` learner, which trains and evaluates by sending messages to a Flower ``ClientApp``.
+
+Each call converts the model to the app's named arrays, builds a ``Request``, and checks the app's ``Reply``. The app
+runs either in Hansa's process or, if the learner has a ``program`` or a code bundle, in one subprocess per party.
+
+Between calls, the app's ``context.state`` is kept in the party's *site*, its private folder for the run. A call reads
+the folder ``state`` of an earlier round. Training also writes a new folder, which is committed only if the call succeeds.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +47,7 @@ from hansa.learners.script.process import Fault, ScriptProcess, stop_processes
 from hansa.plan import Plan
 
 OpenState: TypeAlias = Callable[[], Path]
+"""Returns the folder for the app's new state, and creates it on the first call."""
 
 
 @final
@@ -251,7 +259,8 @@ class Flower:
         Raises:
             RunError: the reply is an error, or its arrays or weight are invalid.
         """
-        statistics_only = work.statistics and work.lr_scale == 0  # for a party that evaluates before it trains
+        # A party that evaluates before it has trained needs only its own running statistics.
+        statistics_only = work.statistics and work.lr_scale == 0
         if not statistics_only:
             require_plain(replace(work, initial_params=None), "a Flower app", "FedAvg or a server-side algorithm")
 
@@ -260,23 +269,20 @@ class Flower:
 
         start = params if work.initial_params is None else params.replaced(work.initial_params)
         before = unpack_arrays(start)
-        site = data.site
         request = self._make_request("train", params, data, work.round, _draw_seed(rng))
-        with ExitStack() as stack:
-            state = None
-            open_state = None
-            if site is not None:
-                state = site.find_state(before=work.round or None)
-                open_state = _open_state_lazily(stack, site, work.round)
-            reply = self._call(request, data, before, state, open_state)
+        reply = self._call_and_commit(request, data, before)
 
+        # The trainable parameters come first in the vector, and the running statistics after them.
         delta = _compute_delta(start, None if work.returns_model else before, reply.arrays)
         if statistics_only:
             delta[: params.layout.trained] = 0
         if self.keeps_statistics and not work.statistics:
             delta[params.layout.trained :] = 0
 
-        loss = {"loss": reply.metrics.pop(self.loss_key)} if self.loss_key in reply.metrics else {}
+        # The loss is taken out first, so that it is not also reported under its own name.
+        loss = {}
+        if self.loss_key in reply.metrics:
+            loss["loss"] = reply.metrics.pop(self.loss_key)
         return Update(Tensor(delta), reply.weight, _strip_prefix("train_", reply.metrics) | loss)
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
@@ -313,13 +319,19 @@ class Flower:
         return 1
 
     def _make_request(self, kind: str, params: Params, data: Examples, round: int, seed: int) -> Request:
+        """Return the request for a message of the ``kind`` "train" or "evaluate". Only a simulation uses ``seed``."""
         if not isinstance(data, LocalData):
             raise ConfigError("a Flower app reads its own data; use hs.data.local, or a 'site:' source")
 
+        # Only a simulated party has a partition.
         site = data.site
-        simulated = None if site is None else site.partition
-        partition = {} if simulated is None else dict(zip(("partition-id", "num-partitions"), simulated, strict=True))
-        options = {key: str(value) if isinstance(value, Path) else value for key, value in data.options.items()}
+        partition = None if site is None else site.partition
+        node_config: dict[str, Any] = {}
+        if partition is not None:
+            index, count = partition
+            node_config = {"partition-id": index, "num-partitions": count}
+        for key, value in data.options.items():
+            node_config[key] = str(value) if isinstance(value, Path) else value
 
         return Request(
             kind=kind,
@@ -327,12 +339,12 @@ class Flower:
             party="" if site is None else site.name,
             config=self._build_config(kind, round),
             run_config=dict(self.run_config),
-            node_config=partition | options,
+            node_config=node_config,
             arrays_key=self.arrays_key,
             config_key=self.config_key,
             weight_key=self.weight_key,
             counters=list(read_signature(params.layout).counters),
-            seed=None if simulated is None else seed,
+            seed=None if partition is None else seed,
         )
 
     def _build_config(self, kind: str, round: int) -> dict[str, Any]:
@@ -345,6 +357,18 @@ class Flower:
             config[key] = values[scheduled_round - 1]
         return config | dict.fromkeys(self.round_keys, round)
 
+    def _call_and_commit(self, request: Request, data: Examples, arrays: dict[str, Array]) -> Reply:
+        """Call the app with its state from before the round, and commit its new state unless the call fails."""
+        site = data.site
+        if site is None:
+            return self._call(request, data, arrays, state=None, open_state=None)
+
+        # Round 0 is training outside any round, which starts from the latest state.
+        state = site.find_state(before=request.round or None)
+        with ExitStack() as stack:
+            open_state = _open_state_lazily(stack, site, request.round)
+            return self._call(request, data, arrays, state, open_state)
+
     def _call(
         self,
         request: Request,
@@ -353,6 +377,10 @@ class Flower:
         state: Path | None,
         open_state: OpenState | None,
     ) -> Reply:
+        """Send the app a request with the model's ``arrays``, and return its checked reply.
+
+        ``state`` is the folder of its earlier state, if any. Without ``open_state``, its new state is discarded.
+        """
         if self.programs:
             return self._call_program(request, data, arrays, state, open_state)
         if importlib.util.find_spec("flwr") is None:
@@ -375,21 +403,15 @@ class Flower:
         state: Path | None,
         open_state: OpenState | None,
     ) -> Reply:
+        """Do as :meth:`_call` does, for an app that runs in the party's subprocess."""
         site = data.site
         if site is None or (self.code is None and self.program not in site.run.programs):
             raise ConfigError(f"the party has no program {self.program!r}; define [programs.{self.program}]")
 
         if site.folder not in self._processes:
-            if self.code is None:
-                program = read_program(self.program, site.run.programs[self.program])
-                launch = None
-            else:
-                app = self.app or _find_client_app(Bundle.decode(site.run.bundle, self.code.digest))
-                program, launch = find_launcher(self.code, site, app, call_app.__module__)
-            self._processes[site.folder] = ScriptProcess(
-                name=self.programs[0], program=program, site=site, options=request.node_config, launch=launch
-            )
+            self._processes[site.folder] = self._make_process(site, request.node_config)
 
+        # This is the header of a training script's task, with Flower's request added.
         header = {
             "kind": request.kind,
             "round": request.round,
@@ -413,6 +435,16 @@ class Flower:
 
         return reply
 
+    def _make_process(self, site: Site, node_config: Mapping[str, Any]) -> ScriptProcess:
+        """Return the process that runs the app for a party: its own program, or the launcher of the code bundle."""
+        if self.code is None:
+            program = read_program(self.program, site.run.programs[self.program])
+            launch = None
+        else:
+            app = self.app or _find_client_app(Bundle.decode(site.run.bundle, self.code.digest))
+            program, launch = find_launcher(self.code, site, app, call_app.__module__)
+        return ScriptProcess(name=self.programs[0], program=program, site=site, options=node_config, launch=launch)
+
 
 def _open_state_lazily(stack: ExitStack, site: Site, round: int) -> OpenState:
     """Return a function for the folder of the state after ``round``, which ``stack`` commits.
@@ -427,6 +459,7 @@ def _open_state_lazily(stack: ExitStack, site: Site, round: int) -> OpenState:
 
 
 def _find_client_app(bundle: Bundle) -> str:
+    """Return the name of the ``ClientApp`` in the bundle's ``pyproject.toml``."""
     try:
         return str(tomllib.loads(bundle.files["pyproject.toml"])["tool"]["flwr"]["app"]["components"]["clientapp"])
     except (KeyError, TypeError, RecursionError, tomllib.TOMLDecodeError):
