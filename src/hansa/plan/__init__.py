@@ -33,10 +33,10 @@ from hansa.plan.data_spec import DataSpec as DataSpec
 from hansa.plan.defaults import NoLearner as NoLearner
 from hansa.plan.parsing import ATTACK as ATTACK
 from hansa.plan.parsing import BESIDE as BESIDE
-from hansa.plan.parsing import load as load
-from hansa.plan.parsing import parse as parse
 from hansa.plan.plan import Budget as Budget
 from hansa.plan.plan import Plan as Plan
-from hansa.plan.tables import plain as plain
+from hansa.plan.plan import load as load
+from hansa.plan.plan import parse as parse
+from hansa.plan.plan import plain as plain
 
 __all__ = ["ATTACK", "BESIDE", "Budget", "DataSpec", "NoLearner", "Plan", "inline", "load", "parse", "plain", "to_toml"]

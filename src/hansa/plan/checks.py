@@ -6,21 +6,17 @@ import inspect
 import re
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
 from hansa.config import registry, schema
 from hansa.config.settings import shown
 from hansa.core.initial_model import SCHEME, files_of
-from hansa.core.learner import TreeLearner
+from hansa.core.learner import Learner, TreeLearner
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.plan import digests
 from hansa.plan.defaults import NoLearner, make_plain_mean
-
-if TYPE_CHECKING:
-    from hansa.plan.plan import Plan
-
 
 _INPUT_PATTERN: Final = re.compile(rf"run:(?!{SCHEME})[^\s/]+|{SCHEME}[0-9a-f]{{64}}")
 _LEARNERS: Final = {
@@ -33,7 +29,7 @@ _LEARNERS: Final = {
 """The learner that wraps each library's models, for error hints."""
 
 _STACKLEVEL_OF_CALLER: Final = 6
-"""The distance from :func:`_check_aggregation` to the code that constructs a plan."""
+"""The distance from :func:`check_aggregation` to the code that constructs a plan."""
 
 
 def check_type(setting: str, part: object, kind: type, example: str) -> list[str]:
@@ -68,19 +64,12 @@ def _suggest_fix(part: object) -> str:
     return ""
 
 
-def check_parts(plan: Plan) -> list[str]:
-    """Return an error for each part that the protocol needs and the plan lacks, or vice versa."""
-    protocol_name = schema.display_name(type(plan.protocol))
-    errors = _check_learner(plan, protocol_name)
-    if plan.sends_histograms and (plan.privacy is not None or plan.dp_unit):
-        errors.append("pooled_roc_auc sends exact counts, which differential privacy does not cover; use roc_auc")
-    return errors + _check_aggregation(plan, protocol_name)
-
-
-def _check_learner(plan: Plan, protocol_name: str) -> list[str]:
+def check_learner(protocol: Protocol, learner: Learner) -> list[str]:
+    """Return an error if the protocol needs a learner and has none, has one and needs none, or cannot train this one."""
+    protocol_name = schema.display_name(type(protocol))
     errors = []
-    needs_learner = "learner" in plan.protocol.uses
-    has_learner = not isinstance(plan.learner, NoLearner)
+    needs_learner = "learner" in protocol.uses
+    has_learner = not isinstance(learner, NoLearner)
     if needs_learner and not has_learner:
         errors.append(f"a plan with {protocol_name} needs a [learner] table")
     if has_learner and not needs_learner:
@@ -88,13 +77,13 @@ def _check_learner(plan: Plan, protocol_name: str) -> list[str]:
 
     # Another package's protocol may know how to combine trees.
     built_in = {registry.standard_name("protocols", entry) for entry in registry.BUILT_IN["protocols"]}
-    if needs_learner and isinstance(plan.learner, TreeLearner) and protocol_name in built_in:
-        required = plan.learner.grown_by
+    if needs_learner and isinstance(learner, TreeLearner) and protocol_name in built_in:
+        required = learner.grown_by
         if required != protocol_name:
-            errors.append(f"{type(plan.learner).__name__}: trees cannot be averaged; write protocol = '{required}'")
+            errors.append(f"{type(learner).__name__}: trees cannot be averaged; write protocol = '{required}'")
 
-    stores_personal_layers = type(plan.protocol).list_personal_layers is not Protocol.list_personal_layers
-    if has_local_tensors(plan.learner) and not stores_personal_layers:
+    stores_personal_layers = type(protocol).list_personal_layers is not Protocol.list_personal_layers
+    if has_local_tensors(learner) and not stores_personal_layers:
         errors.append(
             f"{protocol_name} cannot keep tensors local; remove 'local' from the learner's roles, or use a synchronous"
             " algorithm such as fedavg"
@@ -102,12 +91,14 @@ def _check_learner(plan: Plan, protocol_name: str) -> list[str]:
     return errors
 
 
-def _check_aggregation(plan: Plan, protocol_name: str) -> list[str]:
-    if "aggregation" in plan.protocol.uses or plan.aggregation == make_plain_mean():
+def check_aggregation(protocol: Protocol, aggregation: Aggregation[Any, Any]) -> list[str]:
+    """Return an error if the plan has aggregation stages that its protocol would not use."""
+    if "aggregation" in protocol.uses or aggregation == make_plain_mean():
         return []
 
+    protocol_name = schema.display_name(type(protocol))
     message = f"{protocol_name} uses no aggregation, so its stages would do nothing: remove [[aggregation]]"
-    names = [schema.type_name(type(part)) for part in (plan.protocol, *stages(plan.aggregation))]
+    names = [schema.type_name(type(part)) for part in (protocol, *stages(aggregation))]
     if not digests.ignored_stages(*names):
         return [message]
 

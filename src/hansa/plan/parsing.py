@@ -1,7 +1,8 @@
 """Read a plan from TOML, and report all of its errors at once, each with its line.
 
 The readers of the single tables report an error to a callback, ``note``, and return :data:`~hansa.config.schema.MISSING`
-in place of the value, so that parsing can continue.
+in place of the value, so that parsing can continue. The result is the arguments of a plan, from which
+:func:`hansa.plan.parse` constructs it.
 """
 
 from __future__ import annotations
@@ -9,21 +10,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from hansa.config import registry, schema
 from hansa.config.bundles.format import DIGEST, Code
 from hansa.config.plan_files import open_modules, replace_files_by_digest
 from hansa.config.respell import PLAN
 from hansa.config.spellings import given_twice, renames_in
-from hansa.config.toml import Lines, read_toml_text, tables_of
+from hansa.config.toml import Lines, tables_of
 from hansa.core.learner import Learner
 from hansa.core.pipeline_typing import compose
 from hansa.core.protocol import Protocol
 from hansa.errors import ConfigError, PlanError
 from hansa.plan.bundled_code import wrap_learner
 from hansa.plan.data_spec import DataSpec
-from hansa.plan.plan import Plan
 
 BESIDE: Final = frozenset({"simulation", "deployment", "search"})
 """Tables that may appear in a plan file but are not part of the plan."""
@@ -36,37 +36,23 @@ _PLAN_KEYS: Final = frozenset(
 )
 
 
-def load(path: str | Path, tables: Mapping[str, Any]) -> tuple[Plan, dict[str, Any]]:
-    """Read a TOML plan and any additional tables in its file.
+class ParsedFile(NamedTuple):
+    """The content of a plan file.
 
-    Afterwards the modules next to the file are importable, and relative data paths resolve from its folder.
-
-    Args:
-        path: the file.
-        tables: the dataclass of each additional top-level table, by name. Tables absent from the file are omitted.
-
-    Returns:
-        The plan, and the values of the additional tables by name.
+    Attributes:
+        fields: the keyword arguments of :class:`~hansa.plan.Plan`.
+        extra_tables: the values of the additional tables, by name.
     """
-    path = Path(path)
-    try:
-        text = read_toml_text(path)
-    except ConfigError as error:
-        raise PlanError([str(error)], str(path)) from None
 
-    return parse(text, tables, str(path), path.parent)
+    fields: dict[str, Any]
+    extra_tables: dict[str, Any]
 
 
-def parse(
-    text: str, tables: Mapping[str, Any], source: str = "plan", folder: Path | None = None
-) -> tuple[Plan, dict[str, Any]]:
-    """Parse a plan from ``text``, as :func:`load` does from a file.
+def parse_file(text: str, tables: Mapping[str, Any], source: str, folder: Path | None) -> ParsedFile:
+    """Convert each table of a plan file to its value. The arguments are those of :func:`hansa.plan.parse`.
 
-    Args:
-        text: the plan's TOML.
-        tables: as for :func:`load`.
-        source: the plan's name in errors.
-        folder: the folder with a local plan's modules and files. None for a plan received from someone else.
+    Raises:
+        PlanError: a table is invalid; the error lists every fault with its line.
     """
     try:
         document = tables_of(text)
@@ -87,13 +73,10 @@ def parse(
     _check_keys(document, tables, note)
     values = _parse_fields(document, folder, note)
     extra_tables = {key: schema.read(kind, document[key], key, note) for key, kind in tables.items() if key in document}
-    if not errors:
-        try:
-            return Plan(**values), extra_tables
-        except PlanError as error:
-            errors = [(0, mistake) for mistake in error.mistakes]
+    if errors:
+        raise PlanError([message for _, message in sorted(errors)], source)
 
-    raise PlanError([message for _, message in sorted(errors)], source)
+    return ParsedFile(values, extra_tables)
 
 
 def _check_keys(document: Mapping[str, Any], tables: Mapping[str, Any], note: schema.Note) -> None:
@@ -111,7 +94,7 @@ def _check_keys(document: Mapping[str, Any], tables: Mapping[str, Any], note: sc
 
 
 def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema.Note) -> dict[str, Any]:
-    """Return the keyword arguments of :class:`Plan`."""
+    """Return the keyword arguments of :class:`~hansa.plan.Plan`."""
     values: dict[str, Any] = {}
     scalar_types = {"name": str, "seed": int, "published_constructions_only": bool}
     for key, value in document.items():

@@ -1,4 +1,8 @@
-"""The :class:`Plan` class, which validates its parts and adapts them to its privacy budget when it is constructed."""
+"""The :class:`Plan` class, with the functions that load a plan and convert it to plain data.
+
+A plan validates its parts and adapts them to its privacy budget when it is constructed. The other modules of this
+package work on those parts, and do not know the class.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from hansa.config.maturity import describe_unpublished, list_constructions, sele
 from hansa.config.respell import to_canonical, to_standard
 from hansa.config.settings import coerce_fields
 from hansa.config.spellings import Spelling
-from hansa.config.toml import to_toml
+from hansa.config.toml import read_toml_text, to_toml
 from hansa.config.validation import choice
 from hansa.core.initial_model import files_of
 from hansa.core.learner import Learner, uses_dp_sgd
@@ -32,7 +36,7 @@ from hansa.plan import checks, digests
 from hansa.plan.bundled_code import bind_learner, resolve_code
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import NoLearner, make_plain_mean
-from hansa.plan.tables import plain
+from hansa.plan.parsing import parse_file
 
 _BUNDLE_LIMITS: Final = " (a model from a code bundle supports only plain local training, and no DP-SGD)"
 
@@ -102,7 +106,7 @@ class Plan:
         # Each of these checks relies on the ones before it.
         errors = self._check_types()
         if not errors:
-            errors = checks.check_parts(self)
+            errors = self._check_parts()
         if not errors:
             errors = self._attach_code()
         errors += checks.check_inputs(self.inputs)
@@ -134,6 +138,12 @@ class Plan:
         if self.privacy is not None:
             errors += checks.check_type("privacy", self.privacy, Budget, "PrivacyBudget(epsilon=3)")
         return errors + checks.check_aggregation_type(self.aggregation)
+
+    def _check_parts(self) -> list[str]:
+        errors = checks.check_learner(self.protocol, self.learner)
+        if self.sends_histograms and (self.privacy is not None or self.dp_unit):
+            errors.append("pooled_roc_auc sends exact counts, which differential privacy does not cover; use roc_auc")
+        return errors + checks.check_aggregation(self.protocol, self.aggregation)
 
     def _attach_code(self) -> list[str]:
         """Resolve ``code`` to its digest, and bind the learner to the bundle. Return the errors."""
@@ -206,8 +216,6 @@ class Plan:
         Raises:
             PlanError: the plan is invalid; the error lists every fault with its line.
         """
-        from hansa.plan.parsing import load  # the parser constructs plans, so it imports this module
-
         return load(path, tables or {})[0]
 
     def to_toml(self, *, spelling: Spelling = "canonical") -> str:
@@ -268,6 +276,80 @@ class Plan:
     def with_seed(self, seed: int) -> Plan:
         """Return the same plan with another seed."""
         return replace(self, seed=seed)
+
+
+def load(path: str | Path, tables: Mapping[str, Any]) -> tuple[Plan, dict[str, Any]]:
+    """Read a TOML plan and any additional tables in its file.
+
+    Afterwards the modules next to the file are importable, and relative data paths resolve from its folder.
+
+    Args:
+        path: the file.
+        tables: the dataclass of each additional top-level table, by name. Tables absent from the file are omitted.
+
+    Returns:
+        The plan, and the values of the additional tables by name.
+    """
+    path = Path(path)
+    try:
+        text = read_toml_text(path)
+    except ConfigError as error:
+        raise PlanError([str(error)], str(path)) from None
+
+    return parse(text, tables, str(path), path.parent)
+
+
+def parse(
+    text: str, tables: Mapping[str, Any], source: str = "plan", folder: Path | None = None
+) -> tuple[Plan, dict[str, Any]]:
+    """Parse a plan from ``text``, as :func:`load` does from a file.
+
+    Args:
+        text: the plan's TOML.
+        tables: as for :func:`load`.
+        source: the plan's name in errors.
+        folder: the folder with a local plan's modules and files. None for a plan received from someone else.
+    """
+    parsed = parse_file(text, tables, source, folder)
+    try:
+        return Plan(**parsed.fields), parsed.extra_tables
+    except PlanError as error:
+        raise PlanError(sorted(error.mistakes), source) from None
+
+
+def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
+    """Return the plan as plain data in the canonical spelling: the TOML content that its digest covers.
+
+    Args:
+        plan: the plan.
+        defaults: whether to include the settings that have their default value.
+    """
+    table: dict[str, Any] = {"name": plan.name} if plan.name else {}
+    table["seed"] = plan.seed
+    if plan.published_constructions_only:
+        table["published_only"] = True
+    if plan.code:
+        table["code"] = plan.code
+
+    table["protocol"] = schema.write(plan.protocol, defaults)
+    if "learner" in plan.protocol.uses:
+        # A bundle's learner is not built on this machine, and holds the table that it was given.
+        learner = getattr(plan.learner, "table", plan.learner) if plan.code else plan.learner
+        table["learner"] = schema.write(learner, defaults)
+
+    if "aggregation" in plan.protocol.uses or plan.aggregation != make_plain_mean():
+        table["aggregation"] = [schema.write(stage, defaults) for stage in stages(plan.aggregation)]
+    if plan.data is not None:
+        table["data"] = schema.write(plan.data, defaults)
+    if plan.inputs:
+        table["inputs"] = dict(plan.inputs)
+    if plan.codebook:
+        table["codebook"] = {column: dict(code) for column, code in plan.codebook.items()}
+    if plan.privacy is not None:
+        table["privacy"] = schema.write(plan.privacy, defaults)
+        table["privacy"].pop("name", None)  # the table's key already says what it is
+
+    return table
 
 
 def _compose(parts: Sequence[Any]) -> Aggregation[Any, Any]:
