@@ -1,6 +1,15 @@
 """A learner for scikit-learn estimators whose fitted state is a set of coefficients that can be averaged.
 
 A classifier's ``classes_`` are the indices 0 .. classes - 1. Coefficients are sent as float64.
+
+The learner holds no fitted estimator. Each call creates a new one from the stored import path and settings, and loads
+the received coefficients into it. The estimators form three families:
+
+- SGD models (``_SGD_MODELS``) train with ``partial_fit``, and have the tensors ``coef_`` and ``intercept_``.
+- Solver models (``_SOLVER_MODELS``) have the same tensors, but train with a single call of ``fit``.
+- Networks (``_NETWORKS``) train with ``partial_fit``, and have ``coefs_.i`` and ``intercepts_.i`` for each layer ``i``.
+
+Throughout the module, ``classes`` is the number of classes, or None for a regression.
 """
 
 from __future__ import annotations
@@ -107,16 +116,18 @@ class Sklearn:
         if self.classes is not None:
             validation.count("Sklearn.classes", self.classes, least=2)
             if not sklearn.base.is_classifier(_make_estimator(self)):
-                raise ConfigError(f"Sklearn.classes does not apply to the regressor {_name(self)}; remove it")
+                raise ConfigError(f"Sklearn.classes does not apply to the regressor {_estimator_name(self)}; remove it")
 
         estimator = _make_estimator(self)
-        _check_estimator(estimator, _name(self), self.epochs)
-        _metrics(self, estimator)  # raises for an invalid metric
+        _check_estimator(estimator, _estimator_name(self), self.epochs)
+        _resolve_metrics(self, estimator)  # raises for an invalid metric
 
     @property
     def supported_work(self) -> frozenset[str]:
         """The algorithm settings that the estimator honours: epochs, unless its solver trains in a single call."""
-        return frozenset(() if self.minibatch_size is None else ("epochs",))
+        if self.minibatch_size is None:
+            return frozenset()
+        return frozenset({"epochs"})
 
     @property
     def minibatch_size(self) -> int | None:
@@ -130,9 +141,9 @@ class Sklearn:
         """Return zeros; for the networks, scikit-learn's own random weights from ``rng``."""
         estimator = _make_estimator(self)
         features = int(np.prod(example.base[0].shape[1:], dtype=np.int64))
-        classes = _classes(self, example)
-        _validate_examples(_name(self), example, features, classes)
-        y = _column(example.base[1])
+        classes = _count_classes(self, example)
+        _validate_examples(_estimator_name(self), example, features, classes)
+        y = _squeeze_column(example.base[1])
         if isinstance(estimator, _NETWORKS):
             return _initial_network(estimator, features, classes, y, rng)
 
@@ -143,7 +154,9 @@ class Sklearn:
         elif y.ndim == 1:
             tensors = {"coef_": np.zeros(features), "intercept_": np.zeros(1)}
         elif isinstance(estimator, _SGD_MODELS):
-            raise DataError(f"{_name(self)} has a single output, but the targets have shape {y.shape}; use shape (n,)")
+            raise DataError(
+                f"{_estimator_name(self)} has a single output, but the targets have shape {y.shape}; use shape (n,)"
+            )
         else:
             tensors = {"coef_": np.zeros((y.shape[-1], features)), "intercept_": np.zeros(y.shape[-1])}
 
@@ -151,10 +164,10 @@ class Sklearn:
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party; a party without examples returns a zero update of weight 0."""
-        name = _name(self)
+        name = _estimator_name(self)
         require_plain(work, f"scikit-learn's {name}", "Linear, Softmax, MLP or Torch")
         estimator = _make_estimator(self)
-        classes, features = _shape(self, params)
+        classes, features = _read_dimensions(self, params)
         x, y = _validate_examples(name, data, features, classes)
         sample_weight = data.normalized_weights()
         epochs = self.epochs if work.epochs is None else work.epochs
@@ -172,7 +185,8 @@ class Sklearn:
                 fitted = _fit_with_solver(estimator, params, x, y, classes, rng, sample_weight)
                 steps = 1
             else:
-                examples_seen = 0 if self.restarts_schedule else max(work.round - 1, 0) * epochs * len(x)
+                earlier_rounds = 0 if self.restarts_schedule else max(work.round - 1, 0)
+                examples_seen = earlier_rounds * epochs * len(x)
                 fitted, steps = _fit_incrementally(
                     estimator,
                     params,
@@ -185,7 +199,7 @@ class Sklearn:
                     sample_weight=sample_weight,
                 )
 
-        delta = _coefficients(fitted, params.layout) - params.flat
+        delta = _flatten_coefficients(fitted, params.layout) - params.flat
         loss = _measure(fitted, x, y, classes, metrics={}, sample_weight=sample_weight)["loss"]
         return Update(Tensor(delta), data.total, {"loss": loss, "steps": float(steps)})
 
@@ -205,10 +219,12 @@ class Sklearn:
         A classifier's loss is the cross-entropy where it gives probabilities, else the error rate.
         """
         if len(data) == 0:
-            raise DataError(f"{_name(self)} has no examples to evaluate on; exclude parties with an empty test set")
+            raise DataError(
+                f"{_estimator_name(self)} has no examples to evaluate on; exclude parties with an empty test set"
+            )
 
-        classes, features = _shape(self, params)
-        x, y = _validate_examples(_name(self), data, features, classes)
+        classes, features = _read_dimensions(self, params)
+        x, y = _validate_examples(_estimator_name(self), data, features, classes)
         estimator = _make_estimator(self)
 
         return _measure(
@@ -216,7 +232,7 @@ class Sklearn:
             x=x,
             y=y,
             classes=classes,
-            metrics=_metrics(self, estimator),
+            metrics=_resolve_metrics(self, estimator),
             sample_weight=data.normalized_weights(),
         )
 
@@ -226,14 +242,14 @@ class Sklearn:
 
     def to_native(self, params: Params) -> Any:
         """Return an estimator with these coefficients, as if it had been fitted."""
-        classes, _ = _shape(self, params)
+        classes, _ = _read_dimensions(self, params)
         return _load_coefficients(_make_estimator(self), params, classes)
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the predicted values; for a classifier log-probabilities of the classes, or its scores."""
-        classes, features = _shape(self, params)
+        classes, features = _read_dimensions(self, params)
         fitted = _load_coefficients(_make_estimator(self), params, classes)
-        x = _features(_name(self), x, features)
+        x = _validate_features(_estimator_name(self), x, features)
         if classes is None:
             return fitted.predict(x)
         if _has_probabilities(fitted):
@@ -262,7 +278,7 @@ class Sklearn:
         train = estimator.fit if isinstance(estimator, _SOLVER_MODELS) else estimator.partial_fit
         if "sample_weight" not in inspect.signature(train).parameters:
             raise ConfigError(
-                f"{_name(self)} does not support sample weights in scikit-learn {sklearn.__version__}; install 1.7 or later, or use MLP"
+                f"{_estimator_name(self)} does not support sample weights in scikit-learn {sklearn.__version__}; install 1.7 or later, or use MLP"
             )
 
     def clients_per_batch(self, params: Params) -> int:
@@ -300,11 +316,12 @@ def _check_estimator(estimator: Any, name: str, epochs: int) -> None:
         raise ConfigError("LogisticRegression cannot warm-start with solver 'liblinear'; use 'lbfgs'")
 
 
-def _name(learner: Sklearn) -> str:
+def _estimator_name(learner: Sklearn) -> str:
+    """Return the name of the estimator's class, such as ``Ridge``."""
     return str(learner.estimator.rpartition(":")[2])
 
 
-def _path(kind: type) -> str:
+def _import_path(kind: type) -> str:
     """Return an estimator class's import path, such as ``sklearn.linear_model:Ridge``."""
     public_module = ".".join(kind.__module__.split(".")[:2])
     return f"{public_module}:{kind.__name__}"
@@ -323,9 +340,9 @@ def _serialize_estimator(learner: Sklearn) -> None:
             )
 
         params = _get_changed_settings(estimator)
-        object.__setattr__(learner, "estimator", _path(type(estimator)))
+        object.__setattr__(learner, "estimator", _import_path(type(estimator)))
 
-    settings = {name: plain_value(f"{_name(learner)}({name}=...)", value) for name, value in params.items()}
+    settings = {name: plain_value(f"{_estimator_name(learner)}({name}=...)", value) for name, value in params.items()}
     object.__setattr__(learner, "params", settings)
 
 
@@ -343,7 +360,7 @@ def _get_changed_settings(estimator: Any) -> dict[str, Any]:
 
 def _make_estimator(learner: Sklearn) -> Any:
     """Return a fresh, unfitted estimator."""
-    kind = _ESTIMATORS.get(_name(learner))
+    kind = _ESTIMATORS.get(_estimator_name(learner))
     if kind is None or learner.estimator not in _list_accepted_paths(kind):
         raise _unsupported_error(learner.estimator)
 
@@ -351,20 +368,21 @@ def _make_estimator(learner: Sklearn) -> Any:
     parameters = inspect.signature(kind).parameters
     for key in params:
         if key not in parameters:
-            raise ConfigError(f"{_name(learner)} has no setting {key!r}; {nearest(key, parameters)}")
+            raise ConfigError(f"{_estimator_name(learner)} has no setting {key!r}; {nearest(key, parameters)}")
 
     if isinstance(params.get("class_weight"), Mapping):
-        params["class_weight"] = _class_weight(_name(learner), params["class_weight"])
+        params["class_weight"] = _class_weight(_estimator_name(learner), params["class_weight"])
 
     return kind(**params)
 
 
 def _list_accepted_paths(kind: type) -> list[str]:
+    """Return the import paths by which a plan may name this estimator class."""
     if kind in _NETWORKS:
-        return [_path(kind)]
+        return [_import_path(kind)]
 
     # 0.1.0 stored an instance by its private module, without settings. A linear model predicts without them.
-    return [_path(kind), f"{kind.__module__}:{kind.__name__}"]
+    return [_import_path(kind), f"{kind.__module__}:{kind.__name__}"]
 
 
 def _class_weight(name: str, weights: Mapping[str, Any]) -> dict[int, float]:
@@ -391,18 +409,19 @@ def _unsupported_error(name: str) -> ConfigError:
     )
 
 
-def _classes(learner: Sklearn, example: Examples) -> int | None:
+def _count_classes(learner: Sklearn, example: Examples) -> int | None:
+    """Return the configured number of classes, or else the number that the labels imply; None for a regressor."""
     if not sklearn.base.is_classifier(_make_estimator(learner)):
         return None
     if learner.classes is not None:
         return learner.classes
 
-    labels = _column(example.base[1])
-    check_labels(_name(learner), labels, None)
+    labels = _squeeze_column(example.base[1])
+    check_labels(_estimator_name(learner), labels, None)
     return max(int(labels.max(initial=0)) + 1, 2)
 
 
-def _shape(learner: Sklearn, params: Params) -> tuple[int | None, int]:
+def _read_dimensions(learner: Sklearn, params: Params) -> tuple[int | None, int]:
     """Return the number of classes (None for a regression) and of features of the model with these parameters."""
     estimator = _make_estimator(learner)
     names = params.layout.names
@@ -410,7 +429,7 @@ def _shape(learner: Sklearn, params: Params) -> tuple[int | None, int]:
     is_mlp = isinstance(estimator, _NETWORKS)
     first_name = "coefs_.0" if is_mlp else "coef_"
     if not names or names[0] != first_name:
-        raise ConfigError(f"the parameters do not match {_name(learner)}: {', '.join(names)}")
+        raise ConfigError(f"the parameters do not match {_estimator_name(learner)}: {', '.join(names)}")
 
     if is_mlp:  # the first layer's weights have the shape (features, units), and the last biases (outputs,)
         outputs = shapes[-1][0]
@@ -426,8 +445,9 @@ def _shape(learner: Sklearn, params: Params) -> tuple[int | None, int]:
 
 
 def _validate_examples(name: str, data: Examples, features: int, classes: int | None) -> tuple[Array, Array]:
-    x = _features(name, data.x, features)
-    y = _column(data.y)
+    """Check the examples, and return their features and targets in the form that scikit-learn takes."""
+    x = _validate_features(name, data.x, features)
+    y = _squeeze_column(data.y)
     if classes is None:
         if y.dtype.kind not in "biuf" or not np.isfinite(y).all():
             raise DataError(f"{name} needs finite numeric targets; impute or drop invalid ones before training")
@@ -437,12 +457,12 @@ def _validate_examples(name: str, data: Examples, features: int, classes: int | 
     return x, y.astype(np.int64, copy=False)
 
 
-def _column(y: Array) -> Array:
+def _squeeze_column(y: Array) -> Array:
     """Return targets of shape (n, 1) as (n,)."""
     return y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
 
 
-def _features(name: str, raw: Array, features: int) -> Array:
+def _validate_features(name: str, raw: Array, features: int) -> Array:
     """Return features as float64 of shape (n, features)."""
     x = raw.reshape(len(raw), -1) if len(raw) else np.zeros((0, features))
     if x.dtype.kind not in "biuf":
@@ -451,15 +471,15 @@ def _features(name: str, raw: Array, features: int) -> Array:
         raise DataError(f"{name} expects {features} features but the examples have {x.shape[1]}")
 
     if not np.isfinite(x).all():
-        index = np.argwhere(~np.isfinite(x))[0].tolist()
+        example, feature = np.argwhere(~np.isfinite(x))[0].tolist()
         raise DataError(
-            f"{name} found a NaN or an infinite value in feature {index[1]} of example {index[0]}; impute it first"
+            f"{name} found a NaN or an infinite value in feature {feature} of example {example}; impute it first"
         )
 
     return x.astype(np.float64, copy=False)
 
 
-def _labels(classes: int | None) -> dict[str, Array]:
+def _classes_keyword(classes: int | None) -> dict[str, Array]:
     """Return the keyword by which a classifier's ``partial_fit`` learns of all classes."""
     return {} if classes is None else {"classes": np.arange(classes)}
 
@@ -468,8 +488,16 @@ def _initialize_mlp(estimator: Any, features: int, outputs: int, classes: int | 
     """Initialize an MLP with scikit-learn's random weights, by a ``partial_fit`` with a negligible learning rate."""
     settings = estimator.get_params(deep=False)
     estimator.set_params(learning_rate_init=1e-300, alpha=0.0, random_state=random_state, batch_size="auto")
-    y = np.arange(classes) if classes is not None else np.zeros((2, outputs) if outputs > 1 else 2)
-    estimator.partial_fit(np.zeros((len(y), features)), y, **_labels(classes))
+
+    # The targets are placeholders, from which scikit-learn takes the size of the output layer.
+    y: Array
+    if classes is not None:
+        y = np.arange(classes)
+    elif outputs > 1:
+        y = np.zeros((2, outputs))
+    else:
+        y = np.zeros(2)
+    estimator.partial_fit(np.zeros((len(y), features)), y, **_classes_keyword(classes))
     estimator.set_params(**settings)
 
     # Force the next partial_fit to create a new optimizer over the weights that are loaded by then.
@@ -482,6 +510,7 @@ def _initialize_mlp(estimator: Any, features: int, outputs: int, classes: int | 
 
 
 def _initial_network(estimator: Any, features: int, classes: int | None, y: Array, rng: Key) -> Params:
+    """Return an MLP's random initial parameters: the weights of all layers, followed by their biases."""
     outputs = int(np.prod(y.shape[1:], dtype=np.int64))
     estimator = _initialize_mlp(estimator, features, outputs, classes, seed(rng))
     weights = {f"coefs_.{layer}": weight for layer, weight in enumerate(estimator.coefs_)}
@@ -495,9 +524,9 @@ def _load_coefficients(estimator: Any, params: Params, classes: int | None) -> A
     if isinstance(estimator, _NETWORKS):
         features = params.layout.shapes[0][0]
         outputs = params.layout.shapes[-1][0]
-        estimator = _initialize_mlp(estimator, features, outputs, classes, 0)
-        groups = [estimator.coefs_, estimator.intercepts_]
-        if [part.shape for group in groups for part in group] != list(params.layout.shapes):
+        estimator = _initialize_mlp(estimator, features, outputs, classes, random_state=0)
+        expected_shapes = [part.shape for part in (*estimator.coefs_, *estimator.intercepts_)]
+        if expected_shapes != list(params.layout.shapes):
             raise ConfigError(f"the parameters do not match {estimator}: their shapes are {params.layout.shapes}")
 
         estimator.coefs_ = [tensors[f"coefs_.{i}"] for i in range(len(estimator.coefs_))]
@@ -510,7 +539,7 @@ def _load_coefficients(estimator: Any, params: Params, classes: int | None) -> A
     if classes is not None:
         estimator.classes_ = np.arange(classes)
     if isinstance(estimator, _SGD_MODELS):
-        estimator.t_ = 1.0
+        estimator.t_ = 1.0  # the count of weight updates, which drives the learning-rate schedule, starts at 1
 
     return estimator
 
@@ -538,7 +567,7 @@ def _fit_incrementally(
         if estimator.solver == "sgd" and estimator.learning_rate == "invscaling" and examples_seen:
             _resume_rate_decay(estimator)
 
-    keywords = _labels(classes)
+    keywords = _classes_keyword(classes)
     if sample_weight is not None:
         keywords["sample_weight"] = sample_weight
 
@@ -565,6 +594,7 @@ def _resume_rate_decay(network: Any) -> None:
 def _fit_with_solver(
     estimator: Any, params: Params, x: Array, y: Array, classes: int | None, rng: Key, sample_weight: Array | None
 ) -> Any:
+    """Return the estimator after one call of ``fit``. Only logistic regression starts from ``params``."""
     if not isinstance(estimator, LogisticRegression):
         return estimator.fit(x, y, sample_weight)
 
@@ -598,23 +628,23 @@ def _resolve_balanced_weights(estimator: Any, y: Array) -> Any:
     return estimator
 
 
-def _coefficients(fitted: Any, layout: Layout) -> Array:
+def _flatten_coefficients(fitted: Any, layout: Layout) -> Array:
+    """Return a fitted estimator's parameters as one vector, in the order of ``layout``."""
     if isinstance(fitted, _NETWORKS):
         return np.concatenate([np.ravel(part) for part in (*fitted.coefs_, *fitted.intercepts_)])
     intercept = np.broadcast_to(np.ravel(fitted.intercept_), layout.shapes[1])
     return np.concatenate([np.ravel(fitted.coef_), intercept])
 
 
-def _metrics(learner: Sklearn, estimator: Any) -> dict[str, measures.Metric]:
+def _resolve_metrics(learner: Sklearn, estimator: Any) -> dict[str, measures.Metric]:
     """Return the learner's configured metrics, or the defaults."""
     is_regression = not sklearn.base.is_classifier(estimator)
     if learner.metrics is None:
         return measures.resolved("", ("mse", "mae") if is_regression else ("accuracy",), numbers=is_regression)
 
     specs = (learner.metrics,) if isinstance(learner.metrics, str) else learner.metrics
-    return measures.resolved(
-        "Sklearn.metrics", specs, numbers=is_regression, sure=is_regression or _has_probabilities(estimator)
-    )
+    is_calibrated = is_regression or _has_probabilities(estimator)
+    return measures.resolved("Sklearn.metrics", specs, numbers=is_regression, sure=is_calibrated)
 
 
 def _measure(
@@ -625,6 +655,7 @@ def _measure(
     metrics: Mapping[str, measures.Metric],
     sample_weight: Array | None,
 ) -> Metrics:
+    """Return the loss and ``metrics``. With sample weights, the default metrics take the place of ``metrics``."""
     if sample_weight is not None:
         return _measure_weighted(fitted, x, y, classes, sample_weight)
 
@@ -656,8 +687,9 @@ def _measure_weighted(fitted: Any, x: Array, y: Array, classes: int | None, samp
         return {"loss": 1.0 - accuracy, "accuracy": accuracy}
 
     eps = np.finfo(np.float64).eps
-    true = np.clip(fitted.predict_proba(x)[np.arange(len(y)), y], eps, 1.0 - eps)
-    return {"loss": float(np.average(-np.log(true), weights=sample_weight)), "accuracy": accuracy}
+    label_probs = np.clip(fitted.predict_proba(x)[np.arange(len(y)), y], eps, 1.0 - eps)
+    cross_entropy = float(np.average(-np.log(label_probs), weights=sample_weight))
+    return {"loss": cross_entropy, "accuracy": accuracy}
 
 
 def _probabilities(fitted: Any, x: Array) -> Array:

@@ -56,6 +56,7 @@ def train(
         if work.gradient_correction is not None:
             grad = grad + work.gradient_correction
 
+        # The optimizer works on a stack of parties. flat[None] is a stack of one and a view, so flat changes in place.
         rate = learning_rate(config.optimizer, work, epoch, index)
         optimizer_step.step(config.optimizer, flat[None], grad.astype(flat.dtype)[None], state, rate, index)
         if frozen is not None:
@@ -94,6 +95,7 @@ def value_and_gradient(
     weights = tensors[0::2]
     biases = tensors[1::2]
 
+    # The forward pass keeps each layer's input, which the backward pass needs.
     inputs: list[Array] = []
     z = x.astype(params.flat.dtype)
     for weight, bias in zip(weights, biases, strict=True):

@@ -1,7 +1,11 @@
 """One party's script: launching it, exchanging tasks with it, and stopping it.
 
 The script runs under a :mod:`~hansa.learners.script.guardian`. Tasks and answers are numbered files in a private
-folder, which :mod:`hansa.client.exchange` describes.
+folder, which :mod:`hansa.client.exchange` describes. Each launch gets a new folder and numbers its tasks from 1.
+
+:meth:`ScriptProcess.request` takes a task through these steps: launch the script unless it is running, post the task,
+poll until the answer appears, yield the answer, and remove the files that are no longer needed. A step that fails raises
+:class:`Fault`, which ``request`` logs and turns into a :class:`~hansa.errors.ProgramFailed`.
 """
 
 from __future__ import annotations
@@ -60,7 +64,14 @@ class Answer:
 
 @final
 class ScriptProcess:
-    """Launches a party's script on demand, and again after a failure. With ``launch``, the script is a bundle's.
+    """Launches a party's script on demand, and again after a failure.
+
+    Args:
+        name: the program's name in the configuration.
+        program: the command, its timeouts and its retries.
+        site: the party's name, folder, log and run.
+        options: the values of the command's placeholders, such as ``{path}``.
+        launch: the code bundle to install before each launch; None if the party provides the script itself.
 
     Attributes:
         evaluates: False once the script has shown that it cannot tell evaluation from training.
@@ -76,9 +87,11 @@ class ScriptProcess:
         self._program = program
         self._site = site
         self._options = options
+
+        # These describe the current launch. The guardian is None before the first launch and after stop().
         self._guardian: subprocess.Popen[bytes] | None = None
         self._folder = Path()
-        self._number = 0
+        self._number = 0  # the number of the latest task
         self.evaluates = True
         self.last_round = 0.0
 
@@ -212,6 +225,7 @@ class ScriptProcess:
             pipe.write(json.dumps(spec).encode())
 
     def _build_environment(self, values: Mapping[str, Any]) -> dict[str, str]:
+        """Return the script's environment variables; ``values`` fill the placeholders in the configured ones."""
         # If Hansa itself runs as a rank of some job, the script must not take that rank for its own.
         environment = {name: value for name, value in os.environ.items() if name not in RANK_VARIABLES}
 
@@ -304,6 +318,7 @@ class ScriptProcess:
                     shutil.rmtree(task.with_suffix(".state"), ignore_errors=True)
 
     def _get_path(self, suffix: str) -> Path:
+        """Return the path of one of the latest task's files: ``task``, ``state``, ``taken`` or ``answer``."""
         return self._folder / f"{self._number}.{suffix}"
 
     def _log(self, line: str) -> None:

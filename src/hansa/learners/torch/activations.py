@@ -44,14 +44,14 @@ def _measure_activations(cached: CachedModule, shape: tuple[int, ...]) -> tuple[
     """Return the elements per example of the output of each layer and of the model, and whether it has a convolution."""
     sizes = [math.prod(cached.output_shape(shape))]
 
-    def record(_: nn.Module, __: Any, output: Any) -> None:
+    def record(_layer: nn.Module, _inputs: Any, output: Any) -> None:
         elements = sum(part.numel() for part in tree_leaves(output) if torch.is_tensor(part))
         sizes.append(elements // _TRIAL_ROWS)
 
     x = cached.features(np.zeros((_TRIAL_ROWS, *shape), np.int64))
     layers = [layer for layer in cached.module.modules() if not isinstance(layer, torch.jit.ScriptModule)]
-    hooks = [layer.register_forward_hook(record) for layer in layers if not list(layer.children())]
-
+    leaves = [layer for layer in layers if not list(layer.children())]
+    hooks = [layer.register_forward_hook(record) for layer in leaves]
     # The trial pass must leave the model as it was.
     start = cached.flat.clone()
     was_training = cached.module.training

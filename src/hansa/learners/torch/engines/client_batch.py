@@ -1,4 +1,13 @@
-"""Dispatch of one call's parties to a training engine, in groups sized for the CPU cache."""
+"""Dispatch of one call's parties to a training engine, in groups sized for the CPU cache.
+
+The ``sequential`` engine trains one party at a time. The others train a group of parties in the same tensor operations:
+
+- The *factored* engines, ``low_rank`` and ``layerwise``, can keep a dense layer's delta as low-rank factors; see
+  :mod:`~hansa.learners.torch.engines.factored_updates`.
+- The *stacked* engines, ``vectorized`` and ``compiled``, keep a full copy of the parameters for each party.
+
+A party is identified by its index in the call. Its *schedule* is its number of steps and their batch size.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +49,14 @@ from hansa.learners.torch.engines.vectorized import (
 )
 from hansa.learners.torch.model.module import CachedModule
 
+# The memory that one group may work on, by engine.
 _FACTOR_BYTES = 12 * 2**20
 _STACK_BYTES = 2 * 2**20
 _LAYERWISE_BYTES = 10 * 2**20
+
 _MAX_GROUP_SIZE = 256
 _COMPILED_GROUP_SIZE = 5
+"""A compiled step has fixed shapes, so it always trains this many parties."""
 _MAX_STEP_RATIO = 2
 """The maximum ratio of step counts within a group, since all members are padded to the largest."""
 
@@ -79,7 +91,6 @@ class ClientBatch:
 
         _keep_freed_memory()
         analysis = self.analysis
-        x_shape = self.datas[members[0]].shape
         assert analysis is not None
         groups = self._make_groups(engine, members, analysis)
         if engine in ("low_rank", "layerwise"):
@@ -87,24 +98,32 @@ class ClientBatch:
                 self._store_updates(group, *self._fit_factored(engine, group, analysis), results)
             return
 
+        # For a few parties, stacking costs more than it saves.
         if self.allow_fallback and not self._has_equal_schedules:
-            leftover = [party for group in groups if len(group) < MIN_VECTORIZED_PARTIES for party in group]
+            small_groups = [group for group in groups if len(group) < MIN_VECTORIZED_PARTIES]
             groups = [group for group in groups if len(group) >= MIN_VECTORIZED_PARTIES]
-            if leftover:
-                self.train("sequential", leftover, results)
-            if not groups:
-                return
+            if small_groups:
+                self.train("sequential", _flatten(small_groups), results)
 
+        if groups:
+            x_shape = self.datas[members[0]].shape
+            rows, losses = self._fit_stacked_groups(engine, groups, x_shape)
+            self._store_updates(_flatten(groups), rows, losses, results)
+
+    def _fit_stacked_groups(
+        self, engine: EngineName, groups: list[list[int]], x_shape: tuple[int, ...]
+    ) -> tuple[Rows, list[float]]:
+        """Train each group with a stacked engine; return all parties' deltas and mean losses, group after group."""
         stacks: list[list[torch.Tensor]] = []
         losses: list[float] = []
         for group in groups:
-            deltas, means = self._fit_stacked(engine, group, x_shape)
+            deltas, mean_losses = self._fit_stacked(engine, group, x_shape)
             # A compiled step has a fixed number of parties; those beyond the group's own are padding.
             stacks.append([part[: len(group)] for part in deltas])
-            losses += means[: len(group)]
+            losses += mean_losses[: len(group)]
 
-        rows = StackedUpdates(stacks, self.start.shape[-1], np.dtype(str(self.start.dtype)[6:]))
-        self._store_updates([party for group in groups for party in group], rows, losses, results)
+        dtype = np.dtype(str(self.start.dtype).removeprefix("torch."))
+        return StackedUpdates(stacks, self.start.shape[-1], dtype), losses
 
     def _fit_sequential(self, members: list[int]) -> tuple[Rows, list[float]]:
         return fit_sequential(
@@ -118,6 +137,7 @@ class ClientBatch:
         )
 
     def _fit_factored(self, engine: EngineName, group: list[int], analysis: ModelAnalysis) -> tuple[Rows, list[float]]:
+        """Train one group with ``low_rank`` or ``layerwise``; return its parties' deltas and mean losses."""
         sgd = self.config.optimizer
         loss = self.config.loss
         assert isinstance(sgd, SGD)
@@ -143,6 +163,7 @@ class ClientBatch:
     def _fit_stacked(
         self, engine: EngineName, group: list[int], x_shape: tuple[int, ...]
     ) -> tuple[list[torch.Tensor], list[float]]:
+        """Train one group with ``vectorized`` or ``compiled``; return the stacked deltas and the mean losses."""
         config = self.config
         assert isinstance(config.optimizer, SGD)
         works = [self.works[party] for party in group]
@@ -158,14 +179,14 @@ class ClientBatch:
                 data=self._pad_batches(group),
             )
 
+        # Copies of the last party fill the group up to the compiled size.
         padded = group + [group[-1]] * (_COMPILED_GROUP_SIZE - len(group))
         works = [self.works[party] for party in padded]
         start = self._start(padded)
-        data = self._pad_batches(padded, config.batch_size)
+        data = self._pad_batches(padded, width=config.batch_size)
+        compiled = partial(self._get_compiled_step, x_shape, terms)
         try:
-            return fit_vectorized(
-                self.cached, partial(self._get_compiled_step, x_shape, terms), terms, start, works, data
-            )
+            return fit_vectorized(self.cached, make=compiled, terms=terms, start=start, works=works, data=data)
         except RuntimeError as error:
             cause = str(error).strip().partition("\n")[0]
             raise ConfigError(
@@ -184,15 +205,15 @@ class ClientBatch:
             return [members[first : first + max_size] for first in range(0, len(members), max_size)]
 
         schedules = {party: self._get_schedule(party) for party in members}
-        members = sorted(members, key=lambda party: (schedules[party].steps, schedules[party].batch, party))
+
+        def can_join(group: list[int], schedule: Minibatches) -> bool:
+            has_room = len(group) < self._max_group_size(engine, analysis, schedule)
+            fewest_steps = schedules[group[0]].steps
+            return has_room and schedule.steps <= _MAX_STEP_RATIO * fewest_steps
+
         groups: list[list[int]] = []
-        for party in members:
-            schedule = schedules[party]
-            if (
-                groups
-                and len(groups[-1]) < self._max_group_size(engine, analysis, schedule)
-                and schedule.steps <= _MAX_STEP_RATIO * schedules[groups[-1][0]].steps
-            ):
+        for party in sorted(members, key=lambda party: (schedules[party].steps, schedules[party].batch, party)):
+            if groups and can_join(groups[-1], schedules[party]):
                 groups[-1].append(party)
             else:
                 groups.append([party])
@@ -200,26 +221,29 @@ class ClientBatch:
         return groups
 
     def _max_group_size(self, engine: EngineName, analysis: ModelAnalysis, schedule: Minibatches) -> int:
-        traits = analysis.traits
-        rank = schedule.steps * schedule.batch
+        """Return how many parties with this schedule fit into the engine's memory budget."""
         if engine == "compiled":
             return _COMPILED_GROUP_SIZE
 
+        traits = analysis.traits
+        rank = schedule.steps * schedule.batch  # each example that a party processes adds one outer product
         if engine == "low_rank":
-            size = _FACTOR_BYTES // (self.start.itemsize * rank * traits.widths + 1)
+            party_bytes = self.start.itemsize * rank * traits.widths
+            size = _FACTOR_BYTES // (party_bytes + 1)
         elif engine == "layerwise":
             assert analysis.graph is not None
-            size = _LAYERWISE_BYTES // (
-                self.start.itemsize * count_working_elements(analysis.graph, schedule.batch, rank)
-            )
+            party_bytes = self.start.itemsize * count_working_elements(analysis.graph, schedule.batch, rank)
+            size = _LAYERWISE_BYTES // party_bytes
         elif traits.gpu or traits.size <= SMALL_MODEL_SIZE:
             size = _MAX_GROUP_SIZE
         else:
-            size = max(_STACK_BYTES // (self.start.itemsize * self.start.shape[-1]), _COMPILED_GROUP_SIZE)
+            party_bytes = self.start.itemsize * self.start.shape[-1]
+            size = max(_STACK_BYTES // party_bytes, _COMPILED_GROUP_SIZE)
 
         return max(1, min(size, _MAX_GROUP_SIZE))
 
     def _pad_batches(self, group: Sequence[int], width: int | None = None, trim: bool = False) -> PaddedBatches:
+        """Return the group's minibatches, padded to ``width`` examples, or by default to its largest batch size."""
         schedules = cast(list[Minibatches], [self.schedules[party] for party in group])
         return PaddedBatches(
             cached=self.cached,
@@ -244,6 +268,8 @@ class ClientBatch:
         return schedule
 
     def _store_updates(self, group: list[int], rows: Rows, losses: list[float], results: list[Update | None]) -> None:
+        """Write an update to ``results`` for each party of ``group``, whose order ``rows`` and ``losses`` follow."""
+        # Parties often share one schedule object, whose figures are then converted only once.
         schedule = None
         examples = 0.0
         steps = 0.0
@@ -253,6 +279,10 @@ class ClientBatch:
                 examples = float(schedule.examples)
                 steps = float(schedule.steps)
             results[party] = Update(Tensor(None, rows, index), examples, {"loss": losses[index], "steps": steps})
+
+
+def _flatten(groups: list[list[int]]) -> list[int]:
+    return [party for group in groups for party in group]
 
 
 @cache

@@ -24,7 +24,7 @@ class TrainConfig:
         loss: the loss.
         optimizer: the local optimizer.
         batch_size: examples per forward pass in training.
-        max_grad_norm: the maximum L2 norm of a step's gradient; None disables clipping.
+        clip_gradient: the maximum L2 norm of a step's gradient; None disables clipping.
         autocast: the autocast dtype of the forward pass; None for the model's dtype.
         buffers: whether running statistics are aggregated or stay local.
         rates: learning-rate multipliers by layer name.

@@ -49,7 +49,13 @@ class Dispatcher:
         rngs: Sequence[Key],
         make_schedule: Callable[[int, LocalWork], Minibatches],
     ) -> list[Update | None]:
-        """Train each party from ``start`` or its own row of it; None for a party without examples."""
+        """Train each party, and return its update; None for a party without examples.
+
+        Args:
+            start: the received model: shared, shape (size,), or per party, shape (parties, size).
+            datas, counts, works, rngs: each party's examples, their number, the algorithm's settings and its key.
+            make_schedule: returns the minibatches of a party, given its number of examples and its work.
+        """
         config = self.config
         cached = self.cached
         analysis = None if self.engine == "sequential" else analyze_model(config, cached, self.example.shape)
@@ -83,14 +89,18 @@ class Dispatcher:
         analysis = analyze_model(config, cached, example.shape)
         traits = analysis.traits
         require_engine(self.engine, traits, LocalWork())
-        if len(example.base[0]) and (reason := find_mismatch(self.engine, config, cached, analysis, example)):
-            require_engine(self.engine, traits.exclude(self.engine, reason), LocalWork())
+        if len(example.base[0]):  # the trial needs examples
+            reason = find_mismatch(self.engine, config, cached, analysis, example)
+            if reason:
+                # The engine is now excluded, so this raises the error that gives the reason.
+                require_engine(self.engine, traits.exclude(self.engine, reason), LocalWork())
 
         return ""
 
     def _select_engine(
         self, analysis: ModelAnalysis | None, shared: bool, work: LocalWork, schedule: Minibatches, parties: int
     ) -> EngineName:
+        """Return an engine that supports the work and passes its trial; ``shared`` if all parties start from one model."""
         if analysis is None:
             return "sequential"
 
@@ -98,6 +108,8 @@ class Dispatcher:
         if not shared:
             traits = replace(traits, no_low_rank=_DIFFERENT_MODELS, no_layerwise=_DIFFERENT_MODELS)
 
+        # An engine that fails its trial is excluded. "auto" then selects the next best, down to "sequential", which
+        # always passes; for a requested engine, require_engine raises.
         while True:
             if self.engine == "auto":
                 engine = select_engine(traits, work, schedule, self.expected_fits, parties)
@@ -115,7 +127,8 @@ def _assign_engines(
     works: Sequence[LocalWork],
 ) -> tuple[list[Minibatches | None], dict[EngineName, list[int]]]:
     """Return each party's minibatch schedule and the parties assigned to each engine; equal schedules are shared."""
-    if counts.count(counts[0]) == len(counts) and len(set(map(id, works))) == 1:
+    all_parties_alike = counts.count(counts[0]) == len(counts) and len(set(map(id, works))) == 1
+    if all_parties_alike:
         schedule, engine = decide(counts[0], works[0])
         return [schedule] * len(counts), {engine: list(range(len(counts)))}
 

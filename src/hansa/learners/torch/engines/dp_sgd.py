@@ -57,21 +57,25 @@ def fit_private(
         ConfigError: the model or the loss is not defined per example, or a work or key would void the guarantee.
     """
     origins = start.expand(len(datas), start.shape[-1])
-    deltas = np.zeros(origins.shape, array_of(start[:0]).dtype)
-    for row, origin, data, work, schedule, rng in zip(deltas, origins, datas, works, schedules, rngs, strict=True):
+    dtype = array_of(start[:0]).dtype  # the empty slice gives the NumPy dtype without copying the weights
+    deltas = np.zeros(origins.shape, dtype)
+    for delta, origin, data, work, schedule, rng in zip(deltas, origins, datas, works, schedules, rngs, strict=True):
         if schedule is None:
             continue
+
         key = training_key("Torch", array_of(origin), data, work, rng)
         check_model(cached, origin, data)
         method = select_method(config.loss, cached, origin, data, use_loop)
         private_steps = PrivateSteps(privacy, len(data), config.batch_size, schedule.steps)
-        row[:] = array_of(_train(config, cached, private_steps, origin, data, work, schedule, key, method) - origin)
+        delta[:] = array_of(_train(config, cached, private_steps, origin, data, work, schedule, key, method) - origin)
 
     rows = Dense(deltas)
-    return [
-        Update(Tensor(None, rows, index), float(len(data)), {"steps": float(0 if schedule is None else schedule.steps)})
-        for index, (data, schedule) in enumerate(zip(datas, schedules, strict=True))
-    ]
+    updates = []
+    for index, (data, schedule) in enumerate(zip(datas, schedules, strict=True)):
+        steps = 0 if schedule is None else schedule.steps
+        updates.append(Update(Tensor(None, rows, index), float(len(data)), {"steps": float(steps)}))
+
+    return updates
 
 
 def _convert_valid_rows(convert: Callable[[Array], torch.Tensor], array: Array) -> tuple[torch.Tensor, Array]:
@@ -88,7 +92,9 @@ def _convert_valid_rows(convert: Callable[[Array], torch.Tensor], array: Array) 
     if len(array) == 1:
         return convert(np.zeros_like(array)), np.zeros(1, bool)
 
-    tensors, masks = zip(*(_convert_valid_rows(convert, half) for half in np.array_split(array, 2)), strict=True)
+    # Bisection finds the invalid rows without converting every row on its own.
+    halves = [_convert_valid_rows(convert, half) for half in np.array_split(array, 2)]
+    tensors, masks = zip(*halves, strict=True)
     return torch.cat(tensors), np.concatenate(masks)
 
 
@@ -103,7 +109,16 @@ def _train(
     key: bytes,
     method: Method,
 ) -> torch.Tensor:
-    """Return one party's weights after its local training."""
+    """Return one party's weights after its local training.
+
+    Args:
+        config, cached: the training settings and the isolated module.
+        private_steps: draws each step's batch and noise from ``key``.
+        origin: the received weights, shape (size,).
+        data, work, schedule: the party's examples, the algorithm's settings and the steps to run.
+        key: the secret key of this training.
+        method: computes the sum of a batch's clipped per-sample gradients.
+    """
     x_all, valid_features = _convert_valid_rows(cached.features, data.x)
     y_all, valid_targets = _convert_valid_rows(partial(cached.targets, config.loss, data.shape), data.y)
     valid = valid_features & valid_targets
@@ -115,23 +130,29 @@ def _train(
 
     step = make_optimizer_step(config, cached, origin, work)
     sizes = [part.numel() for part in cached.trained]
-    errors = list[str]()
+    max_grad_norm = private_steps.privacy.max_grad_norm
+    errors: list[str] = []
     with forked(cached.device, user_code=True) as seed:
         for index, rate in enumerate(rates(config.optimizer, work, schedule)):
             seed(private_steps.model_seed(key, index))
+
+            # Invalid examples are dropped after sampling, so that they do not affect which others are drawn.
             sampled = private_steps.batch(key, index)
             batch = torch.from_numpy(sampled[valid[sampled]]).to(cached.device)
-            total, raised = clip_batch(
-                method, objective, x_all[batch], y_all[batch], private_steps.privacy.max_grad_norm
-            )
-            errors += raised
-            gradient = tensor_of(private_steps.mean(array_of(total), key, index)).to(cached.device)
+            clipped_sum, batch_errors = clip_batch(method, objective, x_all[batch], y_all[batch], max_grad_norm)
+            errors += batch_errors
+
+            noisy_gradient = tensor_of(private_steps.mean(array_of(clipped_sum), key, index)).to(cached.device)
+
+            # The optimizer steps the module's parameters. Restoring them first discards whatever the examples wrote
+            # there, and the result is copied out of the module's reach again.
             objective.restore()
-            parts = zip(torch.split(gradient, sizes), cached.trained, strict=True)
+            parts = zip(torch.split(noisy_gradient, sizes), cached.trained, strict=True)
             step(tuple(part.view(parameter.shape) for part, parameter in parts), rate)
             objective.weights.copy_(cached.flat)
 
-    if errors:  # only the party's own log may tell
+    # The errors depend on the data, so they go only to the party's own log.
+    if errors:
         _log.warning("DP-SGD dropped %d sampled examples on which the model or loss raised %s", len(errors), errors[0])
 
     return objective.weights

@@ -1,7 +1,11 @@
 """Trials before DP-SGD: reject models and losses that are not defined per example, and select a clipping method.
 
-They run on synthetic examples, because their outcome affects every gradient and so must not depend on the data. The
-sensitivity rests on them only for state outside the module, which cannot be restored.
+The trials run on synthetic examples, because their outcome affects every gradient and so must not depend on the data.
+The bound on sensitivity does not rest on them, with one exception: state outside the module cannot be restored between
+examples, so only a trial can detect it.
+
+A clipping *method* returns the sum of a batch's clipped per-sample gradients. The reference is ``LOOP``, which runs one
+backward pass per example. A faster method is used only if it agrees with the loop in a trial.
 """
 
 from __future__ import annotations
@@ -51,26 +55,41 @@ def check_model(cached: CachedModule, weights: torch.Tensor, example: Examples) 
 @disable_tf32()
 def _check_model(cached: CachedModule, weights: torch.Tensor, example: Examples) -> None:
     if cached.loss_dtype != cached.dtype:
-        raise ConfigError(f"Torch.dp_sgd needs a float32 or float64 model, not {str(cached.dtype)[6:]}")
+        dtype_name = str(cached.dtype).removeprefix("torch.")
+        raise ConfigError(f"Torch.dp_sgd needs a float32 or float64 model, not {dtype_name}")
 
     x = _synthesize_features(cached, example)
-    cached.restore(weights, training=True)
-    norms = [name for name, part in cached.module.named_modules() if isinstance(part, _BatchNorm) and part.training]
-    with forked(cached.device, user_code=True):
-        traced = trace(cached.module)
-
-    reason = "" if isinstance(traced, str) else find_batch_mixing(*traced)
-    if norms:
-        reason = f"its layer {norms[0]!r} uses batch statistics"
-    elif reason and not _mixes_examples(cached, weights, x):  # axis 0 is time or depth, as in an RNN's hidden state
-        reason = ""
-
+    reason = _explain_batch_dependence(cached, weights, x)
     if reason:
         raise ConfigError(
             f"Torch.dp_sgd cannot compute per-sample gradients of model {name_of(cached.module)}: {reason}; use GroupNorm or"
             " LayerNorm"
         )
 
+    _check_buffers_unchanged(cached, weights, x)
+
+
+def _explain_batch_dependence(cached: CachedModule, weights: torch.Tensor, x: torch.Tensor) -> str:
+    """Describe how an example's output depends on the rest of its batch; empty if no dependence is found."""
+    cached.restore(weights, training=True)
+    modules = cached.module.named_modules()
+    batch_norms = [name for name, part in modules if isinstance(part, _BatchNorm) and part.training]
+    with forked(cached.device, user_code=True):
+        traced = trace(cached.module)
+
+    suspicion = "" if isinstance(traced, str) else find_batch_mixing(*traced)
+    if batch_norms:
+        return f"its layer {batch_norms[0]!r} uses batch statistics"
+
+    # An operation along axis 0 is harmless where that axis is time or depth, as in an RNN's hidden state. A trial must
+    # therefore confirm what the graph suggests.
+    if suspicion and _mixes_examples(cached, weights, x):
+        return suspicion
+    return ""
+
+
+def _check_buffers_unchanged(cached: CachedModule, weights: torch.Tensor, x: torch.Tensor) -> None:
+    """Reject a model whose forward pass updates a buffer, such as a running mean."""
     cached.restore(weights, training=True)
     buffers = {name: buffer.to_dense().clone() for name, buffer in cached.module.named_buffers()}
     with torch.no_grad(), forked(cached.device, user_code=True):
@@ -86,9 +105,10 @@ def _check_model(cached: CachedModule, weights: torch.Tensor, example: Examples)
 
 def _mixes_examples(cached: CachedModule, weights: torch.Tensor, x: torch.Tensor) -> bool:
     """Return whether the first example's output changes with the other examples of its batch."""
+    with_others_zeroed = torch.cat([x[:1], torch.zeros_like(x[1:])])
     outputs = []
     with torch.no_grad(), forked(cached.device, user_code=True) as seed:
-        for batch in (x.clone(), torch.cat([x[:1], torch.zeros_like(x[1:])])):
+        for batch in (x.clone(), with_others_zeroed):
             cached.restore(weights, training=True)
             seed(0)
             outputs.append(cached.module(batch)[0])
@@ -125,9 +145,13 @@ def select_method(loss: Loss, cached: CachedModule, weights: torch.Tensor, examp
 
 def _synthesize_features(cached: CachedModule, example: Examples) -> torch.Tensor:
     """Return features in [0, 1], which are valid token ids, pixels and arguments of a logarithm."""
-    zeros = cached.features(np.zeros((_TRIAL_EXAMPLES, *example.shape), example.subset(np.arange(0)).x.dtype))
+    dtype = example.subset(np.arange(0)).x.dtype  # the empty subset reads no example
+    zeros = cached.features(np.zeros((_TRIAL_EXAMPLES, *example.shape), dtype))
+
     values = torch.rand(zeros.shape, generator=torch.Generator().manual_seed(0))
-    return (values if zeros.is_floating_point() else values.round()).to(zeros)
+    if not zeros.is_floating_point():
+        values = values.round()
+    return values.to(zeros)
 
 
 def _make_trial_batch(objective: Objective, example: Examples) -> tuple[torch.Tensor, torch.Tensor]:
@@ -162,6 +186,7 @@ def _make_trial_batch(objective: Objective, example: Examples) -> tuple[torch.Te
 
 def _check_stateless(objective: Objective, x: torch.Tensor, y: torch.Tensor) -> None:
     """Reject a model or loss whose gradient for an example depends on the examples that it saw before."""
+    # Compute the first example's gradient after each of the other examples. All results must be the same.
     gradients = []
     for other in range(1, len(x)):
         with forked(objective.cached.device, user_code=True):
@@ -179,7 +204,7 @@ def _check_stateless(objective: Objective, x: torch.Tensor, y: torch.Tensor) -> 
 
 def _check_loss(objective: Objective, y: torch.Tensor) -> None:
     """Reject a loss that has a gradient only for several examples, on which DP-SGD would train with noise alone."""
-    if objective.loss.kind != "free":
+    if objective.loss.kind != "free":  # a loss of any other kind is known to be defined per example
         return
 
     output = torch.rand((len(y), *objective.output_shape)).to(objective.weights).requires_grad_()
@@ -192,7 +217,9 @@ def _check_loss(objective: Objective, y: torch.Tensor) -> None:
             return False
         return bool(gradient.isfinite().all() and gradient.abs().max() > 1e-6)
 
-    if has_gradient(slice(None)) and not any(has_gradient(slice(row, row + 1)) for row in range(len(y))):
+    whole_batch = slice(None)
+    single_rows = [slice(row, row + 1) for row in range(len(y))]
+    if has_gradient(whole_batch) and not any(has_gradient(rows) for rows in single_rows):
         raise ConfigError(
             f"Torch.dp_sgd needs a per-example loss, but {objective.loss.name!r} compares the examples of a batch and has"
             " no gradient for a single one; put the items that it compares into one example"
@@ -200,20 +227,27 @@ def _check_loss(objective: Objective, y: torch.Tensor) -> None:
 
 
 def _find_fast_method(objective: Objective, x: torch.Tensor, y: torch.Tensor) -> Method:
+    """Return the first batched method that agrees with the loop on the trial batch, or else the loop."""
     evaluation = replace(objective, training=False)  # dropout would draw differently in each method
-    for make in (partial(make_layer_method, objective, x[:1]), partial(make_vmap_method, objective.cached)):
+    factories = (partial(make_layer_method, objective, x[:1]), partial(make_vmap_method, objective.cached))
+    for make_method in factories:
         with suppress(Exception):  # the forward is the user's code: any error in it means that it cannot be batched
-            method = make()
-            if method is not None:
-                method(objective, x, y, _TRIAL_BOUND)
-                expected = _sum_by_loop(evaluation, x, y)
-                if expected.any() and _agree(expected, method(evaluation, x, y, _TRIAL_BOUND)):
-                    return method
+            method = make_method()
+            if method is None:
+                continue
+
+            method(objective, x, y, _TRIAL_BOUND)  # it must also run in training mode without an error
+
+            # Agreement on a gradient of zero would prove nothing.
+            expected = _sum_by_loop(evaluation, x, y)
+            if expected.any() and _agree(expected, method(evaluation, x, y, _TRIAL_BOUND)):
+                return method
 
     return LOOP
 
 
 def _sum_by_loop(objective: Objective, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+    """Return the sum of the clipped gradients, computed for one example at a time."""
     total = objective.weights.new_zeros(objective.cached.trained_size)
     for row in range(len(x)):
         total += LOOP(objective, x[row : row + 1], y[row : row + 1], _TRIAL_BOUND)
@@ -221,5 +255,6 @@ def _sum_by_loop(objective: Objective, x: torch.Tensor, y: torch.Tensor) -> torc
 
 
 def _agree(expected: torch.Tensor, actual: torch.Tensor) -> bool:
+    """Return whether no element differs by more than ``sqrt(eps)`` times the largest expected magnitude."""
     tolerance = float(torch.finfo(expected.dtype).eps ** 0.5 * expected.nan_to_num().abs().max())
     return torch.allclose(actual, expected, rtol=0.0, atol=tolerance, equal_nan=True)

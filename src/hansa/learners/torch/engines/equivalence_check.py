@@ -1,7 +1,11 @@
-"""Checks that a fast engine is equivalent to the plain module: structure, FX graph, and a trial on real examples.
+"""Checks that a fast engine is equivalent to the plain module, which is what the ``sequential`` engine trains.
 
-In the trial, both train three small parties whose sizes produce incomplete batches. An engine whose updates differ is
-not used.
+There are two stages. :func:`analyze_model` inspects the settings, the module's structure and its FX graph, and records
+which engines may apply. :func:`find_mismatch` then runs a trial on real examples, in which an engine and the plain
+module both train three small parties whose sizes produce incomplete batches. An engine whose updates differ is not used.
+
+The checks return a *reason*: a clause that completes a message to the user, or an empty string if nothing is wrong.
+:func:`mixes_rows` is the corresponding check for evaluation, where the examples of several parties may share a batch.
 """
 
 from __future__ import annotations
@@ -54,64 +58,88 @@ def analyze_model(config: TrainConfig, cached: CachedModule, x_shape: tuple[int,
 
 
 def _analyze_model(config: TrainConfig, cached: CachedModule, x_shape: tuple[int, ...]) -> ModelAnalysis:
-    hook = find_hook(cached.module)
-    common_reason = ""
-    mismatch = ""
+    """Decide for each fast engine whether it may train the model, and prepare the layers or the graph that it needs."""
+    reason, is_mismatch = _find_common_obstacle(config, cached)
+    if reason:
+        return _exclude_fast_engines(cached, reason, is_mismatch)
+
+    traced, side_effect = _trace_training(cached)
+    if isinstance(traced, str):
+        return _exclude_fast_engines(cached, traced, is_mismatch=True)
+
+    trained_names = cached.layout.names[: len(cached.trained)]
+    offsets = dict(zip(trained_names, cached.layout.offsets, strict=False))
+
+    # The low-rank engine needs a chain of dense layers.
+    chain = find_chain(*traced, offsets)
+    if isinstance(chain, str):
+        no_low_rank = chain
+        widths = 0
+    else:
+        no_low_rank = _low_rank_unsupported_reason(config, chain, x_shape)
+        widths = sum(layer.inputs + layer.outputs for layer in chain.layers)
+    usable_chain = chain if isinstance(chain, Chain) and not no_low_rank else None
+
+    # The vectorized and layerwise engines need examples that do not affect each other. The layerwise engine runs the
+    # trace instead of the module, so the forward must also be free of side effects.
+    mixing = find_batch_mixing(*traced)
+    graph = mixing or side_effect or _build_layerwise_graph(config, cached, traced, offsets, x_shape)
+
+    traits = _make_traits(cached, widths=widths, no_low_rank=no_low_rank, no_vmap=mixing)
+    if isinstance(graph, str):
+        return ModelAnalysis(traits.exclude("layerwise", graph), chain=usable_chain, graph=None, mismatch=mixing)
+
+    traits = replace(traits, no_layerwise="", activation=graph.width)
+    return ModelAnalysis(traits, chain=usable_chain, graph=graph, mismatch=mixing)
+
+
+def _find_common_obstacle(config: TrainConfig, cached: CachedModule) -> tuple[str, bool]:
+    """Return a reason that rules out all fast engines, and whether it is a mismatch.
+
+    With a mismatch the engines would disagree with the module, whereas other reasons name a feature that they lack.
+    """
     if not isinstance(config.optimizer, SGD):
-        common_reason = f"the optimizer is {type(config.optimizer).__name__}, not SGD"
-    elif config.autocast is not None or cached.loss_dtype != cached.dtype:
-        common_reason = f"the precision is {str(config.autocast or cached.dtype)[6:]}"
-    elif config.accumulate > 1:
-        common_reason = "it accumulates gradients"
-    elif config.rates:
-        common_reason = "it has per-layer learning rates"
-    elif hook:
-        common_reason = mismatch = f"{hook} has a hook"
-    elif duplicate := _find_reused_layer(cached.module):
-        common_reason = mismatch = f"its layer {duplicate!r} is registered twice"
-    elif config.loss.each is None:
-        common_reason = "its loss is a callable without per-example values"
-    elif cached.trained_size < cached.layout.size:
-        common_reason = "it has buffers"
+        return f"the optimizer is {type(config.optimizer).__name__}, not SGD", False
+    if config.autocast is not None or cached.loss_dtype != cached.dtype:
+        precision = str(config.autocast or cached.dtype).removeprefix("torch.")
+        return f"the precision is {precision}", False
+    if config.accumulate > 1:
+        return "it accumulates gradients", False
+    if config.rates:
+        return "it has per-layer learning rates", False
 
-    no_low_rank_reason = no_vmap_reason = common_reason
-    dense_chain: Chain | None = None
-    graph: Graph | str = common_reason
-    if not common_reason:
-        traced, side_effect = _trace_training(cached)
-        if isinstance(traced, str):
-            no_low_rank_reason = no_vmap_reason = mismatch = graph = traced
-        else:
-            names = cached.layout.names[: len(cached.trained)]
-            offsets = dict(zip(names, cached.layout.offsets, strict=False))
-            chain = find_chain(*traced, offsets)
-            dense_chain = chain if isinstance(chain, Chain) else None
+    hook = find_hook(cached.module)
+    if hook:
+        return f"{hook} has a hook", True
 
-            if isinstance(chain, str):
-                no_low_rank_reason = chain
-            else:
-                no_low_rank_reason = _low_rank_unsupported_reason(config, chain, x_shape)
+    reused_layer = _find_reused_layer(cached.module)
+    if reused_layer:
+        return f"its layer {reused_layer!r} is registered twice", True
 
-            no_vmap_reason = mismatch = find_batch_mixing(*traced)
-            graph = mismatch or side_effect or _build_layerwise_graph(config, cached, traced, offsets, x_shape)
+    if config.loss.each is None:
+        return "its loss is a callable without per-example values", False
+    if cached.trained_size < cached.layout.size:
+        return "it has buffers", False
+    return "", False
 
+
+def _exclude_fast_engines(cached: CachedModule, reason: str, is_mismatch: bool) -> ModelAnalysis:
+    """Return the analysis of a model that only the sequential engine can train."""
+    traits = _make_traits(cached, widths=0, no_low_rank=reason, no_vmap=reason).exclude("layerwise", reason)
+    return ModelAnalysis(traits, chain=None, graph=None, mismatch=reason if is_mismatch else "")
+
+
+def _make_traits(cached: CachedModule, *, widths: int, no_low_rank: str, no_vmap: str) -> ModelTraits:
     has_convolution = any(isinstance(part, nn.Conv1d | nn.Conv2d | nn.Conv3d) for part in cached.module.modules())
-    gpu = cached.device.type != "cpu"
-    widths = sum(layer.inputs + layer.outputs for layer in dense_chain.layers) if dense_chain is not None else 0
-    traits = ModelTraits(
+    return ModelTraits(
         size=cached.trained_size,
         widths=widths,
         has_convolution=has_convolution,
-        gpu=gpu,
+        gpu=cached.device.type != "cpu",
         compiler=has_compiler(),
-        no_low_rank=no_low_rank_reason,
-        no_vmap=no_vmap_reason,
+        no_low_rank=no_low_rank,
+        no_vmap=no_vmap,
     )
-    dense_chain = None if no_low_rank_reason else dense_chain
-    if isinstance(graph, str):
-        return ModelAnalysis(traits.exclude("layerwise", graph), dense_chain, None, mismatch)
-
-    return ModelAnalysis(replace(traits, no_layerwise="", activation=graph.width), dense_chain, graph, mismatch)
 
 
 def _trace_training(cached: CachedModule) -> tuple[tuple[fx.Graph, nn.Module] | str, str]:
@@ -126,6 +154,7 @@ def _trace_training(cached: CachedModule) -> tuple[tuple[fx.Graph, nn.Module] | 
     cached.set_training(True)
     attributes = list_attributes()
 
+    # If the forward draws from a global generator, the draws after the trace differ from those right after seeding.
     with forked(cached.device, user_code=True) as seed:
         seed(0)
         expected = draw()
@@ -147,6 +176,7 @@ def _build_layerwise_graph(
     offsets: dict[str, int],
     x_shape: tuple[int, ...],
 ) -> Graph | str:
+    """Return the graph for the layerwise engine, or the reason why that engine cannot train the model."""
     if cached.device.type != "cpu":
         return "it does not train on a CPU"
     if config.clip_gradient is not None:
@@ -182,7 +212,8 @@ def explain_fallback(config: TrainConfig, cached: CachedModule, example: Example
     analysis = analyze_model(config, cached, example.shape)
     traits = analysis.traits
     reason = analysis.mismatch
-    if traits.size > (GPU_SIZE if traits.gpu else SMALL_MODEL_SIZE) and analysis.chain is None:
+    max_vectorized_size = GPU_SIZE if traits.gpu else SMALL_MODEL_SIZE
+    if traits.size > max_vectorized_size and analysis.chain is None:
         return ""
 
     if not reason and len(example.base[0]):
@@ -190,8 +221,10 @@ def explain_fallback(config: TrainConfig, cached: CachedModule, example: Example
             reason = find_mismatch("low_rank", config, cached, analysis, example)
         elif not traits.no_vmap:
             reason = find_mismatch("vectorized", config, cached, analysis, example)
+
         # An engine that rejects the model, as with dropout, would not have trained it incorrectly.
-        reason = "" if reason.startswith(_NOT_BATCHABLE) else reason
+        if reason.startswith(_NOT_BATCHABLE):
+            reason = ""
 
     if reason:
         return f"the model trains with the sequential engine, because {reason}"
@@ -215,7 +248,9 @@ def find_mismatch(
         if engine == "layerwise" and reason.startswith(_DIFFERS) and cached.dtype != torch.float64:
             # Among a large model's activations, float32 rounding often flips a ReLU or the winner of a max pooling.
             with suppress(ConfigError):  # the forward may insist on float32
-                reason = _run_trial(engine, config, cached, analysis, example, in_float64=True) and reason
+                float64_reason = _run_trial(engine, config, cached, analysis, example, in_float64=True)
+                if not float64_reason:
+                    reason = ""
         analysis.trial_results[trial_engine] = reason
 
     return analysis.trial_results[trial_engine]
@@ -230,17 +265,13 @@ def _run_trial(
     example: Examples,
     in_float64: bool = False,
 ) -> str:
+    """Train a fresh copy of the model with ``engine`` and sequentially; describe how they differ, or return ``""``."""
     module = build(config.model, example.shape, cached.seed)
-    trial_module = CachedModule(module.double() if in_float64 else module, config.device, cached.seed)
+    if in_float64:
+        module = module.double()
+    trial_module = CachedModule(module, config.device, cached.seed)
     start = perturb_parameters(trial_module)
-
-    datas = _make_trial_parties(*example.base)
-    try:
-        trial_module.targets(config.loss, example.shape, np.concatenate([data.y for data in datas]))
-    except DataError:  # a party with such targets gets the error itself
-        output = trial_module.output_shape(example.shape)
-        labels = np.zeros((sum(_TRIAL_SIZES), *(output[1:] if config.loss.kind == "classes" else output)), np.int64)
-        datas = _make_trial_parties(example.base[0], labels)
+    datas = _choose_trial_parties(config, trial_module, example)
 
     def run_engine(engine: EngineName, rate: float, steps: int | None) -> list[Update]:
         trial_config = replace(config, optimizer=SGD(rate), clip_gradient=None, batch_size=_TRIAL_BATCH)
@@ -266,19 +297,22 @@ def _run_trial(
         return [update for update in results if update is not None]
 
     try:
-        max_gradient = _max_abs_delta(run_engine("sequential", 1.0, 1))
+        # One step at a learning rate of 1 measures the gradient, from which a rate that suits the weights follows.
+        max_gradient = _max_abs_delta(run_engine("sequential", rate=1.0, steps=1))
         if not math.isfinite(max_gradient):
             return "its gradient in a trial is not finite"
 
-        rate = _STEP * max(float(start.abs().max()), _STEP) / (max_gradient or 1.0)
-        expected = run_engine("sequential", rate, None)
+        max_weight = max(float(start.abs().max()), _STEP)
+        rate = _STEP * max_weight / (max_gradient or 1.0)
+        expected = run_engine("sequential", rate, steps=None)
 
         with warnings.catch_warnings():
             if engine == "vectorized":
                 warnings.simplefilter("error")  # vmap warns where it falls back to a slow loop
-            actual = run_engine(engine, rate, None)
+            actual = run_engine(engine, rate, steps=None)
     except Exception as error:  # the forward is the user's code: any error in it means that it cannot be batched
-        return f"{_NOT_BATCHABLE} ({str(error).strip().partition(chr(10))[0]})"
+        cause = str(error).strip().partition("\n")[0]
+        return f"{_NOT_BATCHABLE} ({cause})"
 
     relative_error = _relative_error(trial_module, expected, actual)
     if relative_error <= _tolerance(trial_module):
@@ -306,15 +340,17 @@ def _mixes_rows(cached: CachedModule, data: Examples) -> bool:
     if isinstance(traced, str) or find_batch_mixing(*traced):
         return True
 
-    array = data.base[0]
-    x = cached.features(array[np.linspace(0, len(array) - 1, 2 * _TRIAL_BATCH).round().astype(np.int64)])
+    # The first half of the rows must give the same outputs with the second half, alone, and with a different second half.
+    x = cached.features(_spread_rows(data.base[0], 2 * _TRIAL_BATCH))
+    first_half = x[:_TRIAL_BATCH]
+    other_second_half = x[_TRIAL_BATCH:] * 100 if x.is_floating_point() else first_half
+    perturbed = torch.cat([first_half, other_second_half])
 
-    perturbed = torch.cat([x[:_TRIAL_BATCH], x[_TRIAL_BATCH:] * 100 if x.is_floating_point() else x[:_TRIAL_BATCH]])
     start = cached.flat.clone()
     outputs = []
     try:
         with torch.no_grad(), forked(cached.device, cached.runs_user_code):
-            for rows in (x, x[:_TRIAL_BATCH], perturbed):
+            for rows in (x, first_half, perturbed):
                 cached.load(start)
                 outputs.append(cached.module(rows)[:_TRIAL_BATCH].cpu().double())
     except Exception:  # the user's code: it may reject the trial's inputs or batch size
@@ -330,11 +366,33 @@ def _tolerance(cached: CachedModule) -> float:
     return float(torch.finfo(cached.dtype).eps ** 0.5)
 
 
+def _choose_trial_parties(config: TrainConfig, cached: CachedModule, example: Examples) -> list[Examples]:
+    """Return the trial's parties, with their real targets if the loss accepts those, and otherwise with zeros."""
+    features, targets = example.base
+    datas = _make_trial_parties(features, targets)
+    try:
+        cached.targets(config.loss, example.shape, np.concatenate([data.y for data in datas]))
+    except DataError:  # a party with such targets gets the error itself
+        output_shape = cached.output_shape(example.shape)
+        target_shape = output_shape[1:] if config.loss.kind == "classes" else output_shape
+        zeros = np.zeros((sum(_TRIAL_SIZES), *target_shape), np.int64)
+        return _make_trial_parties(features, zeros)
+
+    return datas
+
+
 def _make_trial_parties(x: Array, y: Array) -> list[Examples]:
     """Return small trial parties with rows spread evenly over ``x`` and ``y``, which may differ in length."""
+    x = _spread_rows(x, sum(_TRIAL_SIZES))
+    y = _spread_rows(y, sum(_TRIAL_SIZES))
     ends = np.cumsum(_TRIAL_SIZES)
-    x, y = (array[np.linspace(0, len(array) - 1, ends[-1]).round().astype(np.int64)] for array in (x, y))
     return [Examples(x, y, np.arange(end - size, end)) for size, end in zip(_TRIAL_SIZES, ends, strict=True)]
+
+
+def _spread_rows(array: Array, count: int) -> Array:
+    """Return ``count`` evenly spaced rows, from the first to the last; rows repeat if there are too few."""
+    indices = np.linspace(0, len(array) - 1, count).round().astype(np.int64)
+    return array[indices]
 
 
 def perturb_parameters(cached: CachedModule) -> torch.Tensor:
@@ -344,7 +402,10 @@ def perturb_parameters(cached: CachedModule) -> torch.Tensor:
     sizes = [parameter.numel() for parameter in cached.trained]
     for part in torch.split(start[: cached.trained_size], sizes):
         noise = torch.randn(part.shape, generator=generator, dtype=part.dtype).to(part.device)
-        part.mul_(1 + _STEP * noise) if part.any() else part.copy_(_STEP * noise)
+        if part.any():
+            part.mul_(1 + _STEP * noise)
+        else:
+            part.copy_(_STEP * noise)
 
     return start
 
@@ -355,18 +416,21 @@ def _max_abs_delta(updates: Sequence[Update]) -> float:
 
 def _relative_error(cached: CachedModule, expected: Sequence[Update], actual: Sequence[Update]) -> float:
     """Return the largest relative error of any parameter tensor's delta or any party's loss."""
-    expected_deltas, actual_deltas = (
-        np.stack([update.delta.array for update in updates]) for updates in (expected, actual)
-    )
+    expected_deltas = np.stack([update.delta.array for update in expected])
+    actual_deltas = np.stack([update.delta.array for update in actual])
     max_delta = np.abs(expected_deltas).max()
-    error = 0.0
-    ends = np.cumsum([0, *(parameter.numel() for parameter in cached.trained)])
-    for first, last in pairwise(ends):
-        scale = max(np.abs(expected_deltas[:, first:last]).max(), _STEP * max_delta) or 1.0
-        error = max(
-            error,
-            float(np.nan_to_num(np.abs(expected_deltas - actual_deltas)[:, first:last].max() / scale, nan=np.inf)),
-        )
 
-    losses = [(a.scalars["loss"], b.scalars["loss"]) for a, b in zip(expected, actual, strict=True)]
-    return max(error, *(abs(a - b) / (1 + abs(a)) for a, b in losses))
+    error = 0.0
+    boundaries = np.cumsum([0, *(parameter.numel() for parameter in cached.trained)])
+    for start, end in pairwise(boundaries):
+        # The floor on the scale keeps rounding errors in a tensor that hardly moves from counting as a difference.
+        scale = max(np.abs(expected_deltas[:, start:end]).max(), _STEP * max_delta) or 1.0
+        difference = np.abs(expected_deltas[:, start:end] - actual_deltas[:, start:end]).max()
+        error = max(error, float(np.nan_to_num(difference / scale, nan=np.inf)))
+
+    for expected_update, actual_update in zip(expected, actual, strict=True):
+        expected_loss = expected_update.scalars["loss"]
+        actual_loss = actual_update.scalars["loss"]
+        error = max(error, abs(expected_loss - actual_loss) / (1 + abs(expected_loss)))
+
+    return error

@@ -3,6 +3,17 @@
 After local SGD, a dense layer's delta is ``sum_i c_i d_i a_i^T`` over the examples processed, where ``d_i`` is the
 gradient at its output and ``a_i`` its input. Storing the ``a_i`` and ``c_i d_i`` makes a weighted sum over parties one
 matrix product per layer.
+
+With the ``a_i`` as the rows of ``A_p`` and the ``c_i d_i`` as the rows of ``D_p``, party ``p``'s delta of a layer is
+
+    D_p^T A_p + s_p W
+
+where ``W`` is the layer's initial weight and ``s_p`` accounts for weight decay. Norms and inner products need no dense
+delta either, because
+
+    <D_p^T A_p, D_q^T A_q> = sum((A_p A_q^T) * (D_p D_q^T))
+
+with an elementwise product. A bias acts as the weight of a constant input 1, so it adds 1 to each entry of ``A_p A_q^T``.
 """
 
 from __future__ import annotations
@@ -59,7 +70,8 @@ class FactoredUpdates(Rows):
 
     Args:
         start: the model from which training started, shape (size,).
-        shrink: its coefficient in each update of the factored layers, shape (parties,); zero without weight decay.
+        shrink: each party's ``s_p``, the coefficient of ``start`` in the delta of the factored layers, shape (parties,);
+            zero without weight decay.
         layers: the factors of dense layers.
         stacked: all other parameters, each as its offset and its deltas, shape (parties, elements).
     """
@@ -83,53 +95,61 @@ class FactoredUpdates(Rows):
         self._finite: npt.NDArray[np.bool_] | None = None
 
     def weighted_sum(self, coefficients: npt.NDArray[np.float64]) -> Array:
+        # Parties with a coefficient of 0 are left out, since 0 times a NaN in their factors would spoil the sum.
         used = np.flatnonzero(coefficients)
-        factor = torch.from_numpy(coefficients[used].astype(self.dtype)).to(self._start.device)
-        pick = None if len(used) == self.count else torch.from_numpy(used).to(self._start.device)
+        weights = torch.from_numpy(coefficients[used].astype(self.dtype)).to(self._start.device)
+        used_rows = None if len(used) == self.count else torch.from_numpy(used).to(self._start.device)
 
         def select(rows: torch.Tensor) -> torch.Tensor:
-            return rows if pick is None else rows.index_select(0, pick)
+            return rows if used_rows is None else rows.index_select(0, used_rows)
 
+        # The factored layers and the stacked parameters together fill all of ``total``.
         total = torch.empty_like(self._start)
         for layer, inputs, output_grads in self._layers:
-            grads = (select(output_grads) * factor.view(-1, 1, 1)).flatten(0, 1)
+            grads = (select(output_grads) * weights.view(-1, 1, 1)).flatten(0, 1)
             _write_outer(grads, select(inputs).flatten(0, 1), _view(total, layer))
             if layer.bias is not None:
                 torch.mv(grads.T, grads.new_ones(grads.shape[0]), out=total[layer.bias : layer.bias + layer.outputs])
 
-        shrink = float(coefficients @ self._start_coefficients)
-        if shrink:
+        start_coefficient = float(coefficients @ self._start_coefficients)
+        if start_coefficient:
             for span in self._list_factored_spans():
-                total[span].add_(self._start[span], alpha=shrink)
+                total[span].add_(self._start[span], alpha=start_coefficient)
 
         for offset, deltas in self._stacked:
-            total[offset : offset + deltas.shape[1]] = factor @ select(deltas)
+            total[offset : offset + deltas.shape[1]] = weights @ select(deltas)
 
         return total.cpu().numpy()
 
     def norms(self, size: int | None = None) -> npt.NDArray[np.float64]:
         if size is not None and size < self.size:
-            return Matrix(np.stack([self.weighted_sum(unit_vector) for unit_vector in np.eye(self.count)])).norms(size)
+            # The factors do not give the norm of a prefix, so each party's delta is expanded.
+            dense_deltas = np.stack([self.weighted_sum(unit_vector) for unit_vector in np.eye(self.count)])
+            return Matrix(dense_deltas).norms(size)
 
         if self._norms is None:
-            squares = np.zeros(self.count)
-            for part in self._layers:
-                kernel = torch.bmm(part.inputs, part.inputs.transpose(1, 2))
-                if part.layer.bias is not None:
-                    kernel += 1.0
-                kernel *= torch.bmm(part.output_grads, part.output_grads.transpose(1, 2))
-                squares += _sum_rows(kernel)
-
-            for _, deltas in self._stacked:
-                squares += _sum_rows(move_for_float64(deltas).double().square())
-
-            overlap = self._overlap()
-            if overlap is not None:
-                squares += 2.0 * self._start_coefficients * overlap + self._start_coefficients**2 * self._start_square()
-
-            self._norms = np.sqrt(np.maximum(squares, 0.0))
-
+            self._norms = np.sqrt(np.maximum(self._compute_squared_norms(), 0.0))
         return self._norms
+
+    def _compute_squared_norms(self) -> npt.NDArray[np.float64]:
+        """Return each party's squared norm, by the module's formula with ``q = p``."""
+        squares = np.zeros(self.count)
+        for part in self._layers:
+            kernel = torch.bmm(part.inputs, part.inputs.transpose(1, 2))
+            if part.layer.bias is not None:
+                kernel += 1.0
+            kernel *= torch.bmm(part.output_grads, part.output_grads.transpose(1, 2))
+            squares += _sum_rows(kernel)
+
+        for _, deltas in self._stacked:
+            squares += _sum_rows(move_for_float64(deltas).double().square())
+
+        # With F = D^T A, |F + s W|^2 = |F|^2 + 2 s <F, W> + s^2 |W|^2.
+        overlap = self._overlap()
+        if overlap is not None:
+            squares += 2.0 * self._start_coefficients * overlap + self._start_coefficients**2 * self._start_square()
+
+        return squares
 
     def finite(self) -> npt.NDArray[np.bool_]:
         if self._finite is None:
@@ -159,14 +179,12 @@ class FactoredUpdates(Rows):
             for _, deltas in self._stacked:
                 products += Matrix(deltas.cpu().numpy()).gram()
 
+            # With F = D^T A, weight decay adds s_p <F_q, W> + s_q <F_p, W> + s_p s_q |W|^2 to the entry (p, q).
             overlap = self._overlap()
             if overlap is not None:
                 cross = np.outer(self._start_coefficients, overlap)
-                products += (
-                    cross
-                    + cross.T
-                    + np.outer(self._start_coefficients, self._start_coefficients) * self._start_square()
-                )
+                start_term = np.outer(self._start_coefficients, self._start_coefficients) * self._start_square()
+                products += cross + cross.T + start_term
 
             self._gram = (products + products.T) / 2.0
         return self._gram
@@ -194,16 +212,19 @@ class FactoredUpdates(Rows):
         return overlap
 
     def _start_square(self) -> float:
+        """Return ``|W|^2``, the squared norm of the factored layers' initial weights and biases."""
         start = move_for_float64(self._start)
         return sum(float(start[span].double().square().sum()) for span in self._list_factored_spans())
 
     def _list_factored_spans(self) -> list[slice]:
+        """Return the slices of the flat buffer that hold the factored layers' weights and biases."""
         specs = [part.layer for part in self._layers]
         weights = [slice(spec.weight, spec.weight + spec.outputs * spec.inputs) for spec in specs]
         return weights + [slice(spec.bias, spec.bias + spec.outputs) for spec in specs if spec.bias is not None]
 
 
 def _view(flat: torch.Tensor, layer: Dense) -> torch.Tensor:
+    """Return the layer's weight as a view of ``flat``, shape (outputs, inputs)."""
     return flat[layer.weight : layer.weight + layer.outputs * layer.inputs].view(layer.outputs, layer.inputs)
 
 
@@ -231,8 +252,10 @@ def times_transposed(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor |
     outputs = weight.shape[0]
     if _prefers_onednn(flat, outputs):
         product: torch.Tensor = _ONEDNN(flat, weight, bias, "none", [], "")
-    elif outputs < _NARROW:
-        product = (torch.mm(weight, flat.T) if bias is None else torch.addmm(bias[:, None], weight, flat.T)).T
+    elif outputs < _NARROW and bias is None:
+        product = torch.mm(weight, flat.T).T
+    elif outputs < _NARROW and bias is not None:
+        product = torch.addmm(bias[:, None], weight, flat.T).T
     else:
         product = torch.nn.functional.linear(flat, weight, bias)
 

@@ -1,8 +1,8 @@
 """A model's FX trace as a list of instructions that can run on the examples of several parties at once.
 
-Layers with parameters, and dropout, need each party's own weights or random draws, so the engine supplies them. Every
-other operation runs unchanged on the merged batch, which is correct only if it is deterministic and treats each example
-separately; :func:`build_graph` checks both.
+Layers with parameters, and dropout, need each party's own weights or random draws. The graph leaves these operations
+open as *slots*, and the caller of :meth:`Graph.run` computes them. Every other operation runs unchanged on the merged
+batch, which is correct only if it is deterministic and treats each example separately; :func:`build_graph` checks both.
 """
 
 from __future__ import annotations
@@ -73,6 +73,8 @@ Slot: TypeAlias = Layer | Dropout
 @final
 @dataclass(frozen=True)
 class _Instruction:
+    """One step of the forward pass. Its result is stored under ``node``; a node among its arguments is an earlier result."""
+
     node: fx.Node
     operation: Slot | Callable[..., Any]
     args: tuple[Any, ...]
@@ -82,7 +84,12 @@ class _Instruction:
 @final
 @dataclass(frozen=True)
 class Activation:
-    """The input of a :data:`Slot` in the plain module: one example's shape, and the axes from outermost in memory."""
+    """The input of a :data:`Slot` in the plain module.
+
+    Args:
+        shape: the shape of one example.
+        axes: the memory layout, as the axes in order of decreasing stride.
+    """
 
     shape: tuple[int, ...]
     axes: tuple[int, ...]
@@ -159,9 +166,11 @@ def build_graph(trace: fx.Graph, root: nn.Module, offsets: Mapping[str, int], ex
     try:
         instructions = [_translate(node, root, offsets) for node in nodes]
         graph = Graph(input_node, output_node.args[0], _pool_before_relu(instructions), example.dtype)
+
         layers = [step.operation for step in instructions if isinstance(step.operation, Layer)]
-        used = [part.offset for layer in layers for part in (layer.weight, layer.bias) if part is not None]
-        if sorted(used) != sorted(offsets.values()):
+        used_offsets = [layer.weight.offset for layer in layers]
+        used_offsets += [layer.bias.offset for layer in layers if layer.bias is not None]
+        if sorted(used_offsets) != sorted(offsets.values()):
             return "it does not use each of its layers exactly once"
         _measure_and_check_independence(graph, example)
     except _Unsupported as error:
@@ -215,7 +224,11 @@ def _translate(node: fx.Node, root: nn.Module, offsets: Mapping[str, int]) -> _I
 
 
 def _translate_module(name: str, module: nn.Module, offsets: Mapping[str, int]) -> Slot | nn.Module:
-    module = copy.deepcopy(module, {id(p): p for p in module.parameters()})  # the original changes its mode
+    """Return the slot for dropout or a layer with parameters, or else a copy of the module to run on the merged batch."""
+    # The original switches between training and evaluation mode later, so the graph needs its own copy. The memo makes
+    # that copy share the parameters.
+    memo = {id(parameter): parameter for parameter in module.parameters()}
+    module = copy.deepcopy(module, memo)
     settings = vars(module)
     kind = type(module)
     if kind in _DROPOUT_LAYERS and module.training and 0 < settings["p"] < 1:
@@ -255,11 +268,17 @@ def _pool_before_relu(instructions: list[_Instruction]) -> list[_Instruction]:
     for index, (relu, pool) in enumerate(pairwise(instructions)):
         is_relu = type(relu.operation) is nn.ReLU or (relu.node.op != "call_module" and relu.node.target in _RELUS)
         is_pool = type(pool.operation) is nn.MaxPool2d or pool.operation is F.max_pool2d
-        if not (is_relu and is_pool and relu.args and pool.args and pool.args[0] is relu.node):
+        if not (is_relu and is_pool):
             continue
-        if len(relu.node.users) == len(relu.args[0].users) == 1:  # an in-place ReLU also changes its input
+
+        pool_reads_relu = relu.args and pool.args and pool.args[0] is relu.node
+        if not pool_reads_relu:
+            continue
+
+        # Nothing else may read the ReLU's output, nor its input, which an in-place ReLU also changes.
+        if len(relu.node.users) == len(relu.args[0].users) == 1:
             # Each operation takes over the other's node, so later instructions still find the result under pool.node.
             result[index] = replace(pool, node=relu.node, args=(relu.args[0], *pool.args[1:]))
-            result[index + 1] = _Instruction(pool.node, torch.relu, (relu.node,), {})
+            result[index + 1] = _Instruction(pool.node, torch.relu, args=(relu.node,), kwargs={})
 
     return result

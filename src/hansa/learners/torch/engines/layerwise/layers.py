@@ -1,6 +1,11 @@
 """The layers of a group of parties during local training: each applies the SGD step in its own backward pass.
 
 Values have the shape (parties * examples, ...), with each party's examples adjacent.
+
+A layer is either a :class:`StackedLayer`, which holds a copy of its parameters for each party, or a
+:class:`FactoredDense`, which records its inputs and output gradients instead. The ``forward`` of both returns the output
+and a :data:`Backward` function. :class:`LayerFunction` makes autograd call that function, so a backward pass through the
+model is also the optimizer step.
 """
 
 from __future__ import annotations
@@ -32,7 +37,8 @@ class StackedSGD:
         proximal: each party's proximal coefficient, shape (parties, 1); None if all are 0.
 
     Attributes:
-        rates: the current step's learning rates, shape (parties, 1); None if gradients arrive scaled by ``-rate``.
+        rates: the current step's learning rates, shape (parties, 1), which the training loop sets before the backward
+            pass. It is None for plain SGD, whose gradients arrive already scaled by ``-rate``.
     """
 
     def __init__(self, sgd: SGD, proximal: torch.Tensor | None) -> None:
@@ -59,36 +65,44 @@ class StackedParameter:
 
     def step(self, grad: torch.Tensor) -> None:
         """Apply one optimizer step; ``grad`` has the shape (parties, ...), and is overwritten."""
-        sgd = self._optimizer.sgd
-        proximal = self._optimizer.proximal
-        rates = self._optimizer.rates
-
         grad = grad.flatten(1)
         value = self.value.flatten(1)
+
+        rates = self._optimizer.rates
         if rates is not None:  # otherwise this is plain SGD, and ``grad`` is already the step
-            if proximal is not None:
-                grad.addcmul_(value - self._origin, proximal)
-            if sgd.weight_decay:
-                grad.add_(value, alpha=sgd.weight_decay)
-
-            if sgd.momentum:
-                if self._velocity is None:
-                    self._velocity = grad.clone()
-                else:
-                    self._velocity.mul_(sgd.momentum).add_(grad)
-
-                if sgd.nesterov:
-                    grad.add_(self._velocity, alpha=sgd.momentum)
-                else:
-                    grad.copy_(self._velocity)
-
+            self._add_penalties_and_momentum(grad, value)
             grad.mul_(-rates)
 
+        # The gradient's memory becomes the new value, so the received model, which ``value`` may view, stays unchanged.
         self.value = grad.add_(value).view(-1, *self.value.shape[1:])
         self._has_moved = True
 
+    def _add_penalties_and_momentum(self, grad: torch.Tensor, value: torch.Tensor) -> None:
+        """Turn ``grad`` in place into the direction of the step, and update the velocity."""
+        sgd = self._optimizer.sgd
+        proximal = self._optimizer.proximal
+        if proximal is not None:
+            grad.addcmul_(value - self._origin, proximal)
+        if sgd.weight_decay:
+            grad.add_(value, alpha=sgd.weight_decay)
+        if not sgd.momentum:
+            return
+
+        if self._velocity is None:
+            self._velocity = grad.clone()
+        else:
+            self._velocity.mul_(sgd.momentum).add_(grad)
+
+        if sgd.nesterov:
+            grad.add_(self._velocity, alpha=sgd.momentum)
+        else:
+            grad.copy_(self._velocity)
+
     def step_outer(self, output_grads: torch.Tensor, inputs: torch.Tensor) -> None:
-        """Apply one step with a dense layer's gradient ``output_grads^T inputs``, for plain SGD without storing it."""
+        """Apply one step with a dense layer's gradient ``output_grads^T inputs``.
+
+        Once each party has its own copy of the value, plain SGD adds that product in place, without storing it.
+        """
         if self._has_moved and self._optimizer.rates is None:
             self.value.baddbmm_(output_grads.mT, inputs)
         else:
@@ -149,6 +163,7 @@ class StackedLayer:
         return self._scale(x)
 
     def _convolve(self, x: torch.Tensor, needs_input_grad: bool) -> tuple[torch.Tensor, Backward]:
+        """Apply a convolution to ``x`` of shape (parties * examples, channels, height, width)."""
         assert self._layer.convolution is not None
         weight = self._weight.value
         bias = None if self._bias is None else self._bias.value
@@ -164,16 +179,19 @@ class StackedLayer:
         return output, backward
 
     def _multiply(self, x: torch.Tensor, needs_input_grad: bool) -> tuple[torch.Tensor, Backward]:
+        """Apply a dense layer to the last axis of ``x``."""
         weight = self._weight.value
         rows = x.reshape(self._parties, -1, x.shape[-1])
 
         def multiply(left: torch.Tensor, matrices: torch.Tensor) -> torch.Tensor:
-            if len(matrices) == 1:
+            if len(matrices) == 1:  # the parties still share the received weights
                 return times_transposed(left, matrices[0])
             return torch.bmm(left, matrices.mT)
 
         def backward(grad: torch.Tensor) -> torch.Tensor | None:
             grad = grad.contiguous().view(self._parties, -1, grad.shape[-1])
+
+            # The input's gradient comes first, because the step may change ``weight`` in place.
             input_grad = multiply(grad, weight.mT).reshape(x.shape) if needs_input_grad else None
             self._weight.step_outer(grad, rows)
             self._step_bias(grad)
@@ -186,7 +204,11 @@ class StackedLayer:
         return output.view(*x.shape[:-1], -1), backward
 
     def _scale(self, x: torch.Tensor) -> tuple[torch.Tensor, Backward]:
-        """Apply the affine part of a normalization layer."""
+        """Apply the affine part of a normalization layer to ``x``, which :func:`normalize` has already normalized.
+
+        The work is done on rows of shape (parties, positions, features). GroupNorm has its features on axis 1, and
+        LayerNorm on the last axes.
+        """
         is_channelwise = isinstance(self._layer.module, nn.GroupNorm)
         features = math.prod(self._layer.weight.shape)
 
@@ -214,6 +236,7 @@ class StackedLayer:
         return from_rows(output), backward
 
     def _step_bias(self, grad: torch.Tensor) -> None:
+        """Step the bias, if there is one, by the output's gradient, whose last axis must be the bias's."""
         if self._bias is not None:
             self._bias.step(grad.reshape(self._parties, -1, grad.shape[-1]).sum(1))
 
