@@ -40,11 +40,71 @@ def read_stub(path: Path) -> Exports:
     exports = Exports({}, {})
     for node in ast.parse(path.read_bytes()).body:
         if isinstance(node, ast.ImportFrom) and node.module:
-            exports.imports.update({name.asname: (node.module, name.name) for name in node.names if name.asname})
+            for name in node.names:
+                if name.asname:  # In a stub, only an import with "as" is exported.
+                    exports.imports[name.asname] = (node.module, name.name)
         elif isinstance(node, ast.Assign):
             exports.aliases[ast.unparse(node.targets[0])] = ast.unparse(node.value)
 
     return exports
+
+
+class _LazyPackage:
+    """Resolves the attributes of one package from its stub. The arguments are those of :func:`attach`."""
+
+    def __init__(self, package: str, extras: Mapping[str, str]) -> None:
+        self._package = package
+        self._extras = extras
+        self._namespace = vars(sys.modules[package])
+        self._folder = Path(self._namespace["__file__"]).parent
+        self.exports = read_stub(self._folder / "__init__.pyi")
+
+    def resolve(self, name: str) -> object:
+        """Return an alias, a public name or a submodule. This is the package's ``__getattr__``."""
+        if name in self.exports.aliases:
+            return self._load(name)
+
+        if not name.startswith("_"):
+            if name in self.exports.imports:
+                return self._load_public(name)
+            if (self._folder / f"{name}.py").is_file() or (self._folder / name / "__init__.py").is_file():
+                return import_module(f"{self._package}.{name}")
+
+        raise AttributeError(f"module {self._package!r} has no attribute {name!r}")
+
+    def _load_public(self, name: str) -> object:
+        """Import a public name and store it in the package, so that later lookups find it directly.
+
+        Raises:
+            MissingExtra: it needs an optional library that is not installed.
+        """
+        try:
+            value = self._load(name)
+        except ModuleNotFoundError as error:
+            library = (error.name or "").partition(".")[0]
+            extra = self._extras.get(library)
+            if extra is None:
+                raise
+
+            from hansa.errors import MissingExtra
+
+            raise MissingExtra(name, self._extras.get(name, extra)) from error
+
+        self._namespace[name] = value
+        return value
+
+    def _load(self, name: str) -> object:
+        """Import any name that the stub declares, including a private one, and follow aliases."""
+        if name in self.exports.aliases:
+            target = self.exports.aliases[name]
+            if target.startswith("_"):  # `resolve` hides private names.
+                return self._load(target)
+            return self.resolve(target)
+
+        module, attribute = self.exports.imports[name]
+        if module == self._package:  # The stub exports a submodule.
+            return import_module(f"{module}.{attribute}")
+        return getattr(import_module(module), attribute)
 
 
 def attach(
@@ -57,46 +117,14 @@ def attach(
         extras: the extra that installs each optional library. If such a library is missing, the lookup raises ``MissingExtra``.
             A public name may be a key too, where it needs more than its first import.
     """
-    namespace = vars(sys.modules[package])
-    folder = Path(namespace["__file__"]).parent
-    exports = read_stub(folder / "__init__.pyi")
+    lazy_package = _LazyPackage(package, extras or {})
+    exports = lazy_package.exports
 
-    def load(name: str) -> object:
-        if name in exports.aliases:
-            target = exports.aliases[name]
-            return load(target) if target.startswith("_") else resolve(target)
-
-        module, attribute = exports.imports[name]
-        if module == package:
-            return import_module(f"{module}.{attribute}")
-        return getattr(import_module(module), attribute)
-
-    def resolve(name: str) -> object:
-        if name in exports.aliases:
-            return load(name)
-        if name.startswith("_"):
-            raise AttributeError(f"module {package!r} has no attribute {name!r}")
-
-        if name not in exports.imports:
-            if (folder / f"{name}.py").is_file() or (folder / name / "__init__.py").is_file():
-                return import_module(f"{package}.{name}")
-            raise AttributeError(f"module {package!r} has no attribute {name!r}")
-
-        try:
-            namespace[name] = value = load(name)
-        except ModuleNotFoundError as error:
-            extra = (extras or {}).get((error.name or "").partition(".")[0])
-            if extra is None:
-                raise
-            from hansa.errors import MissingExtra
-
-            raise MissingExtra(name, (extras or {}).get(name, extra)) from error
-
-        return value
-
+    # Importing a submodule binds its name in the package, after which `__getattr__` is no longer asked for that name. An
+    # export that is named like its own module is therefore resolved now, or a later import would hide it.
     for name, (module, _) in exports.imports.items():
         if module == f"{package}.{name}":
-            resolve(name)  # now, or importing the submodule later would hide the function of the same name
+            lazy_package.resolve(name)
 
     # Former spellings are in __all__ because a star import used to provide them.
-    return [*exports.public, *exports.aliases], resolve, lambda: exports.public
+    return [*exports.public, *exports.aliases], lazy_package.resolve, lambda: exports.public

@@ -8,6 +8,8 @@
 - The flat form ``hansa audit [OPTIONS] ACTION [ARGUMENT]``. Until 0.2.0, ``audit`` and ``model`` were single commands
   with one set of options for all actions, which could stand in any position.
 
+:meth:`FormerCommandLines.get_command` attaches these spellings to a command when it is loaded. A line in the flat form
+is not parsed as such: :func:`_to_subcommand_line` first rewrites it to a line for today's subcommand.
 The functions with former signatures import the standard commands when they run, so that ``hansa --help`` stays fast.
 """
 
@@ -113,6 +115,7 @@ REPLACED_COMMANDS: Final[Mapping[str, Callable[..., None]]] = {
 
 
 def _resume_party(run: str, party: str = "", home: Path | None = None, json: _Json = False) -> None:
+    """Run 'hansa resume --party', which releases a party from quarantine."""
     from hansa.cli.federation.quarantine import release
 
     release(run, party, home=home, json=json)
@@ -124,6 +127,7 @@ def _logs_quarantine(
     home: Path | None = None,
     json: _Json = False,
 ) -> None:
+    """Run 'hansa logs --quarantine', which lists the parties in quarantine."""
     from hansa.cli.federation.quarantine import list_quarantined
 
     list_quarantined(run, home=home, json=json)
@@ -137,6 +141,7 @@ def _report_budget(
     plot: Path | None = None,
     json: _Json = False,
 ) -> None:
+    """Run 'hansa report --budget', which is now 'hansa payouts'."""
     from hansa.cli.local.payouts import show_payouts
     from hansa.cli.output import write
     from hansa.reporting.report import result_picture
@@ -168,7 +173,8 @@ def _add_former_options(command: Any, function: Callable[..., None]) -> None:
     run_standard = command.callback
 
     def run_either(**values: Any) -> None:
-        if any(values[option.name] != option.default for option in former_options):
+        uses_former_option = any(values[option.name] != option.default for option in former_options)
+        if uses_former_option:
             former.callback(**{param.name: values[param.name] for param in former.params})
         else:
             run_standard(**{name: values[name] for name in standard_names})
@@ -189,7 +195,7 @@ def _add_former_flags(command: Any, flags: Mapping[str, str]) -> None:
         command.params.append(twin)
 
 
-# The flat form of ``hansa audit`` and ``hansa model``
+# The flat form of ``hansa audit`` and ``hansa model``. The next two functions only declare its parameters.
 
 
 def _flat_audit(
@@ -224,6 +230,7 @@ _FLAT_FORMS: Final[Mapping[str, Callable[..., None]]] = {"audit": _flat_audit, "
 """The former signature of each group."""
 
 _PLAN_AUDITS: Final = ("mechanism", "run", "leak", "imprint", "membership", "property", "attacks")
+"""The former actions of ``hansa audit`` that test privacy or robustness, and do not read the audit log."""
 
 
 def _add_flat_form(group: Any, signature: Callable[..., None]) -> None:
@@ -259,28 +266,30 @@ class _FlatLine(NamedTuple):
 def _split_line(args: Sequence[str], options: Mapping[str, Any]) -> _FlatLine:
     """Split a line into positional words and the given options, which are keyed by their flags."""
     words: list[str] = []
-    values: dict[str, list[str]] = {}
+    words_by_flag: dict[str, list[str]] = {}
     rest = list(args)
     while rest:
-        if rest[0] == "--":
-            return _FlatLine(words + rest[1:], values, rest=[])
-        if rest[0] == "-" or not rest[0].startswith("-"):
+        word = rest[0]
+        if word == "--":  # Everything after it is positional.
+            return _FlatLine(words + rest[1:], words_by_flag, rest=[])
+        if word == "-" or not word.startswith("-"):
             words.append(rest.pop(0))
             continue
 
-        flag, equals, value = rest[0].partition("=")
+        # An unknown or malformed option stays in the rest, so that the subcommand reports it.
+        flag, has_inline_value, value = word.partition("=")
         option = options.get(flag)
         if option is None:
             break
 
-        # A malformed option stays in the rest, so that the subcommand reports it.
         if option.is_flag:
-            if equals:
+            if has_inline_value:
                 break
-            values[flag] = [rest.pop(0)]
+            words_by_flag[flag] = [rest.pop(0)]
             continue
 
-        if equals:
+        # The value is given either as "--flag=value" or as "--flag value".
+        if has_inline_value:
             rest = rest[1:]
         elif len(rest) > 1:
             value = rest[1]
@@ -289,11 +298,11 @@ def _split_line(args: Sequence[str], options: Mapping[str, Any]) -> _FlatLine:
             break
 
         if option.multiple:
-            values.setdefault(flag, []).extend([flag, value])
+            words_by_flag.setdefault(flag, []).extend([flag, value])
         else:
-            values[flag] = [flag, value]
+            words_by_flag[flag] = [flag, value]
 
-    return _FlatLine(words, values, rest)
+    return _FlatLine(words, words_by_flag, rest)
 
 
 def _get_ignored_flags(group: str, action: str, flags: Collection[str]) -> tuple[str, ...]:
@@ -317,12 +326,14 @@ def _to_subcommand_line(group: Any, args: Sequence[str]) -> list[str]:
     options = {param.opts[0]: param for param in group.params if param.param_type_name == "option"}
     line = _split_line(args, options)
 
+    # Without an action, the group itself prints its help or reports the missing action.
     asks_for_help = line.rest[:1] in (["--help"], ["-h"])
     if not line.words and (action_param.required or asks_for_help):
         return line.rest
     action, *arguments = line.words or [action_param.default]
 
     # An empty string was the default of most parameters, so scripts could pass an unset variable to any action.
+    # Options and arguments that merely repeat their default are therefore dropped.
     set_options = {flag: words for flag, words in line.options.items() if words[1:] != [options[flag].default]}
     if arguments == [argument_param.default]:
         arguments = []
@@ -333,6 +344,7 @@ def _to_subcommand_line(group: Any, args: Sequence[str]) -> list[str]:
         if flag not in ignored_flags:
             rewritten += words
 
+    # "--" protects an argument that starts with a dash, but it would also turn the unparsed options into arguments.
     if line.rest:
         return [*rewritten, *arguments, *line.rest]
     return [*rewritten, "--", *arguments]
@@ -342,6 +354,7 @@ def _to_subcommand_line(group: Any, args: Sequence[str]) -> list[str]:
 
 
 def _build_command(name: str, function: Callable[..., None]) -> Any:
+    """Return the command that Typer derives from a function's signature."""
     app = typer.Typer(add_completion=False, rich_markup_mode=None)
     app.command(name)(function)
     return get_command(app)

@@ -1,5 +1,15 @@
 """Plaintext contributions: each client sends its update unprotected, and the server validates each one.
 
+A client calls :func:`send_contribution`, and the server :func:`collect_contributions`. The server decodes each message,
+validates its weight, scalars and update, and passes it to a :class:`ContributionSink`, which does the aggregation. An
+invalid message excludes only its sender.
+
+An update has the trainable parameters first and the running statistics (BatchNorm) last. The clip norm covers only the
+former.
+
+The simulator can train many clients in one *batch*. Their updates are then rows of one implicit matrix
+(:class:`~hansa.core.tensor.Rows`), and the server validates and adds them together, without building each row.
+
 *Threat model*: the server sees each client's update, weight and scalars; no other party does. Use it with a trusted
 server, or after a stage that protects the updates.
 """
@@ -89,6 +99,7 @@ def _shrink_to_bound(delta: Tensor, bound: float, trained: int) -> Tensor:
 
     Rounding can lengthen a clipped update. The server would then reject an honest client because of its data.
     """
+    # Shrink by about 0.1%, and double that margin until the norm of the rounded result is within the bound.
     shrunk = delta
     margin = 2.0**-10
     while shrunk.norm(trained) > bound * (1 + _NORM_TOLERANCE) and margin <= 1:
@@ -106,7 +117,10 @@ class ContributionSink(Protocol):
     """A consumer of validated contributions."""
 
     def add(self, sender: str, message: Contribution, weight: float, factor: float) -> None:
-        """Add one valid contribution; the caller releases its buffer when this returns."""
+        """Add one valid contribution; the caller releases its buffer when this returns.
+
+        ``weight`` is the client's weight in the average, and ``factor`` the staleness weight of its update.
+        """
         ...
 
     def settled(self, sender: str, used: bool) -> None:
@@ -124,7 +138,13 @@ async def collect_contributions(
 ) -> Arrived:
     """Add each valid contribution to ``sink`` as it arrives; return the contributors and the rejection reasons.
 
-    ``add_rows``, if given, replaces the calls to ``sink`` for valid rows of one simulator batch, with their weights.
+    Args:
+        me: the server.
+        request: who is invited, the deadline and the quorum, and what a valid update looks like.
+        weights: how the clients are weighted.
+        sink: the consumer of the valid contributions.
+        add_rows: a fast path that adds a whole simulator batch with its weights, in place of the calls to ``sink``.
+            It is used only if every row of the batch is valid.
 
     Raises:
         QuorumNotReached: fewer clients than the quorum contributed by the deadline.
@@ -133,7 +153,7 @@ async def collect_contributions(
     codec = request.read
     validator = _UpdateValidator(request)
     required = () if request.occasion is None else request.occasion.scalars
-    diverged = False
+    diverged = False  # `take` sets this when it rejects NaN or infinity, so that a quorum error can name the cause.
 
     def take(sender: str, message: Contribution | Coded) -> str | None:
         """Validate one contribution and add it to the sink; return the reason if it is rejected."""
@@ -160,7 +180,8 @@ async def collect_contributions(
 
     def take_all(senders: Sequence[str], messages: Sequence[Contribution]) -> bool:
         """Add a whole simulator batch at once. Return False, having added nothing, if it must go through `take`."""
-        if add_rows is None or codec is not None or request.factor is not None or request.seen is not None:
+        handles_updates_singly = codec is not None or request.factor is not None or request.seen is not None
+        if add_rows is None or handles_updates_singly:
             return False
 
         all_have_weights = isinstance(weights, str) or all(sender in weights for sender in senders)
@@ -168,7 +189,7 @@ async def collect_contributions(
             return False
 
         row_weights = [message.weight for message in messages]
-        if not _are_valid_reports(messages, row_weights, required) or not validator.are_valid_rows(messages):
+        if not _are_valid_scalars(messages, row_weights, required) or not validator.are_valid_rows(messages):
             return False
 
         if weights != "examples":
@@ -215,6 +236,11 @@ def get_weight(weights: Weights, party: str, examples: float) -> float:
 
 
 def _decode(message: Contribution | Coded, request: CollectRequest) -> Contribution:
+    """Decode a compressed update with the plan's codec.
+
+    Raises:
+        MessageError: the message and the plan disagree on whether there is a codec, or the update cannot be decoded.
+    """
     if not isinstance(message, Coded):
         raise MessageError("an unencoded update, but the plan has a codec")
     if request.read is None:
@@ -248,10 +274,10 @@ def _check_scalars(message: Contribution, required: Sequence[str]) -> None:
             raise MessageError(f"a value of {message.scalars[name]} for '{name}'")
 
 
-def _are_valid_reports(messages: Sequence[Contribution], weights: Sequence[float], required: Sequence[str]) -> bool:
+def _are_valid_scalars(messages: Sequence[Contribution], weights: Sequence[float], required: Sequence[str]) -> bool:
     """Return True only if :func:`_check_scalars` accepts every message. Near a limit it may return False regardless."""
-    tables = [message.scalars for message in messages]
-    names = set(chain.from_iterable(tables))
+    scalars_by_client = [message.scalars for message in messages]
+    names = set(chain.from_iterable(scalars_by_client))
     if len(names) > MAX_SCALARS or max(map(len, names), default=0) > MAX_SCALAR_NAME_LENGTH:
         return False
 
@@ -260,16 +286,21 @@ def _are_valid_reports(messages: Sequence[Contribution], weights: Sequence[float
     if not weights_are_valid:
         return False
 
-    values = [value for table in tables for value in table.values()]
+    values = [value for scalars in scalars_by_client for value in scalars.values()]
     if not math.hypot(*values) <= _MAX_SCALAR / 2:
         return False
 
     non_negative_names = [name for name in required if name != "loss"]
-    return not any(table.get(name, 0.0) < 0 for name in non_negative_names for table in tables)
+    return not any(scalars.get(name, 0.0) < 0 for name in non_negative_names for scalars in scalars_by_client)
 
 
 class _UpdateValidator:
-    """Validates the updates of one round, computing the norms of each simulator batch only once."""
+    """Validates the updates of one round, computing the norms of each simulator batch only once.
+
+    One comparison, ``norm <= max_norm``, decides whether an update's values are valid. For that purpose an update that
+    is not finite has the norm NaN, which fails the comparison. If the plan does not clip, no norm is computed, and a
+    finite update has the norm 0.
+    """
 
     def __init__(self, request: CollectRequest) -> None:
         self.size = request.size
@@ -280,7 +311,7 @@ class _UpdateValidator:
         self.accepts_model = request.accepts_model
         self.max_norm = math.inf if request.bound is None else request.bound * (1 + _NORM_TOLERANCE)
 
-        # The simulator batch that was seen last, and the norm of each of its rows, as `_norm` defines it.
+        # A cache of the simulator batch that was seen last, and of the norm of each of its rows.
         self.rows: Rows | None = None
         self.norms: Sequence[float] = ()
 
@@ -297,12 +328,7 @@ class _UpdateValidator:
         else:
             if rows is not self.rows:
                 self._check_shape_and_dtype(delta)
-                self.rows = rows
-                # Norms are computed only if the plan clips; otherwise 0 marks a valid row.
-                norms = np.zeros(rows.count) if self.bound is None else rows.norms(self.trained)
-                if self.bound is None or self.trained < self.size:
-                    norms = np.where(rows.finite(), norms, np.nan)
-                self.norms = norms.tolist()
+                self._cache_norms(rows)
             norm = abs(delta.scale) * self.norms[delta.index]
 
         if norm <= self.max_norm:
@@ -317,6 +343,7 @@ class _UpdateValidator:
         if rows is None:
             return False
 
+        # Checking the first row also covers the batch's shape and dtype, and caches its norms in `self.norms`.
         try:
             self.check(messages[0].delta)
         except MessageError:
@@ -326,7 +353,9 @@ class _UpdateValidator:
         limit = self.max_norm
         for message in messages:
             delta = message.delta
-            if message.is_model or delta.rows is not rows or not -limit <= delta.scale * norms[delta.index] <= limit:
+            if message.is_model or delta.rows is not rows:
+                return False
+            if not -limit <= delta.scale * norms[delta.index] <= limit:  # NaN fails this test too.
                 return False
 
         return True
@@ -348,6 +377,14 @@ class _UpdateValidator:
             raise MessageError(f"an update of shape {delta.shape}, expected ({self.size},)")
         if delta.dtype not in self.dtypes:
             raise MessageError(f"an update of dtype {delta.dtype}")
+
+    def _cache_norms(self, rows: Rows) -> None:
+        """Make ``rows`` the cached batch, and compute for each of its rows what :meth:`_norm` would return."""
+        self.rows = rows
+        norms = np.zeros(rows.count) if self.bound is None else rows.norms(self.trained)
+        if self.bound is None or self.trained < self.size:
+            norms = np.where(rows.finite(), norms, np.nan)
+        self.norms = norms.tolist()
 
     def _norm(self, delta: Tensor) -> float:
         """Return the norm of the trainable parameters, 0 if the plan does not clip, or NaN if it cannot be summed."""
@@ -373,6 +410,27 @@ def _reject_update(delta: Tensor) -> MessageError:
     )
 
 
+def _summarize_rejections(refused: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
+    """Return a line for each of the first few rejection reasons, and the reason of each party that these lines name."""
+    parties_by_reason: dict[str, list[str]] = {}
+    for party, reason in refused.items():
+        parties_by_reason.setdefault(reason, []).append(party)
+
+    lines = []
+    named_parties: dict[str, str] = {}
+    for reason, parties in list(parties_by_reason.items())[:_MAX_LISTED]:
+        if len(parties) <= 4:
+            listed = parties
+            names = ", ".join(listed)
+        else:
+            listed = parties[:3]
+            names = f"{', '.join(listed)} and {len(parties) - len(listed)} more"
+        lines.append(f"{names}: {reason}")
+        named_parties |= dict.fromkeys(listed, reason)
+
+    return lines, named_parties
+
+
 def make_quorum_error(
     me: Party,
     request: CollectRequest,
@@ -384,7 +442,13 @@ def make_quorum_error(
 ) -> QuorumNotReached:
     """Build the error for a round that ended with fewer contributions than the quorum.
 
-    ``diverged`` is whether a contribution was rejected for NaN or infinity.
+    Args:
+        me: the server.
+        request: the round's request.
+        contributors: the parties whose contributions were accepted.
+        waiting: the parties that did not answer, each with the round that it was invited to.
+        refused: the reason for each party that withdrew or whose contribution was rejected.
+        diverged: whether a contribution was rejected for NaN or infinity.
     """
     # The error names only the first few parties of each kind, and `missing` has exactly those.
     silent = list(waiting)[:_MAX_LISTED]
@@ -392,20 +456,8 @@ def make_quorum_error(
     if len(waiting) > _MAX_LISTED:
         silent.append("...")
 
-    by_reason: dict[str, list[str]] = {}
-    for party, reason in refused.items():
-        by_reason.setdefault(reason, []).append(party)
-
-    rejections = []
-    for reason, parties in list(by_reason.items())[:_MAX_LISTED]:
-        if len(parties) <= 4:
-            listed = parties
-            names = ", ".join(listed)
-        else:
-            listed = parties[:3]
-            names = f"{', '.join(listed)} and {len(parties) - len(listed)} more"
-        rejections.append(f"{names}: {reason}")
-        missing |= dict.fromkeys(listed, reason)
+    rejections, rejected_parties = _summarize_rejections(refused)
+    missing |= rejected_parties
 
     quorum = max(1, request.quorum)
     message = f"{len(contributors)} of {len(request.invited)} invited parties contributed, the quorum is {quorum}"
@@ -418,7 +470,7 @@ def make_quorum_error(
     if waiting or not refused:
         remedies.append("raise the deadline, lower the quorum, or invite more parties")
     # A party withdraws with the name of its error's class, and an edge server passes on its children's.
-    if diverged or any(NonFinite.__name__ in reason for reason in by_reason):
+    if diverged or any(NonFinite.__name__ in reason for reason in refused.values()):
         remedies.append("the training diverges: lower the learning rate, or clip the gradients")
 
     return QuorumNotReached(

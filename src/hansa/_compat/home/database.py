@@ -1,5 +1,7 @@
 """Conversion of a 0.1.0 database, and of the frames in its rows and its spool, into new files.
 
+A *frame* is an encoded message. A row holds it either inline, or as the name of a file (a *blob*) in the spool folder.
+The conversion first copies the old tables into today's schema, and then upgrades each frame.
 Messages in transit are not converted. A program of today does not replay the effects that one of 0.1.0 recorded, and
 a sealed envelope cannot be rewritten. Each active run instead continues from its saved states as a new attempt, as it
 does after a power loss.
@@ -36,8 +38,9 @@ from hansa.errors import MessageError, StoreError
 CAUSE: Final = "interrupted by the upgrade from Hansa 0.1.0"
 
 _NOT_COPIED: Final = ("deliveries", "steps", "blobs", "blob_sources")
+"""The tables that are not filled from the old database. :class:`_RowConverter` rebuilds ``blobs``."""
 _BODIES: Final = ("states", "runs", "results", "outbox")
-"""The tables whose rows hold a frame, inline or in the spool."""
+"""The tables whose rows have a *body*: a frame that is stored inline or in the spool."""
 _COLUMNS: Final[tuple[tuple[str, str, type[Message]], ...]] = (
     ("runs", "request", Submit),
     ("events", "data", Progress),
@@ -60,6 +63,24 @@ def convert_database(source: Path, target: Path, now: float, *, restoring: bool)
         StoreError: the database or a frame is damaged, or the disk is full.
         OSError: a file cannot be copied.
     """
+    _copy_database(source, target)
+
+    spool = Spool(target.with_name("spool"))
+    with contextlib.closing(Database(target)) as database:
+        with database.transaction():
+            database.write("DELETE FROM outbox WHERE run != ''")  # the messages in transit
+            if restoring:
+                _drop_unfinished(database)
+            _RowConverter(database, source.with_name("spool"), spool).convert()
+        if not restoring:
+            _restart_active_runs(database, Mailbox(database, spool), now)
+            database.commit()
+
+    target.with_suffix(".lock").unlink()
+
+
+def _copy_database(source: Path, target: Path) -> None:
+    """Create ``target`` with today's tables and the rows of ``source``, whose frames are still in the old format."""
     # Opening the source would checkpoint its write-ahead log, so SQLite only sees a copy.
     copy = target.with_name("source.db")
     for suffix in ("", "-wal"):
@@ -75,19 +96,6 @@ def convert_database(source: Path, target: Path, now: float, *, restoring: bool)
 
     for file in target.parent.glob(f"{copy.name}*"):
         file.unlink()
-
-    spool = Spool(target.with_name("spool"))
-    with contextlib.closing(Database(target)) as database:
-        with database.transaction():
-            database.write("DELETE FROM outbox WHERE run != ''")
-            if restoring:
-                _drop_unfinished(database)
-            _RowConverter(database, source.with_name("spool"), spool).convert()
-        if not restoring:
-            _restart_active_runs(database, Mailbox(database, spool), now)
-            database.commit()
-
-    target.with_suffix(".lock").unlink()
 
 
 def _copy_tables(connection: sqlite3.Connection, source: Path) -> None:
@@ -180,33 +188,16 @@ class _RowConverter:
         self._db = database
         self._old_spool = old_spool
         self._new_spool = new_spool
-        self._orders: dict[str, BufferOrder] = {}
+        self._buffer_orders: dict[str, BufferOrder] = {}  # by run; see `_find_buffer_orders`
 
     def convert(self) -> None:
-        """Convert all rows, and count the references to spooled frames anew."""
-        for table, column, kind in _COLUMNS:
-            for rowid, run in self._keys(table, f"{column} IS NOT NULL"):
-                with _validating(table, run):
-                    frame = upgrade_frame(self._cell(table, column, rowid))
-                    decode(frame, kind)
-                self._db.write(f"UPDATE {table} SET {column} = ? WHERE rowid = ?", frame, rowid)  # noqa: S608
+        """Convert all rows, and rebuild the reference counts of the spooled frames."""
+        self._convert_columns()
+        self._convert_descriptions()  # This reads the offers, so they must be converted first.
+        self._validate_data_shapes()
 
-        self._convert_descriptions()
-        for table in ("seats", "node_runs"):
-            for rowid, run in self._keys(table, "shape IS NOT NULL"):
-                with _validating(table, run):
-                    msgspec.json.decode(self._cell(table, "shape", rowid), type=DataShape)
-
-        bodies = [(table, rowid, run) for table in _BODIES for rowid, run in self._keys(table, "tag != ''")]
-
-        # A client's state has no model, so it takes the order of the buffers from another frame of its run.
-        for table, rowid, run in bodies:
-            with _validating(table, run):
-                if run not in self._orders:
-                    order = buffer_order(self._body(table, rowid))
-                    if order is not None:
-                        self._orders[run] = order
-
+        bodies = [(table, rowid, run) for table in _BODIES for rowid, run in self._find_rows(table, "tag != ''")]
+        self._find_buffer_orders(bodies)
         for table, rowid, run in bodies:
             with _validating(table, run):
                 self._convert_body(table, rowid, run)
@@ -214,61 +205,95 @@ class _RowConverter:
         references = " UNION ALL ".join(f"SELECT blob, size FROM {table} WHERE blob != ''" for table in _BODIES)  # noqa: S608
         self._db.write(f"INSERT INTO blobs SELECT blob, COUNT(*), MAX(size) FROM ({references}) GROUP BY blob")  # noqa: S608
 
+    def _convert_columns(self) -> None:
+        """Convert the frames in the columns that :data:`_COLUMNS` lists."""
+        for table, column, kind in _COLUMNS:
+            for rowid, run in self._find_rows(table, f"{column} IS NOT NULL"):
+                with _validating(table, run):
+                    frame = upgrade_frame(self._read_cell(table, column, rowid))
+                    decode(frame, kind)
+                self._db.write(f"UPDATE {table} SET {column} = ? WHERE rowid = ?", frame, rowid)  # noqa: S608
+
     def _convert_descriptions(self) -> None:
+        """Convert each run's description. That needs its parties, which a hub has in ``seats`` and a node in the offer."""
         parties = defaultdict[str, list[str]](list)
         for run, party in self._db.read("SELECT run, party FROM seats ORDER BY rowid"):
             parties[run].append(party)
 
         for table in ("runs", "node_runs"):
-            for rowid, run in self._keys(table, "described IS NOT NULL"):
+            for rowid, run in self._find_rows(table, "described IS NOT NULL"):
                 with _validating(table, run):
                     if table == "node_runs":
-                        parties[run] = list(decode(self._cell(table, "offer", rowid), packets.Offer).hosts)
-                    frame = encode(upgrade_description(self._cell(table, "described", rowid), parties[run]))
+                        offer = decode(self._read_cell(table, "offer", rowid), packets.Offer)
+                        parties[run] = list(offer.hosts)
+                    frame = encode(upgrade_description(self._read_cell(table, "described", rowid), parties[run]))
                 self._db.write(f"UPDATE {table} SET described = ? WHERE rowid = ?", frame, rowid)  # noqa: S608
 
+    def _validate_data_shapes(self) -> None:
+        """Check that the stored data shapes decode. They need no conversion."""
+        for table in ("seats", "node_runs"):
+            for rowid, run in self._find_rows(table, "shape IS NOT NULL"):
+                with _validating(table, run):
+                    msgspec.json.decode(self._read_cell(table, "shape", rowid), type=DataShape)
+
+    def _find_buffer_orders(self, bodies: list[tuple[str, int, str]]) -> None:
+        """Record the order of each run's model buffers, from the first of its bodies that holds a model.
+
+        A client's state has no model, so its conversion takes the order from another frame of its run.
+        """
+        for table, rowid, run in bodies:
+            if run in self._buffer_orders:
+                continue
+
+            with _validating(table, run):
+                order = buffer_order(self._read_body(table, rowid))
+            if order is not None:
+                self._buffer_orders[run] = order
+
     def _convert_body(self, table: str, rowid: int, run: str) -> None:
-        old = self._body(table, rowid)
-        open_fields(old)  # the only check of a state whose class belongs to a user's protocol
-        frame = upgrade_frame(old, order=self._orders.get(run))
+        """Convert one row's body. If it changes, store it as before: inline, or as a file in the new spool."""
+        old_frame = self._read_body(table, rowid)
+        open_fields(old_frame)  # the only check of a state whose class belongs to a user's protocol
+        frame = upgrade_frame(old_frame, order=self._buffer_orders.get(run))
         if table == "outbox":
             decode(frame, (*packets.TO_NODE, *packets.TO_HUB))
         elif table != "states":
             decode(frame, (Result,))
 
-        if frame == old:
+        if frame == old_frame:
             return
 
-        spooled = bool(self._cell(table, "blob", rowid))
-        self._db.write(
-            f"UPDATE {table} SET tag = ?, size = ?, inline = ?, blob = ? WHERE rowid = ?",  # noqa: S608
-            tag_in(frame),
-            len(frame),
-            None if spooled else frame,
-            self._new_spool.write([frame], durable=True) if spooled else "",
-            rowid,
-        )
+        tag = tag_in(frame)
+        inline: bytes | None = frame
+        blob = ""
+        if self._read_cell(table, "blob", rowid):
+            inline = None
+            blob = self._new_spool.write([frame], durable=True)
 
-    def _body(self, table: str, rowid: int) -> bytes:
+        statement = f"UPDATE {table} SET tag = ?, size = ?, inline = ?, blob = ? WHERE rowid = ?"  # noqa: S608
+        self._db.write(statement, tag, len(frame), inline, blob, rowid)
+
+    def _read_body(self, table: str, rowid: int) -> bytes:
         """Return the frame of a row, which is inline or in a file of the old spool."""
         ((size, inline, blob),) = self._db.read(f"SELECT size, inline, blob FROM {table} WHERE rowid = ?", rowid)  # noqa: S608
 
         frame: bytes = inline
-        place = "it"
+        location = "it"
         if blob:
             name = self._new_spool.path(blob).name  # This rejects a name that leads out of the folder.
             frame = (self._old_spool / name).read_bytes()
-            place = f"spool/{name}"
+            location = f"spool/{name}"
 
         if len(frame) != size:
-            raise ValueError(f"{place} has {len(frame)} bytes instead of {size}")
+            raise ValueError(f"{location} has {len(frame)} bytes instead of {size}")
 
         return frame
 
-    def _keys(self, table: str, condition: str) -> list[tuple[int, str]]:
+    def _find_rows(self, table: str, condition: str) -> list[tuple[int, str]]:
+        """Return the row id and the run of each row that meets an SQL condition."""
         return [(rowid, run) for rowid, run in self._db.read(f"SELECT rowid, run FROM {table} WHERE {condition}")]  # noqa: S608
 
-    def _cell(self, table: str, column: str, rowid: int) -> bytes:
+    def _read_cell(self, table: str, column: str, rowid: int) -> bytes:
         value: bytes = self._db.read(f"SELECT {column} FROM {table} WHERE rowid = ?", rowid)[0][0]  # noqa: S608
         return value
 

@@ -1,4 +1,10 @@
-"""Applies :mod:`~hansa._compat.v0_1.tables` to a module, with wrappers that the adapters use too."""
+"""Restores the names and signatures of 0.1.0 that :mod:`~hansa._compat.v0_1.tables` lists.
+
+:func:`apply_tables` patches one imported module in place. Each kind of entry has its own function here: module-level
+names, keywords, methods, attributes and positional orders. A former spelling warns, and forwards to the current one.
+
+The hand-written adapters in this package use the public helpers too.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +58,7 @@ def apply_tables(module: ModuleType) -> None:
 
 
 def _entries(table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[str, T]]:
+    """Return a table's entries for ``module``, without the ``"module:"`` prefix of their keys."""
     prefix = f"{module.__name__}:"
     return ((place.removeprefix(prefix), entry) for place, entry in table.items() if place.startswith(prefix))
 
@@ -63,6 +70,7 @@ def _is_import_machinery(caller: FrameType) -> bool:
 
 
 def _attach_names(module: ModuleType, moved: Mapping[str, str]) -> None:
+    """Give ``module`` a ``__getattr__`` for its former names; ``moved`` maps each to today's ``"module:name"``."""
     namespace = vars(module)
     fallback: Callable[[str], object] | None = namespace.get("__getattr__")
 
@@ -86,10 +94,10 @@ def declare_former(function: Function, *signatures: inspect.Signature) -> None:
 
 
 def _with_former_name(signature: inspect.Signature, renamed: Mapping[str, str]) -> inspect.Signature:
+    """Return ``signature`` with the former names of its parameters; ``renamed`` maps former names to current ones."""
     former = {new: old for old, new in renamed.items()}
-    return signature.replace(
-        parameters=[one.replace(name=former.get(name, name)) for name, one in signature.parameters.items()]
-    )
+    parameters = [parameter.replace(name=former.get(name, name)) for name, parameter in signature.parameters.items()]
+    return signature.replace(parameters=parameters)
 
 
 def accept_keywords(function: Function, renamed: Mapping[str, str]) -> Function:
@@ -112,6 +120,8 @@ def accept_keywords(function: Function, renamed: Mapping[str, str]) -> Function:
 
 
 def _attach_method(kind: type, old: str, new: str, keywords: Mapping[str, str]) -> None:
+    """Give ``kind`` the deprecated method ``old``, which calls ``new`` with its ``keywords`` renamed."""
+
     def call(self: object, *args: Any, **kwargs: Any) -> Any:
         return getattr(self, new)(*args, **{keywords.get(name, name): value for name, value in kwargs.items()})
 
@@ -134,6 +144,8 @@ def add_method(kind: type, name: str, function: Function, successor: str) -> Non
 
 
 def _attach_attribute(kind: type, old: str, new: str) -> None:
+    """Give ``kind`` the deprecated property ``old``, which reads and writes the attribute ``new``."""
+
     def read(self: object) -> Any:
         warn_deprecated(f"{kind.__name__}.{old}", f"{kind.__name__}.{new}")
         return getattr(self, new)
@@ -149,7 +161,13 @@ def _attach_attribute(kind: type, old: str, new: str) -> None:
 class Computed:
     """A deprecated attribute that is computed from the current ones. Subclasses and instances may define their own.
 
+    This is a descriptor, and constructing it installs it on the class.
+
     Args:
+        kind: the class that gets the attribute.
+        name: the attribute's name.
+        compute: returns the attribute's value for an instance.
+        successor: what the deprecation warning recommends instead.
         on_class: whether it was a class variable; ``compute`` then receives the class.
     """
 
@@ -171,7 +189,8 @@ class Computed:
 
 
 def _has_type(value: object, marker: type | str) -> bool:
-    if isinstance(marker, str):
+    """Return whether an argument has the former type ``marker``; see :func:`_accept_order`."""
+    if isinstance(marker, str):  # The tables' only such marker is "Address or None".
         return value is None or type(value).__name__ == "Address"
     return isinstance(value, numbers.Integral if marker is int else marker)
 
@@ -182,40 +201,43 @@ def _accept_order(kind: Any, order: list[str], markers: Mapping[str, type | str]
     ``markers`` gives the former type of some parameters. Today another type stands in their positions, so an argument of
     the former type shows that a call means the former order.
     """
-    current = kind.__init__
-    signature = inspect.signature(current)
+    current_init = kind.__init__
+    signature = inspect.signature(current_init)
     current_order = list(signature.parameters)[1:]
 
-    # The two orders agree on the first `shared` parameters.
-    shared = next(index for index, (old, new) in enumerate(zip(order, current_order, strict=False)) if old != new)
+    # The two orders agree on the first `n_shared` parameters.
+    n_shared = next(index for index, (old, new) in enumerate(zip(order, current_order, strict=False)) if old != new)
     first_marker = min(order.index(name) for name in markers)
 
-    @wraps(current)
+    @wraps(current_init)
     def initialize(self: object, *args: Any, **kwargs: Any) -> None:
-        if len(args) <= shared:
-            current(self, *args, **kwargs)
+        # These arguments mean the same in both orders.
+        if len(args) <= n_shared:
+            current_init(self, *args, **kwargs)
             return
 
+        # An argument of a former type proves the former order.
         by_former_name = dict(zip(order, args, strict=False))
         has_marker = any(
             name in by_former_name and _has_type(by_former_name[name], marker) for name, marker in markers.items()
         )
         if len(args) <= len(order) and has_marker:
-            warn_deprecated(f"the positional order of {kind.__name__} in 0.1.0", f"keywords from {order[shared]}= on")
-            current(self, **by_former_name, **kwargs)
+            warn_deprecated(f"the positional order of {kind.__name__} in 0.1.0", f"keywords from {order[n_shared]}= on")
+            current_init(self, **by_former_name, **kwargs)
             return
 
-        is_ambiguous = len(args) <= first_marker + 1 and order[shared] not in markers
+        # Otherwise today's order applies, with a warning if the call is too short to rule out the former one.
+        is_ambiguous = len(args) <= first_marker + 1 and order[n_shared] not in markers
         if is_ambiguous:
             warn_deprecated(
-                f"argument {shared + 1} of {kind.__name__} by position, which was {order[shared]} in 0.1.0 and is"
-                f" {current_order[shared]} now,",
+                f"argument {n_shared + 1} of {kind.__name__} by position, which was {order[n_shared]} in 0.1.0 and is"
+                f" {current_order[n_shared]} now,",
                 "keywords",
             )
-        current(self, *args, **kwargs)
+        current_init(self, *args, **kwargs)
 
     # Without a marker in the first differing position, the shortest former calls cannot be told from current ones.
-    if order[shared] in markers:
+    if order[n_shared] in markers:
         former_parameters = [signature.parameters[name] for name in ("self", *order)]
         declare_former(initialize, signature.replace(parameters=former_parameters))
 

@@ -1,7 +1,16 @@
 """Stages and aggregations as 0.1.0 declared and called them: without a round context or state, and typed by ``flow``.
 
-Each adapted method accepts both call forms and tells them apart by ``state``, which 0.1.0 did not have. So a user's stage runs in today's pipelines,
-and today's ``clip`` and ``mean`` run inside a user's stage or protocol.
+Each adapted method accepts both call forms and tells them apart by ``state``, which 0.1.0 did not have. The adaptation
+goes in both directions:
+
+- A user's *former stage*, which has the methods of 0.1.0, runs in today's pipelines (:func:`_adapt_subclass`).
+- Today's ``clip`` and ``mean`` run inside a user's stage or protocol, which calls them as in 0.1.0
+  (:func:`_accept_former_call`).
+
+The ``adapt_*`` functions at the end install both on today's classes.
+
+A stage's ``flow`` maps each :data:`Form` of value that it accepts to the form that it returns. 0.1.0 checked the order
+of a pipeline's stages by it, where today their type arguments are used.
 """
 
 from __future__ import annotations
@@ -48,15 +57,18 @@ _BUILT_IN: Final = ("Clip", "WeightedMean")
 
 
 def _signature(names: Sequence[str]) -> inspect.Signature:
+    """Return the signature of a method with these parameters after ``self``."""
     kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
     return inspect.Signature([inspect.Parameter(name, kind) for name in ("self", *names)])
 
 
 def _is_former(stage: object) -> bool:
+    """Return whether :func:`_adapt_subclass` found a method of 0.1.0 in the stage's class."""
     return getattr(type(stage), "_has_former_methods", False)
 
 
 def _is_stateless(stage: object) -> bool:
+    """Return whether a stage can run without a round context and state: a former stage, ``clip`` or ``mean``."""
     return _is_former(stage) or (type(stage).__module__.startswith("hansa.") and type(stage).__name__ in _BUILT_IN)
 
 
@@ -64,7 +76,12 @@ def _is_stateless(stage: object) -> bool:
 
 
 def _adapt_subclass(kind: Any, calls: Mapping[str, Function]) -> bool:
-    """Give each of the methods in ``calls`` that has its former signature the current one too; return whether any had."""
+    """Make a user's methods that have their former signature accept the current one too; return whether there were any.
+
+    Args:
+        kind: the user's class.
+        calls: for each method's name, the function that translates a current call into a call of the former method.
+    """
     adapted = False
     for name, call in calls.items():
         method = inspect.getattr_static(kind, name)
@@ -79,6 +96,7 @@ def _adapt_subclass(kind: Any, calls: Mapping[str, Function]) -> bool:
 
 
 def _takes(method: Function, count: int) -> bool:
+    """Return whether a method can be called with ``count`` positional arguments after ``self``."""
     try:
         inspect.signature(method).bind(*range(count + 1))
     except TypeError:
@@ -87,9 +105,12 @@ def _takes(method: Function, count: int) -> bool:
 
 
 def _in_both_forms(method: Function, current: Sequence[str], call: Function) -> Function:
+    """Wrap a former method so that a call with the ``current`` parameters goes through the translator ``call``."""
+
     @wraps(method)
     def dispatch(self: object, *args: Any, **kwargs: Any) -> Any:
-        if len(args) == len(current) or "memory" in kwargs or "state" in kwargs:
+        is_current_call = len(args) == len(current) or "memory" in kwargs or "state" in kwargs
+        if is_current_call:
             return call(method, self, *args, **{_KEYWORDS.get(name, name): value for name, value in kwargs.items()})
         return method(self, *args, **kwargs)
 
@@ -98,25 +119,32 @@ def _in_both_forms(method: Function, current: Sequence[str], call: Function) -> 
 
 
 def _transform(method: Function, stage: object, value: Any, context: Any, state: Any) -> tuple[Any, Any]:
+    """Translate a current call of ``on_client`` or ``on_server``. The state passes through unchanged."""
     # In 0.1.0 all stages of a party shared one key per round; keeping it keeps the results bit for bit.
     return method(stage, value, context.draws.party.rng("stage", context.draws.round)), state
 
 
 async def _contribute(method: Function, stage: object, me: Any, to: str, context: Any, value: Any, state: Any) -> Any:
+    """Translate a current call of ``contribute``. The state passes through unchanged."""
     await method(stage, me, to, context.round, value)
     return state
 
 
 def _collect(method: Function, stage: object, me: Any, request: Any, state: Any) -> Any:
+    """Translate a current call of ``collect``."""
     return method(stage, me, request)
 
 
 def _adapt_client_stage(kind: Any) -> None:
-    if _adapt_subclass(kind, {"on_client": _transform}):
-        if isinstance(inspect.getattr_static(kind, "bound"), Computed):
-            kind.bound = None
-        if kind.bound_after.__module__.startswith("hansa."):
-            kind.bound_after = lambda self, _: self.bound
+    """Adapt a user's client stage, and derive its ``bound_after()`` from the ``bound`` attribute of 0.1.0."""
+    if not _adapt_subclass(kind, {"on_client": _transform}):
+        return
+
+    # The inherited `bound` is computed from `bound_after`, so the two would call each other without this default.
+    if isinstance(inspect.getattr_static(kind, "bound"), Computed):
+        kind.bound = None
+    if kind.bound_after.__module__.startswith("hansa."):
+        kind.bound_after = lambda self, _: self.bound
 
 
 # Callers written for 0.1.0
@@ -134,15 +162,21 @@ def _accept_former_call(kind: Any, name: str, former_call: Function) -> None:
         return former_call(*arguments)
 
     dispatch = wraps(method)(_dispatcher(name, method, call_former))
-    *required, memory = inspect.signature(method).parameters.values()
-    vars(dispatch)["__signature__"] = inspect.Signature([*required, memory.replace(default=None)])
+    *required, state_parameter = inspect.signature(method).parameters.values()
+    vars(dispatch)["__signature__"] = inspect.Signature([*required, state_parameter.replace(default=None)])
     declare_former(dispatch, _signature(former))
     setattr(kind, name, dispatch)
 
 
 def _dispatcher(name: str, method: Function, call_former: Function) -> Function:
-    # The first two run once per client and round. With explicit parameters CPython inlines both calls; *args would not allow that.
-    # They take the keywords of every release themselves, which saves the call of the wrapper that hansa.core.renames adds.
+    """Return a replacement for the method ``name`` that calls ``method`` if it gets a state, and else ``call_former``.
+
+    The keyword-only parameters are earlier releases' names for the positional ones. In a former call, the position
+    of ``context`` holds the random key or the round number.
+    """
+    # `transform` and `contribute` run once per client and round. With explicit parameters CPython inlines both calls;
+    # *args would not allow that. They take the keywords of every release themselves, which saves the call of the
+    # wrapper that hansa.core.renames adds.
     unwrapped: Function = vars(method)["__wrapped__"]
 
     def transform(
@@ -204,6 +238,7 @@ def _no_model() -> Any:
 
 
 def _round_context(round: int) -> Any:
+    """Return a placeholder context for a former call. It has the round's number, but no model."""
     return resolve("hansa.core.protocol:RoundContext")(round, b"", _no_model(), 0.0)
 
 
@@ -221,6 +256,7 @@ def _require_stateless(pipeline: object) -> list[Any]:
 
 
 def _call_on_client(stage: Any, value: Any, rng: Any) -> Any:
+    """Serve the former call ``on_client(value, rng)`` on one stage, or on several that were joined by ``|``."""
     context = resolve("hansa.core.pipeline:StageContext")(_round_context(0), None)
     for part in _require_stateless(stage):
         if _is_former(part):
@@ -319,15 +355,16 @@ def _flow_of(kind: type) -> dict[str, str]:
     }
 
     try:
-        takes, gives = typing._get_stage_types(kind)
+        input_type, output_type = typing._get_stage_types(kind)
     except (ConfigError, ValueError):
         raise AttributeError("flow") from None
 
+    # The stage accepts each form whose type matches its input type. The match binds the type variables of its output.
     flow = {}
-    for value, form in forms.items():
+    for value_type, form in forms.items():
         variables: dict[Any, Any] = {}
-        if typing._unify(takes, value, variables):
-            result = typing._substitute(gives, variables)
+        if typing._unify(input_type, value_type, variables):
+            result = typing._substitute(output_type, variables)
             if result in forms:
                 flow[form] = forms[result]
 
@@ -361,21 +398,23 @@ def adapt_compose(module: ModuleType) -> None:
 
 
 def _has_type_arguments(kind: type) -> bool:
-    own = (parent for parent in kind.__mro__ if not parent.__module__.startswith("hansa."))
-    return any(get_args(base) for parent in own for base in vars(parent).get("__orig_bases__", ()))
+    """Return whether the user's class, or one of the user's base classes, subscripts a generic base."""
+    user_classes = (parent for parent in kind.__mro__ if not parent.__module__.startswith("hansa."))
+    return any(get_args(base) for parent in user_classes for base in vars(parent).get("__orig_bases__", ()))
 
 
 def _check_flow(parts: Sequence[Any], names: Sequence[str]) -> None:
+    """Follow an update through the stages, and raise ``ConfigError`` at the first that does not accept its form."""
     form: Form = "update"
-    giver = "the learner"
+    predecessor = "the learner"
     for part, name in zip(parts, names, strict=True):
         declared = inspect.getattr_static(part, "flow", None)
         flow = _flow_of(type(part)) if declared is None or isinstance(declared, Computed) else part.flow
         if form not in flow:
             takes = " or ".join(FORMS[accepted] for accepted in flow)  # type: ignore[index]
             raise ConfigError(
-                f"'{name}' cannot follow {giver}: it takes {takes}, but {giver} gives {FORMS[form]}; {part.ordering_hint}"
+                f"'{name}' cannot follow {predecessor}: it takes {takes}, but {predecessor} gives {FORMS[form]}; {part.ordering_hint}"
             )
 
         form = flow[form]  # type: ignore[assignment]
-        giver = f"'{name}'"
+        predecessor = f"'{name}'"

@@ -1,7 +1,16 @@
 """Byzantine-robust aggregation: the base classes of rules that bound the influence of a minority of clients.
 
-Clients send their updates in the clear. The aggregator applies the pipeline's filters, then its mixing stages, then
-the rule. Each contributor gets an outlier score: its distance to the aggregate divided by the median such distance.
+Clients send their updates in the clear, and the aggregator (:meth:`Rule.collect`) takes four steps:
+
+1. The pipeline's *filters* exclude suspicious updates.
+2. Its *mixing stages*, such as bucketing, replace the remaining updates by linear combinations of them.
+3. The *rule* (:meth:`Rule.combine`, which each subclass implements) aggregates the resulting vectors.
+4. Each contributor gets a *verdict*. It says whether the update entered the aggregate, and has an outlier score: the
+   update's distance to the aggregate divided by the median such distance of the accepted updates.
+
+Filters and mixing stages precede the rule in the pipeline, but they need all updates at once. The rule therefore runs
+them itself, and finds them among the stages that it is passed as ``before``. Throughout, n is the number of updates
+and f the number of Byzantine clients to tolerate.
 """
 
 from __future__ import annotations
@@ -11,7 +20,7 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -61,6 +70,7 @@ U = TypeVar("U", Update, Bounded, Randomized, Encoded[Update], Encoded[Bounded],
 PLAINTEXT_NOTE: Final = "; the server sees every party's update in the clear"
 """The suffix of every rule's :attr:`~hansa.core.pipeline.Stage.effect`."""
 _ASSUMED_KEY: Final = "assumed"
+"""The key in the rule's state of the f that ``"auto"`` assumed in the previous round."""
 _MAX_SCORE: Final = 1e30
 """The cap on outlier scores, because the distance of an extreme update can overflow to infinity."""
 
@@ -80,6 +90,20 @@ class Combined:
     weights: Floats | None = None
     exact: bool = True
     memory: StageState = field(default_factory=dict)
+
+
+class _Outcome(NamedTuple):
+    """The aggregate of n updates, and how each of them relates to it.
+
+    Args:
+        combined: the rule's output.
+        distances: each update's L2 distance to the aggregate, shape (n,).
+        used: whether each update contributes to the aggregate, shape (n,).
+    """
+
+    combined: Combined
+    distances: Floats
+    used: npt.NDArray[np.bool_]
 
 
 @keep_former_names(RULE)
@@ -126,6 +150,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         return True
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
+        """Check that the rule can follow the stages ``before``, and that the plan's rounds are large enough for it."""
         if any(isinstance(stage, Adaptive) for stage in before):
             raise ConfigError(
                 f"{type(self).__name__} cannot follow adaptive clipping, which needs the mean of the clients' clip"
@@ -155,18 +180,22 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
     def _explain_shortfall(
         self, contributions: int, mixing: Sequence[Mixing[Any]], n_byzantine: int | None = None
     ) -> str:
-        """Return an error message if ``contributions`` updates are too few for the rule, else an empty string."""
+        """Return an error message if ``contributions`` updates are too few for the rule, else an empty string.
+
+        By default, ``n_byzantine`` is the f of a round with that many updates.
+        """
         if n_byzantine is None:
             n_byzantine = self.count_byzantine(contributions)
-        vectors = contributions
+
+        n_vectors = contributions
         for stage in mixing:
-            vectors = stage.count(vectors)
+            n_vectors = stage.count(n_vectors)
 
         min_vectors = self.count_min_updates(n_byzantine)
-        if vectors >= min_vectors:
+        if n_vectors >= min_vectors:
             return ""
 
-        after_mixing = f", of which mixing leaves {vectors}" if vectors < contributions else ""
+        after_mixing = f", of which mixing leaves {n_vectors}" if n_vectors < contributions else ""
         return (
             f"{type(self).__name__} needs {min_vectors} updates to tolerate {n_byzantine} Byzantine, but a round may have"
             f" {contributions}{after_mixing}"
@@ -178,18 +207,21 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         return NOTHING
 
     async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[Update]]:
+        """Receive one round's updates, aggregate them, and return the aggregate with a verdict on each contributor."""
         buffer = _UpdateBuffer()
         mixing = _get_mixing_stages(request.before)
         round = max(request.invited.values())
         arrived = await collect_contributions(me, request, "uniform", buffer)
 
+        # The order of the invitations makes the result independent of the order of arrival.
         names = [name for name in request.invited if name in buffer.arrays]
         problem = self._explain_shortfall(len(names), mixing)
         if problem:
             remedy = "invite more parties, raise the deadline, or lower 'byzantine'"
             raise QuorumNotReached(problem, party=me.name, round=round, remedy=remedy)
 
-        vectors = Vectors([buffer.arrays[name] for name in names], request.size - request.statistics)
+        n_trainable = request.size - request.statistics
+        vectors = Vectors([buffer.arrays[name] for name in names], n_trainable)
         key = Key.of_secret(me.secret("robust", round))
         context = RuleContext(
             parties=names,
@@ -203,20 +235,20 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         # A bound method runs in this process, so the updates are not copied to a worker.
         combined, verdicts = await me.compute(self._filter_and_combine, vectors, context, request.before)
         scalars = medians([buffer.scalars[name] for name in names])
-        mean: Mean[Update] = Mean(combined.delta, float(len(names)), len(names), scalars)
+        mean: Mean[Update] = Mean(delta=combined.delta, weight=float(len(names)), count=len(names), scalars=scalars)
 
         verdict_by_party = dict(zip(names, verdicts, strict=True))
         notes = {
             name: f"excluded because {verdict.reason}" for name, verdict in verdict_by_party.items() if verdict.reason
         }
-        assumption_notes, assumed = self._note_auto_assumption(state, request.before, len(names))
+        assumption_notes, assumption_state = self._note_auto_assumption(state, request.before, len(names))
         notes |= assumption_notes
 
         return Collected(
             value=mean,
             contributors=arrived.parties,
             refused=arrived.refused,
-            memory={**combined.memory, **assumed},
+            memory={**combined.memory, **assumption_state},
             verdicts=verdict_by_party,
             notes=notes,
         )
@@ -250,33 +282,44 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         ]
         rule_state = get_stage_state(context.memory, len(filters))
 
+        # An empty reason marks an accepted update.
         reasons = _find_exclusions(filters, filter_contexts, vectors)
-        if self._explain_shortfall(reasons.count(""), mixing, context.n_byzantine):
+        n_accepted = reasons.count("")
+        if self._explain_shortfall(n_accepted, mixing, context.n_byzantine):
             # Byzantine clients can make honest ones look like outliers, so all f of them may be among the survivors.
             # If too few survive for the rule to tolerate f, skip filtering in this round.
             reasons = [""] * len(reasons)
 
-        accepted = [index for index, reason in enumerate(reasons) if not reason]
-        excluded = [index for index, reason in enumerate(reasons) if reason]
-        accepted_parties = [context.parties[index] for index in accepted]
-        rule_context = replace(context, memory=rule_state, parties=accepted_parties)
-        combined, accepted_distances, used = self._mix_and_combine(vectors.select(accepted), rule_context, mixing)
+        combined, verdicts = self._combine_accepted(vectors, replace(context, memory=rule_state), mixing, reasons)
 
-        # The excluded updates are scored too, relative to the accepted ones.
-        distances = np.empty(len(reasons))
-        distances[accepted] = accepted_distances
-        if excluded:
-            distances[excluded] = vectors.select(excluded).distances_to(combined.delta)
-        contributed = np.zeros(len(reasons), bool)
-        contributed[accepted] = used
-        verdicts = _make_verdicts(distances, contributed, float(np.median(accepted_distances)), reasons)
-
+        # Each filter updates its state from the round's verdicts and aggregate.
         next_state = prefix_stage_state(len(filters), combined.memory)
         for number, stage in enumerate(filters):
             filter_state = stage.learn(filter_contexts[number], verdicts, combined.delta[: vectors.trained])
             next_state |= prefix_stage_state(number, filter_state)
 
         return replace(combined, memory=next_state), verdicts
+
+    def _combine_accepted(
+        self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]], reasons: Sequence[Code | str]
+    ) -> tuple[Combined, Sequence[Verdict]]:
+        """Aggregate the updates without a reason for exclusion, and return the result with a verdict on every update."""
+        accepted = [index for index, reason in enumerate(reasons) if not reason]
+        excluded = [index for index, reason in enumerate(reasons) if reason]
+        accepted_context = replace(context, parties=[context.parties[index] for index in accepted])
+        outcome = self._mix_and_combine(vectors.select(accepted), accepted_context, mixing)
+
+        # The excluded updates are scored too, relative to the accepted ones.
+        distances = np.empty(len(reasons))
+        distances[accepted] = outcome.distances
+        if excluded:
+            distances[excluded] = vectors.select(excluded).distances_to(outcome.combined.delta)
+
+        used = np.zeros(len(reasons), bool)
+        used[accepted] = outcome.used
+
+        median_distance = float(np.median(outcome.distances))
+        return outcome.combined, _make_verdicts(distances, used, median_distance, reasons)
 
     def judged(
         self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]]
@@ -286,10 +329,8 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         no_reasons = [""] * len(distances)
         return combined, _make_verdicts(distances, used, float(np.median(distances)), no_reasons)
 
-    def _mix_and_combine(
-        self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]]
-    ) -> tuple[Combined, Floats, npt.NDArray[np.bool_]]:
-        """Return the aggregate, each update's distance to it, and a mask of the updates that contribute to it."""
+    def _mix_and_combine(self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]]) -> _Outcome:
+        """Apply the mixing stages and the rule, and relate the aggregate to each update as it was before mixing."""
         for number, stage in enumerate(mixing):
             vectors = vectors.mix(stage.coefficients(vectors, context.key.child("mixing", number)))
 
@@ -301,6 +342,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             delta = np.concatenate([combined.delta[: vectors.trained], statistics.astype(combined.delta.dtype)])
             combined = replace(combined, delta=delta)
 
+        # The rule's weights refer to the mixed vectors, and `on_origin` maps them back to the clients' updates.
         weights = combined.weights
         if weights is None:
             used = np.ones(len(vectors.arrays), bool)
@@ -309,8 +351,11 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
 
         # If the Gram matrix is cached, it gives the distances without another pass over the updates.
         if weights is not None and combined.exact and vectors.compared:
-            return combined, vectors.distances_from(weights), used
-        return combined, vectors.distances_to(combined.delta), used
+            distances = vectors.distances_from(weights)
+        else:
+            distances = vectors.distances_to(combined.delta)
+
+        return _Outcome(combined, distances, used)
 
 
 @dataclass(frozen=True)
@@ -370,6 +415,7 @@ def _find_exclusions(
 def _make_verdicts(
     distances: Floats, used: npt.NDArray[np.bool_], median_distance: float, reasons: Sequence[Code | str]
 ) -> Sequence[Verdict]:
+    """Return a verdict on each update. Its score is its distance divided by ``median_distance``, unless that is 0."""
     scores = np.minimum(distances / (median_distance or 1.0), _MAX_SCORE)
     verdicts = []
     for score, is_used, reason in zip(scores.tolist(), used.tolist(), reasons, strict=True):
@@ -385,6 +431,7 @@ async def _receive_releases(me: Party, before: Sequence[Any]) -> list[str]:
     if not any(Release in stage.orders for stage in before):
         return []
 
+    # Take the releases that have already arrived, without waiting for more.
     parties: list[str] = []
     while True:
         try:
@@ -399,7 +446,7 @@ def _get_mixing_stages(before: Sequence[Any]) -> list[Mixing[Any]]:
 
 
 class _UpdateBuffer:
-    """The updates and scalars received in a round, by party."""
+    """A :class:`~hansa.aggregation.contributions.ContributionSink` that keeps a round's updates and scalars by party."""
 
     def __init__(self) -> None:
         self.arrays: dict[str, Array] = {}

@@ -9,6 +9,8 @@ The server learns the sum of the clients' updates x_u, but no individual one. A 
 4. Consistency check: the clients sign the dealer and survivor lists, and verify that enough others signed the same.
 5. Unmasking: the clients reveal shares of b_u for each survivor, and of the masking key for each dropout.
 
+A *dealer* is a client that completed phase 2, and a *survivor* one that also completed phase 3. The sum is over the
+survivors. :meth:`SecureSum.join` is the client's side of these phases, and :meth:`_Server.run` the server's.
 Sources: Bonawitz et al., "Practical Secure Aggregation for Privacy-Preserving Machine Learning", CCS 2017, in the
 variant for a malicious server; :mod:`hansa.crypto.secagg.pairwise_masks` cites the sources of the masks.
 
@@ -107,11 +109,13 @@ _SHARES_END: Final = 0.78
 _MASKED_INPUT_END: Final = 0.86
 _CONSISTENCY_END: Final = 0.93
 _UNMASKING_END: Final = 1.0
+
+# The domain separation labels of the signatures in phases 1 and 4.
 _KEYS_LABEL = "secure-sum/keys/2"
 _SURVIVORS_LABEL = "secure-sum/survivors"
 
-
 Partition: TypeAlias = Callable[[list[str]], Sequence[list[str]]]
+"""A function that divides the clients that advertised keys into groups, each of which gets its own sum."""
 
 
 class GroupSum(NamedTuple):
@@ -162,22 +166,23 @@ class SecureSum(SecureSumBase[S]):
         return (KeyRoster, Delivery, Survivors, Witnesses, Excused)
 
     def summands(self, cohort: int) -> int:
+        """Return the maximum number of clients in one sum; a larger cohort is split into groups."""
         return min(cohort, MAX_GROUP_SIZE)
 
     async def take_part(
         self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized | Integers
     ) -> None:
         """Run a client's side of one round."""
-        groups = _count_groups(occasion.cohort)
-        if groups == 1:
+        n_groups = _count_groups(occasion.cohort)
+        if n_groups == 1:
             await self.join(me, answers, occasion, value, self.min_summands(occasion))
             return
 
-        group = next(group for group in split_role(me, me.name, groups) if me.name in group)
+        group = next(group for group in split_role(me, me.name, n_groups) if me.name in group)
 
         # Client sampling fills the groups unevenly, so each needs only 90% of its share of the quorum.
-        min_size = 9 * occasion.quorum // (10 * groups)
-        await self.join(me, answers, per_group(occasion, groups), value, min_size, group)
+        min_size = 9 * occasion.quorum // (10 * n_groups)
+        await self.join(me, answers, per_group(occasion, n_groups), value, min_size, group)
 
     async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[S]]:
         grouped = request.occasion is not None and _count_groups(request.occasion.cohort) > 1
@@ -209,11 +214,11 @@ class SecureSum(SecureSumBase[S]):
         min_size = max(least, min_summands(occasion.cohort, self.max_colluding_fraction))
         secrets = Secrets(*(me.secret(name, round) for name in ("masking", "sealing", "own mask", "shares")))
 
-        # 1. Advertise keys.
-        masking = public_key(secrets.masking)
-        sealing = public_key(secrets.sealing)
-        signature = await me.sign(_KEYS_LABEL, occasion.binding() + masking + sealing)
-        await me.send(server, Keys(round, masking, sealing, signature))
+        # 1. Advertise keys: one to agree on the pairwise masks, and one to encrypt (seal) the shares.
+        masking_key = public_key(secrets.masking)
+        sealing_key = public_key(secrets.sealing)
+        signature = await me.sign(_KEYS_LABEL, occasion.binding() + masking_key + sealing_key)
+        await me.send(server, Keys(round, masking_key, sealing_key, signature))
 
         # 2. Share keys.
         roster = await answers.next(KeyRoster)
@@ -224,7 +229,7 @@ class SecureSum(SecureSumBase[S]):
             names=roster.names,
             signatures=roster.signatures,
             keys=(roster.masking, roster.sealing),
-            local_keys=(masking, sealing),
+            local_keys=(masking_key, sealing_key),
             min_size=min_size,
             group=group,
         )
@@ -278,10 +283,11 @@ class SecureSum(SecureSumBase[S]):
 
     async def sum_up(self, steps: ServerRound) -> Collected[Mean[S]]:
         """Run the server's side of one round."""
-        groups = _count_groups(steps.context.cohort)
-        sums = await self.sums(steps, partial(split_roster, steps.me, groups), groups=groups)
+        n_groups = _count_groups(steps.context.cohort)
+        sums = await self.sums(steps, partial(split_roster, steps.me, n_groups), groups=n_groups)
         names = [name for group in sums for name in group.names]
-        if steps.request.dtype == "int64":
+
+        if steps.request.dtype == "int64":  # an exact sum of integers, such as boosting's histograms
             mean = decode_integers([group.numbers for group in sums], len(names))
         else:
             mean = self.mean(steps, [(group.numbers, group.max_summands) for group in sums], len(names))
@@ -307,14 +313,14 @@ class SecureSum(SecureSumBase[S]):
         """Build a roster's masking graph. Masks cancel only among clients with the same roster and round context."""
         binding = blake2b(occasion.binding() + encode(roster), digest_size=32, person=b"hansa.secure-sum").digest()
         return MaskingGroup(
-            tuple(roster.names),
-            tuple(roster.masking),
-            tuple(roster.sealing),
-            binding,
-            self.max_colluding_fraction,
-            self.dropout_rate,
-            occasion.cohort,
-            self.complete_graph,
+            names=tuple(roster.names),
+            masking=tuple(roster.masking),
+            sealing=tuple(roster.sealing),
+            binding=binding,
+            corrupt=self.max_colluding_fraction,
+            dropped=self.dropout_rate,
+            cohort=occasion.cohort,
+            complete_graph=self.complete_graph,
         )
 
     def _mask_input(
@@ -336,7 +342,7 @@ class SecureSum(SecureSumBase[S]):
             words, codes = self.numbers(value, len(graph.names), scalars, rounding, layout)
             bits = self.bits
 
-        mask(graph, me, secrets, dealers, [words, codes])
+        mask(graph, me, secrets, dealers, [words, codes])  # in place
         return Tensor(pack_in_place(codes, bits)), words.tobytes()
 
 
@@ -416,7 +422,17 @@ def secure_sum(
 
 @final
 class _GroupState:
-    """The server's state for one SecAgg instance."""
+    """The server's state for one SecAgg instance, which the phases fill in one after another.
+
+    Attributes:
+        graph: the roster and its masking graph (phase 1). ``graph.witnesses`` is the threshold: the number of
+            clients that must survive and sign the same lists.
+        dealt: each dealer's encrypted shares (phase 2).
+        survivors: the clients whose masked inputs arrived (phase 3).
+        codes, words: the running sum of the masked inputs, as in :class:`EncodedInput` (phase 3).
+        signatures: the survivors' signatures on the lists of dealers and survivors (phase 4).
+        openings: the unmasking shares that have arrived (phase 5). It is a placeholder until the end of phase 4.
+    """
 
     def __init__(self, graph: MaskingGroup, size: int, bits: int, n_words: int) -> None:
         self.graph = graph
@@ -445,7 +461,18 @@ class _GroupState:
 
 @final
 class _Server:
-    """The server's side of one round."""
+    """The server's side of one round, which runs one SecAgg instance per group of clients.
+
+    All groups pass through the phases together. Each ``_accept_*`` method handles one client's message of a phase: it
+    records the message in the sender's :class:`_GroupState`, or returns the reason for rejecting it.
+
+    Args:
+        stage: the settings.
+        steps: the round's timed phases.
+        partition: divides the clients that advertised keys into groups.
+        min_size: the minimum group size. With 0, a failed group aborts the round; otherwise it is only excluded.
+        n_groups: the planned number of groups.
+    """
 
     def __init__(
         self, stage: SecureSum[Any], steps: ServerRound, partition: Partition, min_size: int, n_groups: int
@@ -455,9 +482,12 @@ class _Server:
         self.me = steps.me
         self.partition = partition
         self.min_size = min_size
+        self.may_exclude_groups = min_size != 0
         self.n_groups = n_groups
         self.bits = WORD_BITS if steps.request.dtype == "int64" else stage.bits
-        self.groups: dict[str, _GroupState] = {}  # by client; those of an excluded group are removed
+
+        # Phase 1 fills this. Excluding a group removes its clients, so it holds only the groups still in the round.
+        self.group_by_client: dict[str, _GroupState] = {}
 
     async def run(self) -> list[GroupSum]:
         """Run all phases and return the sum of each remaining group.
@@ -478,74 +508,7 @@ class _Server:
                 sums.append(GroupSum(group.survivors, total, max_summands=len(group.graph.names)))
         return sums
 
-    async def _relay_shares(self) -> list[str]:
-        """Collect the encrypted shares and deliver them to their holders; return the dealers in the remaining groups."""
-        dealers = await self.steps.run_phase(
-            _SHARES_END, Shares, list(self.groups), self._accept_shares, has_threshold=self._has_threshold
-        )
-        for group in self._active_groups():
-            group.dealt = {name: group.dealt[name] for name in dealers if name in group.dealt}
-            if await self._check_group_size(group, list(group.dealt)):
-                for name in group.dealt:
-                    await self.me.send(name, group.delivery(self.steps.round, name))
-
-        return [name for name in dealers if name in self.groups]
-
-    async def _collect_masked_inputs(self, dealers: Sequence[str]) -> None:
-        """Add up each group's masked inputs, and send its survivors their list."""
-        survivors = await self.steps.run_phase(
-            _MASKED_INPUT_END, Masked, dealers, self._accept_masked, has_threshold=self._has_threshold
-        )
-        for group in self._active_groups():
-            group.survivors = [name for name in survivors if self.groups.get(name) is group]
-            if await self._check_group_size(group, group.survivors):
-                await broadcast(self.me, group.survivors, Survivors(self.steps.round, group.survivors))
-
-    async def _run_consistency_check(self) -> None:
-        """Collect the signatures on each group's lists, and show them to its survivors."""
-        await self._confirm(_CONSISTENCY_END, Witnessed, self._accept_signature, _GroupState.is_consistent)
-        for group in self._active_groups():
-            group.openings = RevealedShares(group.graph, group.dealt, group.survivors)
-            await broadcast(self.me, group.survivors, Witnesses(self.steps.round, group.signatures))
-
-    def _active_groups(self) -> list[_GroupState]:
-        """Return the groups that are still in the round."""
-        return list(dict.fromkeys(self.groups.values()))
-
-    def _has_threshold(self, names: Sequence[str]) -> bool:
-        """Return whether every group can be unmasked with only these clients."""
-        sizes = Counter(self.groups[name] for name in names)
-        return all(sizes[group] >= max(group.graph.witnesses, self.min_size) for group in self._active_groups())
-
-    async def _check_group_size(self, group: _GroupState, remaining: list[str]) -> bool:
-        """Return whether enough of a group's clients remain; otherwise exclude the group or abort the round."""
-        if not self.min_size:
-            self.steps.require(remaining, group.graph.witnesses)
-        elif len(remaining) < max(group.graph.witnesses, self.min_size):
-            await self._exclude_group(group, remaining, f"too few clients remain in its group ({len(remaining)})")
-            return False
-        return True
-
-    async def _exclude_group(self, group: _GroupState, remaining: Sequence[str], reason: str) -> None:
-        self.groups = {name: other for name, other in self.groups.items() if other is not group}
-        self.steps.refused |= dict.fromkeys(remaining, reason)
-        await broadcast(self.me, remaining, Excused(self.steps.round))
-
-    async def _confirm(self, end: float, kind: type[M], take: Take[M], done: Callable[[_GroupState], bool]) -> None:
-        """Receive responses until ``done`` holds for each group. A client that drops out now remains in the sum."""
-        names = [name for group in self._active_groups() for name in group.survivors]
-
-        def enough() -> bool:
-            return all(map(done, self._active_groups()))
-
-        if not self.min_size:
-            await self.steps.confirm(end, kind, names, take, enough)
-            return
-
-        await self.steps.answers(end, kind, names, take, enough)
-        for group in self._active_groups():
-            if not done(group):
-                await self._exclude_group(group, group.survivors, "too few clients in its group confirmed the sum")
+    # Phase 1: advertise keys
 
     async def _exchange_keys(self) -> None:
         """Collect the advertised keys, partition their senders into groups, and send each group its roster."""
@@ -553,26 +516,24 @@ class _Server:
         binding = steps.context.binding()
         keys: dict[str, Keys] = {}
 
-        def take(sender: str, message: Keys) -> str | None:
+        def accept_keys(sender: str, message: Keys) -> str | None:
             public_keys = message.masking, message.sealing
-            reason = steps.validate_keys(
-                sender, _KEYS_LABEL, binding + b"".join(public_keys), message.signature, public_keys
-            )
+            signed = binding + b"".join(public_keys)
+            reason = steps.validate_keys(sender, _KEYS_LABEL, signed, message.signature, public_keys)
             if reason is None:
                 keys[sender] = message
-
             return reason
 
         names = await steps.run_phase(
             _KEYS_END,
             Keys,
             list(steps.request.invited),
-            take,
+            accept_keys,
             enough=lambda: len(keys) >= steps.request.enough,
             has_threshold=lambda names: len(names) >= self.n_groups * self.min_size,
         )
 
-        occasion = per_group(steps.context, self.n_groups)
+        group_context = per_group(steps.context, self.n_groups)
         for members in self.partition(names):
             adverts = [keys[name] for name in members]
             roster = KeyRoster(
@@ -582,14 +543,33 @@ class _Server:
                 sealing=[advert.sealing for advert in adverts],
                 signatures=[advert.signature for advert in adverts],
             )
-            graph = self.stage.circle(occasion, roster)
+            graph = self.stage.circle(group_context, roster)
             group = _GroupState(graph, steps.request.size, self.bits, steps.n_words)
-            self.groups |= dict.fromkeys(members, group)
-            if await self._check_group_size(group, members):
+            self.group_by_client |= dict.fromkeys(members, group)
+
+            if await self._keep_if_large_enough(group, members):
                 await broadcast(self.me, members, roster)
 
+    # Phase 2: share keys
+
+    async def _relay_shares(self) -> list[str]:
+        """Collect the encrypted shares and deliver them to their holders; return the dealers in the remaining groups."""
+        dealers = await self.steps.run_phase(
+            _SHARES_END, Shares, list(self.group_by_client), self._accept_shares, has_threshold=self._has_threshold
+        )
+
+        for group in self._active_groups():
+            # The shares were recorded in order of arrival; this puts them in the order of the roster.
+            group.dealt = {name: group.dealt[name] for name in dealers if name in group.dealt}
+            if await self._keep_if_large_enough(group, list(group.dealt)):
+                for name in group.dealt:
+                    await self.me.send(name, group.delivery(self.steps.round, name))
+
+        return [name for name in dealers if name in self.group_by_client]
+
     def _accept_shares(self, sender: str, message: Shares) -> str | None:
-        group = self.groups[sender]
+        """Record a dealer's encrypted shares, if they are addressed to exactly its share holders."""
+        group = self.group_by_client[sender]
         holders = frozenset(group.graph.holders(sender))
         if message.sealed.keys() != holders or message.digests.keys() != holders:
             return "share recipients do not match the expected holders"
@@ -597,21 +577,49 @@ class _Server:
         group.dealt[sender] = DealtShares(message.sealed, message.digests, message.commitment)
         return None
 
+    # Phase 3: masked input
+
+    async def _collect_masked_inputs(self, dealers: Sequence[str]) -> None:
+        """Add up each group's masked inputs, and send its survivors their list."""
+        survivors = await self.steps.run_phase(
+            _MASKED_INPUT_END, Masked, dealers, self._accept_masked, has_threshold=self._has_threshold
+        )
+
+        for group in self._active_groups():
+            group.survivors = [name for name in survivors if self.group_by_client.get(name) is group]
+            if await self._keep_if_large_enough(group, group.survivors):
+                await broadcast(self.me, group.survivors, Survivors(self.steps.round, group.survivors))
+
     def _accept_masked(self, sender: str, message: Masked) -> str | None:
-        group = self.groups[sender]
+        """Add a client's masked input to its group's sum, if it has the right size and dtype."""
+        group = self.group_by_client[sender]
         reason = validate_masked(message.vector, message.numbers, EncodedInput(group.words, group.codes), self.bits)
         if reason is None:
             add_packed(group.codes, message.vector.array, self.bits)
             group.words += np.frombuffer(message.numbers, "<u8")
         return reason
 
+    # Phase 4: consistency check
+
+    async def _run_consistency_check(self) -> None:
+        """Collect the signatures on each group's lists, and show them to its survivors."""
+        await self._confirm(_CONSISTENCY_END, Witnessed, self._accept_signature, _GroupState.is_consistent)
+
+        for group in self._active_groups():
+            group.openings = RevealedShares(group.graph, group.dealt, group.survivors)
+            await broadcast(self.me, group.survivors, Witnesses(self.steps.round, group.signatures))
+
     def _accept_signature(self, sender: str, message: Witnessed) -> str | None:
-        self.groups[sender].signatures[sender] = message.signature
+        """Record a signature on the lists. The server only relays it, and the clients verify it."""
+        self.group_by_client[sender].signatures[sender] = message.signature
         return None
 
+    # Phase 5: unmasking
+
     def _accept_unmasking_shares(self, sender: str, message: Opened) -> str | None:
+        """Record the shares that a survivor reveals, if they are valid."""
         try:
-            self.groups[sender].openings.add(sender, message.shares)
+            self.group_by_client[sender].openings.add(sender, message.shares)
         except SealError as error:
             return str(error)
         return None
@@ -630,12 +638,65 @@ class _Server:
         except SealError as error:
             reason = str(error)
         else:
+            # Each client adds 1 to the count word, so any remaining mask shows there.
             if words[COUNT_WORD] == len(group.survivors):
                 return EncodedInput(words, codes)
             reason = "the masks do not cancel: a client masked with keys that are not in its roster"
 
-        if not self.min_size:
+        if not self.may_exclude_groups:
             raise self.steps.abort(reason)
 
         await self._exclude_group(group, group.survivors, f"secure aggregation failed in its group: {reason}")
         return None
+
+    # Steps that several phases share
+
+    def _active_groups(self) -> list[_GroupState]:
+        """Return the groups that are still in the round."""
+        return list(dict.fromkeys(self.group_by_client.values()))
+
+    def _has_threshold(self, names: Sequence[str]) -> bool:
+        """Return whether every group can be unmasked with only these clients."""
+        sizes = Counter(self.group_by_client[name] for name in names)
+        return all(sizes[group] >= max(group.graph.witnesses, self.min_size) for group in self._active_groups())
+
+    async def _keep_if_large_enough(self, group: _GroupState, remaining: list[str]) -> bool:
+        """Return True if enough of a group's clients remain. Otherwise exclude the group and return False.
+
+        Raises:
+            QuorumNotReached: too few remain, and groups may not be excluded.
+        """
+        if not self.may_exclude_groups:
+            self.steps.require(remaining, group.graph.witnesses)
+            return True
+
+        if len(remaining) < max(group.graph.witnesses, self.min_size):
+            await self._exclude_group(group, remaining, f"too few clients remain in its group ({len(remaining)})")
+            return False
+        return True
+
+    async def _exclude_group(self, group: _GroupState, remaining: Sequence[str], reason: str) -> None:
+        """Remove a group from the round, and tell its remaining clients to stop waiting."""
+        self.group_by_client = {name: other for name, other in self.group_by_client.items() if other is not group}
+        self.steps.refused |= dict.fromkeys(remaining, reason)
+        await broadcast(self.me, remaining, Excused(self.steps.round))
+
+    async def _confirm(self, end: float, kind: type[M], take: Take[M], is_done: Callable[[_GroupState], bool]) -> None:
+        """Run phase 4 or 5: receive the survivors' responses until ``is_done`` holds for each group.
+
+        A client that drops out now remains in the sum. A group that is not done by the phase's deadline is excluded,
+        or aborts the round if groups may not be excluded.
+        """
+        survivors = [name for group in self._active_groups() for name in group.survivors]
+
+        def all_are_done() -> bool:
+            return all(map(is_done, self._active_groups()))
+
+        if not self.may_exclude_groups:
+            await self.steps.confirm(end, kind, survivors, take, all_are_done)
+            return
+
+        await self.steps.answers(end, kind, survivors, take, all_are_done)
+        for group in self._active_groups():
+            if not is_done(group):
+                await self._exclude_group(group, group.survivors, "too few clients in its group confirmed the sum")

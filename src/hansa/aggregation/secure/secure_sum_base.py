@@ -6,6 +6,15 @@ Client i contributes two integer vectors, which the protocol sums without reveal
     words   1, w_i in fixed point, and the :mod:`side values <hansa.aggregation.secure.side_values>`, modulo 2^64
 
 The first word of the sum must equal the number of summands, which detects masks that failed to cancel.
+
+A protocol subclasses :class:`SecureSumBase` and implements the two sides of a round:
+
+- In ``take_part``, a client encodes its input with :meth:`~SecureSumBase.numbers` and receives the server's messages
+  from a :class:`ClientInbox`. :func:`check_roster` and :func:`check_consistency` protect it from a malicious server.
+- In ``sum_up``, the server runs the protocol's phases on a :class:`ServerRound`, and decodes the sum with
+  :meth:`~SecureSumBase.mean`.
+
+The server *excuses* a client by telling it that the round continues without it, so that it stops waiting.
 """
 
 from __future__ import annotations
@@ -58,7 +67,9 @@ M = TypeVar("M", bound=Numbered)
 S = TypeVar("S", Bounded, Discretized)
 C = TypeVar("C")
 Take: TypeAlias = Callable[[str, M], str | None]
+"""The server's handler of one client's message. It returns the reason if it rejects the message, and else None."""
 Enough: TypeAlias = Callable[[], bool]
+"""Returns whether a phase may end before all clients have responded."""
 
 VERSION_HINT: Final = "if that party runs a Hansa before 0.3, upgrade it: its secure aggregation thresholds are unsafe"
 """Key signatures use label version 2. Earlier releases use version 1, so neither side accepts the other's keys."""
@@ -85,6 +96,24 @@ class EncodedInput(NamedTuple):
 
     words: Array
     codes: Array
+
+
+class _GroupTotals(NamedTuple):
+    """The sums of a round's groups, taken apart for decoding.
+
+    Args:
+        vectors: each group's sum of updates with its fixed-point encoding, or with None if it is decoded already.
+        side_words: each group's sum of side values, still encoded.
+        weight: the total weight of all clients.
+        coarsest_lsb: the largest value that one fixed-point unit has in any group.
+        norm_inflation: the factor by which stochastic rounding can increase an update's norm; at least 1.
+    """
+
+    vectors: list[tuple[Array, FixedPoint | None]]
+    side_words: list[Array]
+    weight: float
+    coarsest_lsb: float
+    norm_inflation: float
 
 
 @accepts_former_spellings
@@ -176,8 +205,9 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         return cohort
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
-        coded = any(isinstance(stage, Codec) for stage in before)
-        if coded and (self.bits < 32 or not self.uniform):
+        """Check that the settings suit the stages ``before`` and the plan's cohort size."""
+        has_codec = any(isinstance(stage, Codec) for stage in before)
+        if has_codec and (self.bits < 32 or not self.uniform):
             raise ConfigError(f"{self.called}: noised or encoded updates need bits = 32 and weights = 'uniform'")
 
         cohort = len(terms.named) if terms.named is not None else terms.cohort
@@ -187,7 +217,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             )
 
         max_summands = self.summands(cohort or MIN_CLIENTS)
-        if coded and cohort is not None and cohort > max_summands:
+        if has_codec and cohort is not None and cohort > max_summands:
             raise ConfigError(
                 f"{self.called}: distributed DP needs a single sum; lower the cohort to {max_summands} or less"
             )
@@ -200,6 +230,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             )
 
     def admit(self, parties: Sequence[str]) -> None:
+        """Check that the run has enough parties for a sum to hide each one's contribution."""
         if len(parties) < MIN_CLIENTS:
             raise ConfigError(
                 f"{self.called} needs at least {MIN_CLIENTS} parties, and the run has {len(parties)}: in a smaller sum"
@@ -252,20 +283,23 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         Raises:
             ConfigError: the round's updates cannot be aggregated securely.
         """
-        occasion = gathering.occasion
-        if occasion is None or (gathering.bound is None and gathering.dtype != "int64"):
+        context = gathering.occasion
+        is_unbounded = gathering.bound is None and gathering.dtype != "int64"  # exact integers need no clipping
+        if context is None or is_unbounded:
             raise ConfigError(f"{self.called}: needs synchronous rounds and clipped updates")
-        if gathering.statistics and not occasion.still and not self.sums_statistics:
+
+        has_changing_statistics = gathering.statistics > 0 and not context.still
+        if has_changing_statistics and not self.sums_statistics:
             raise ConfigError(f"{self.called}: clipping does not bound the model's running statistics; keep them local")
 
         if not grouped:  # clients would reject a smaller sum
-            min_size = min_summands(occasion.cohort, self.max_colluding_fraction)
+            min_size = min_summands(context.cohort, self.max_colluding_fraction)
             gathering = replace(gathering, quorum=max(gathering.quorum, min_size))
 
         try:
-            return await sum_up(ServerRound(me, gathering, occasion, min_size=self.min_summands(occasion)))
+            return await sum_up(ServerRound(me, gathering, context, min_size=self.min_summands(context)))
         except RunError:
-            await broadcast(me, gathering.invited, Excused(occasion.round))
+            await broadcast(me, gathering.invited, Excused(context.round))
             raise
 
     def numbers(
@@ -293,13 +327,14 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             return EncodedInput(words, value.codes.array.astype(np.int32).view(np.uint32))
 
         update = value.update
-        statistics = 0 if layout is None else layout.size - layout.trained
+        n_statistics = 0 if layout is None else layout.size - layout.trained
         weight = 1.0 if self.max_weight is None else min(update.weight / self.max_weight, 1.0)
-        codes = encode_update(update.delta, weight / value.bound, statistics, FixedPoint(self.bits, parties), rounding)
-        side = encode_side_values(update, weight, scalars, layout, parties, rounding)
-        header = np.array([1, encode_weight(weight, parties)], np.int64).astype("<u8")
+        encoding = FixedPoint(self.bits, parties)
+        codes = encode_update(update.delta, weight / value.bound, n_statistics, encoding, rounding)
 
-        return EncodedInput(np.concatenate([header, side]), codes)
+        side_words = encode_side_values(update, weight, scalars, layout, parties, rounding)
+        header = np.array([1, encode_weight(weight, parties)], np.int64).astype("<u8")
+        return EncodedInput(np.concatenate([header, side_words]), codes)
 
     def mean(self, steps: ServerRound, sums: Iterable[tuple[EncodedInput, int]], count: int) -> Mean[S]:
         """Decode the sums of one or more groups into their overall mean, and note in ``steps`` if it is too coarse.
@@ -312,57 +347,77 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         request = steps.request
         assert request.bound is not None
 
-        vectors: list[tuple[Array, FixedPoint | None]] = []
-        sides = []
-        weight = 0.0
-        coarsest_lsb = 0.0
-        norm_inflation = 1.0
-        for (words, codes), parties in sums:
-            weight += float(words[WEIGHT_WORD].astype(np.int64)) / word_scale(parties)
-            sides.append(words[HEADER_WORDS:])
-
-            if request.read is not None:  # a DP mechanism's codec decodes its own codes
-                decoded = request.read({"sum": Tensor(codes.view(np.int32))}, steps.round)
-                vectors.append((decoded.array, None))
-            else:
-                encoding = FixedPoint(self.bits, parties)
-                vectors.append((codes, encoding))
-                coarsest_lsb = max(coarsest_lsb, request.bound / encoding.steps)
-
-                # Stochastic rounding can increase an update's norm, and with it the sensitivity of the sum.
-                rounded_norm = bound_rounded_norm(encoding.steps, request.size, _ROUNDING_TAIL)
-                norm_inflation = max(norm_inflation, rounded_norm / encoding.steps)
-
+        totals = self._split_sums(steps, sums, request.bound)
+        weight = totals.weight
         if not weight > 0:
             raise steps.abort("the clients' weights do not add up to a positive number")
 
+        # Central DP divides by the planned cohort size (`fixed`), so that its sensitivity is constant.
+        divisor = float(request.cohort) if request.fixed else weight
         # 16-bit models are held in float32, as their plain mean is.
         dtype = "float64" if request.dtype == "float64" else "float32"
-        divisor = float(request.cohort) if request.fixed else weight
-        delta = decode_sums(vectors, request.bound / divisor, dtype)
+        delta = decode_sums(totals.vectors, request.bound / divisor, dtype)
 
         if not request.fixed:  # DP noise follows, and would not cover a note about the exact mean
+            # Each of the `count` independent roundings has a standard deviation of at most half an LSB.
+            rounding_std = math.sqrt(count) * totals.coarsest_lsb / (2 * weight)
             model = steps.context.params
             steps.notes |= note_coarse_rounding(
                 delta=delta[: delta.size - request.statistics],
                 params=model.flat[: model.layout.trained],
-                std=math.sqrt(count) * coarsest_lsb / (2 * weight),
+                std=rounding_std,
                 bits=self.bits,
                 bound=request.bound,
                 mean_weight=weight / count,
             )
 
-        scalars, statistics = decode_side_values(sides, weight, steps.scalars)
+        # No clip norm bounds the running statistics, so they were summed among the side values.
+        scalars, statistics = decode_side_values(totals.side_words, weight, steps.scalars)
         delta[locate_statistics(steps.layout)] = statistics
-        client_weight = 1.0 / divisor if self.uniform else None
 
+        client_weight = 1.0 / divisor if self.uniform else None
         return Mean(
             delta=delta,
-            weight=weight * (self.max_weight or 1.0),
+            weight=weight * (self.max_weight or 1.0),  # the clients divided their example counts by `max_weight`
             count=count,
             scalars=scalars,
-            bound=request.bound * norm_inflation,
+            bound=request.bound * totals.norm_inflation,
             share=client_weight,
+        )
+
+    def _split_sums(
+        self, steps: ServerRound, sums: Iterable[tuple[EncodedInput, int]], clip_norm: float
+    ) -> _GroupTotals:
+        """Split each group's sum into its updates, side values and weight, and bound the effects of rounding."""
+        request = steps.request
+        vectors: list[tuple[Array, FixedPoint | None]] = []
+        side_words = []
+        weight = 0.0
+        coarsest_lsb = 0.0
+        norm_inflation = 1.0
+
+        for (words, codes), max_summands in sums:
+            weight += float(words[WEIGHT_WORD].astype(np.int64)) / word_scale(max_summands)
+            side_words.append(words[HEADER_WORDS:])
+
+            if request.read is not None:  # a DP mechanism's codec decodes its own codes
+                decoded = request.read({"sum": Tensor(codes.view(np.int32))}, steps.round)
+                vectors.append((decoded.array, None))
+            else:
+                encoding = FixedPoint(self.bits, max_summands)
+                vectors.append((codes, encoding))
+                coarsest_lsb = max(coarsest_lsb, clip_norm / encoding.steps)
+
+                # Stochastic rounding can increase an update's norm, and with it the sensitivity of the sum.
+                rounded_norm = bound_rounded_norm(encoding.steps, request.size, _ROUNDING_TAIL)
+                norm_inflation = max(norm_inflation, rounded_norm / encoding.steps)
+
+        return _GroupTotals(
+            vectors=vectors,
+            side_words=side_words,
+            weight=weight,
+            coarsest_lsb=coarsest_lsb,
+            norm_inflation=norm_inflation,
         )
 
 
@@ -452,11 +507,17 @@ def check_roster(
     role_members = next(role for role in me.roster.values() if me.name in role)
     if any(len(column) != count for column in (signatures, *keys)):
         reject("the lists of names and keys differ in length")
-    if count < max(MIN_CLIENTS, min_size):
-        reject(f"{count} clients are fewer than the plan requires ({max(MIN_CLIENTS, min_size)})")
-    if len(set(names)) < count or len(set(chain(*keys))) < len(keys) * count:
+
+    min_count = max(MIN_CLIENTS, min_size)
+    if count < min_count:
+        reject(f"{count} clients are fewer than the plan requires ({min_count})")
+
+    distinct_keys = set(chain(*keys))
+    if len(set(names)) < count or len(distinct_keys) < len(keys) * count:
         reject("duplicate name or key")
-    if (me.name, *local_keys) not in zip(names, *keys, strict=True):
+
+    local_entry = (me.name, *local_keys)
+    if local_entry not in zip(names, *keys, strict=True):
         reject("this client's own keys are missing")
 
     for name, signature, *client_keys in zip(names, signatures, *keys, strict=True):
@@ -486,6 +547,7 @@ def check_consistency(
     """
     allowed = frozenset(signers)
     count = 0
+    # An invalid signature is skipped, and none is verified once the threshold is reached.
     for name, signature in signatures.items():
         if name in allowed and count < threshold:
             with suppress(IdentityError):
@@ -503,13 +565,26 @@ def check_consistency(
 
 @final
 class ServerRound:
-    """The server's side of one round, as a sequence of timed phases; records why each client was rejected.
+    """The server's side of one round, as a sequence of timed phases.
+
+    A protocol runs each phase with one of three methods, which differ in what a dropout means:
+
+    - :meth:`run_phase` continues without the dropouts, and excuses them.
+    - :meth:`require_all` aborts the round.
+    - :meth:`confirm` is for phases after the inputs were summed, which only need enough responses.
 
     Args:
         me: the server.
         request: the collect request.
         context: the round context.
         min_size: the size of the smallest sum that a client joins.
+
+    Attributes:
+        refused: why each client was rejected. Every phase adds to it.
+        notes: remarks for the round's record, by topic, which :meth:`SecureSumBase.mean` adds.
+        scalars: the names of the scalars among the side values.
+        layout: the model's layout if its running statistics are among the side values, else None.
+        n_words: the length of :attr:`EncodedInput.words` in this round.
     """
 
     def __init__(self, me: Party, request: CollectRequest, context: RoundContext, *, min_size: int = 0) -> None:
@@ -519,12 +594,12 @@ class ServerRound:
         self.context = context
         self.round = context.round
         self.refused: dict[str, str] = {}
+        self.notes: dict[str, str] = {}
 
         # A DP mechanism's codec carries no scalars, because its noise would not cover them.
         self.scalars = context.scalars if request.read is None else ()
         self.layout = get_summed_layout(context) if request.read is None else None
         self.n_words = HEADER_WORDS + count_side_words(self.scalars, self.layout)
-        self.notes: dict[str, str] = {}
         self._start_time = me.now()
         self._used_keys: set[bytes] = set()
 
@@ -632,7 +707,8 @@ class ServerRound:
         except SealError as error:
             return str(error)
 
-        if len(set(keys) - self._used_keys) < len(keys):
+        unused_keys = set(keys) - self._used_keys
+        if len(unused_keys) < len(keys):
             return "duplicate public key"
 
         self._used_keys.update(keys)
@@ -649,6 +725,7 @@ class ServerRound:
             raise self._make_quorum_error(names, max(self.request.quorum, min_size))
 
     def _make_quorum_error(self, names: list[str], quorum: int) -> QuorumNotReached:
+        """Build the error for a phase in which only ``names`` responded, where ``quorum`` were needed."""
         responders = {*names, *self.refused}
         dropouts = {name: 0 for name in self.request.invited if name not in responders}
         return make_quorum_error(self.me, replace(self.request, quorum=quorum), names, dropouts, self.refused)
