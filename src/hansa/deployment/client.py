@@ -231,7 +231,8 @@ def list_nodes(credentials: Credentials) -> list[NodeEntry]:
                 )
 
             while True:
-                page = await hub.ask(ListNodes(nodes[-1].name if nodes else ""), NodeList)
+                last_name = nodes[-1].name if nodes else ""
+                page = await hub.ask(ListNodes(last_name), NodeList)
                 nodes += page.nodes
                 if not (page.more and page.nodes):
                     return nodes
@@ -271,44 +272,57 @@ def watch(
     on_event = call.relay(each)
     on_outage = None if lost is None else call.relay(lost)
 
-    async def stream_events() -> None:
-        clock = asyncio.get_running_loop().time
-        last_number = after
-        backoff = _INITIAL_BACKOFF
-        outage_start: float | None = None
+    call.run(_stream_events(credentials, run, on_event, on_outage, after=after, follow=follow), timeout)
 
-        while True:
-            connected_at: float | None = None
-            try:
-                async with hub_client.calling(credentials) as hub:
-                    connected_at = clock()
-                    async for event in hub.events(run, last_number, follow):
-                        last_number = event.number
-                        backoff = _INITIAL_BACKOFF
-                        outage_start = None
-                        on_event(event)
-                    return
-            except LinkError as error:
-                if isinstance(error, VersionMismatch) or not follow:
-                    raise
 
-                # A stream that lasted has ended the previous outage, even if it carried no event.
-                now = clock()
-                if connected_at is not None and now - connected_at > _STABLE_AFTER:
+async def _stream_events(
+    credentials: Credentials,
+    run: str,
+    on_event: Callable[[api.Event], None],
+    on_outage: Callable[[str], None] | None,
+    *,
+    after: int,
+    follow: bool,
+) -> None:
+    """Do the work of :func:`watch`: stream the events, and after each failure reconnect with exponential backoff.
+
+    An outage begins with a failed connection. It ends with the next event, or with a stream that has lasted.
+    """
+    clock = asyncio.get_running_loop().time
+    last_number = after
+    backoff = _INITIAL_BACKOFF
+    outage_start: float | None = None
+
+    while True:
+        connected_at: float | None = None
+        try:
+            async with hub_client.calling(credentials) as hub:
+                connected_at = clock()
+                async for event in hub.events(run, last_number, follow):
+                    last_number = event.number
                     backoff = _INITIAL_BACKOFF
                     outage_start = None
+                    on_event(event)
+                return
+        except LinkError as error:
+            if isinstance(error, VersionMismatch) or not follow:
+                raise
 
-                if outage_start is None:
-                    outage_start = now
-                    if on_outage is not None:
-                        on_outage(str(error))
-                elif now - outage_start > RECONNECT_TIMEOUT:
-                    raise
+            now = clock()
+            has_lasted = connected_at is not None and now - connected_at > _STABLE_AFTER
+            if has_lasted:
+                backoff = _INITIAL_BACKOFF
+                outage_start = None
 
-            await asyncio.sleep(backoff)
-            backoff = min(_MAX_BACKOFF, backoff * 2)
+            if outage_start is None:
+                outage_start = now
+                if on_outage is not None:
+                    on_outage(str(error))
+            elif now - outage_start > RECONNECT_TIMEOUT:
+                raise
 
-    call.run(stream_events(), timeout)
+        await asyncio.sleep(backoff)
+        backoff = min(_MAX_BACKOFF, backoff * 2)
 
 
 def join(home: Path, token: str) -> Credentials:

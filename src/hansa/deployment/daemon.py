@@ -3,6 +3,9 @@
 A daemon persists all its state, so it can be killed at any time. A signal triggers a graceful shutdown, which notifies
 peers and stops the workers. A storage failure ends the process with an error message, and the next start resumes from
 the last committed state.
+
+:func:`run_hub` and :func:`run_node` block until the daemon ends. Several hubs may share one database. One of them is
+then the *leader* and serves the federation, and the others *stand by* until they can take over.
 """
 
 from __future__ import annotations
@@ -207,9 +210,9 @@ def run_hub(
     log = Log("hub")
     reloader = SettingsReloader(home / HUB_FILE, settings, log)
     require_console(home, settings)
-    _remove(ready)
+    _remove_ready_file(ready)
 
-    with write_logs(settings.log_format), _traces(settings.otlp_endpoint, "hansa-hub") as add_span:
+    with write_logs(settings.log_format), _export_traces(settings.otlp_endpoint, "hansa-hub") as add_span:
         daemon = _HubDaemon(
             home=home,
             settings=settings,
@@ -253,7 +256,7 @@ class _HubDaemon:
             relay = Relay(get_socket_path(self.home, health_address), PATHS, console_url)
 
         async with (
-            _health(health_address, self._explain_unready, self._scrape, self.log, relay) as health,
+            _serve_health(health_address, self._explain_unready, self._scrape, self.log, relay) as health,
             supervise_console(self.home, health_address, console_url, self.log),
         ):
             while True:
@@ -314,15 +317,16 @@ class _HubDaemon:
 
         listen_address = await asyncio.to_thread(_choose_listen_address, self.home, self.settings.listen)
         async with _run_maintenance(hub), serving(hub, listen_address) as address:
-            _write(self.home / ADDRESS, str(address))
+            _write_address(self.home / ADDRESS, str(address))
             workers.warm()
             if self.ready_file is not None:
-                _write(self.ready_file, str(address))
+                _write_address(self.ready_file, str(address))
             self.on_start(Started(hub.authority.federation, "hub", str(address), health))
 
-            await _first(self.reloader.watch(hub.reload), _raise_result(hub.disk_failure()), notifier.run())
+            await _run_until_either(self.reloader.watch(hub.reload), _raise_result(hub.disk_failure()), notifier.run())
 
     def _explain_unready(self) -> list[str]:
+        """Return the reasons for which the readiness check fails; none if the hub is ready."""
         if self.hub is None or self.hub.address is None:
             return ["this hub is on standby or starting"]
         return ["the hub is shutting down"] if self.hub.draining else []
@@ -363,9 +367,9 @@ def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path 
     Raises:
         HansaError: the node cannot start, the hub rejects it, or its storage failed.
     """
-    _remove(ready)
+    _remove_ready_file(ready)
     os.environ.update(make_proxy_environment(settings.route, os.environ))
-    with write_logs(settings.log_format), _traces(settings.otlp_endpoint, "hansa-node") as add_span:
+    with write_logs(settings.log_format), _export_traces(settings.otlp_endpoint, "hansa-node") as add_span:
         tune_for_packets()
         return asyncio.run(_serve_node(home, settings, on_start, ready, add_span))
 
@@ -377,7 +381,7 @@ async def _serve_node(
     log = Log("node")
     reloader = SettingsReloader(home / NODE_FILE, settings, log)
     workers = _create_node_workers(home, settings, log)
-    _warn(settings, log)
+    _warn_of_settings(settings, log)
     node = Node(home, settings, workers, log, Metrics(), add_span=add_span)
     node.offers.settle_settings = reloader.settle
 
@@ -385,19 +389,22 @@ async def _serve_node(
         await node.connected.wait()
         address = node.dialled
         if ready is not None:
-            _write(ready, address)
+            _write_address(ready, address)
         on_start(Started(node.credentials.identity.federation, node.name, address, health))
 
     def reload(change: Reload[NodeSettings]) -> None:
         node.reload(change)
-        _warn(change.settings, log)
+        _warn_of_settings(change.settings, log)
+
+    def explain_unready() -> list[str]:
+        return [] if node.connected.is_set() else ["not connected to the hub"]
 
     async def work(notifier: Notifier) -> None:
         async with (
             owner_socket.listening(home, node, log),
-            _health(settings.metrics_listen, lambda: _node_unready(node), lambda: _scrape(node), log) as health,
+            _serve_health(settings.metrics_listen, explain_unready, lambda: _scrape(node), log) as health,
         ):
-            await _first(
+            await _run_until_either(
                 node.run(),
                 _raise_result(node.disk_failure()),
                 announce_start(health),
@@ -431,7 +438,7 @@ def _create_node_workers(home: Path, settings: NodeSettings, log: Log) -> Worker
 
 
 @contextlib.contextmanager
-def _traces(address: str, service: str) -> Iterator[AddSpan | None]:
+def _export_traces(address: str, service: str) -> Iterator[AddSpan | None]:
     """Export spans to the trace collector at ``address``, if any, for the duration of the context."""
     if not address:
         yield None
@@ -444,7 +451,7 @@ def _traces(address: str, service: str) -> Iterator[AddSpan | None]:
         exporter.close()
 
 
-def _warn(settings: NodeSettings, log: Log) -> None:
+def _warn_of_settings(settings: NodeSettings, log: Log) -> None:
     """Warn if the policy allows no run or data are missing. The node starts anyway, since data may be mounted later."""
     empty = find_empty_allowlists(settings.policy)
     if empty:
@@ -463,8 +470,11 @@ def _warn(settings: NodeSettings, log: Log) -> None:
             )
 
 
-async def _first(work: Awaitable[None], failure: Awaitable[None], *background: Awaitable[None]) -> None:
-    """Wait until ``work`` or ``failure`` finishes. Exceptions from ``background`` propagate too."""
+async def _run_until_either(work: Awaitable[None], failure: Awaitable[None], *background: Awaitable[None]) -> None:
+    """Run all arguments concurrently until ``work`` or ``failure`` finishes, and then cancel the rest.
+
+    A ``background`` task may return without ending the others, but an exception from any task ends them all and propagates.
+    """
     tasks = [asyncio.ensure_future(awaitable) for awaitable in (work, failure, *background)]
     work_task, failure_task, *_ = tasks
     try:
@@ -479,6 +489,7 @@ async def _first(work: Awaitable[None], failure: Awaitable[None], *background: A
 
 
 async def _raise_result(failure: Awaitable[StoreError]) -> None:
+    """Wait for a storage failure, and raise it."""
     raise await failure
 
 
@@ -534,7 +545,7 @@ async def _publish_periodically(hub: Hub) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _health(
+async def _serve_health(
     address: Address | None,
     explain_unready: Callable[[], list[str]],
     scrape: Callable[[], str],
@@ -567,11 +578,8 @@ def _scrape(machine: Hub | Node) -> str:
     return metrics.text()
 
 
-def _node_unready(node: Node) -> list[str]:
-    return [] if node.connected.is_set() else ["not connected to the hub"]
-
-
 def _modules_to_preload(settings: NodeSettings) -> Sequence[str]:
+    """Return the modules of the installed libraries whose learners the policy names."""
     learners = {name for variant in settings.policy.variants for name in variant.learners}
     modules = [module for learner, module in _PRELOADS.items() if learner in learners]
     return [module for module in modules if find_spec(module.partition(".")[0]) is not None]
@@ -587,8 +595,8 @@ def _choose_listen_address(home: Path, listen: Address) -> Address:
     return listen
 
 
-def _write(path: Path, text: str) -> None:
-    """Write a small file atomically."""
+def _write_address(path: Path, text: str) -> None:
+    """Write an address to a file, atomically, so that a process that waits for the file never reads a part of it."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         temporary.write_text(f"{text}\n", encoding="ascii")
@@ -597,7 +605,7 @@ def _write(path: Path, text: str) -> None:
         raise StoreError(f"{path} cannot be written: {reason(error)}") from None
 
 
-def _remove(path: Path | None) -> None:
+def _remove_ready_file(path: Path | None) -> None:
     """Remove the ready file of an earlier start."""
     if path is not None:
         with contextlib.suppress(FileNotFoundError):

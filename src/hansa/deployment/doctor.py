@@ -2,6 +2,9 @@
 
 Each finding is one line and includes a remedy. The checks change nothing, and report only counts about data. Like a
 worker, they load data in a subprocess (``python -m hansa.deployment.doctor``), so a library crash becomes a finding.
+
+There are three entry points: :func:`diagnose` for a home, :func:`examine_plan` for a plan file, and :func:`post_mortem`
+for a run. Each ``_check_`` function returns or yields the findings about one subject.
 """
 
 from __future__ import annotations
@@ -182,6 +185,7 @@ def _check_certificate(credentials: Credentials) -> Diagnostic:
 
 
 def _check_node(home: Path) -> Iterator[Diagnostic]:
+    """Check a node's settings file, and then everything that it configures."""
     try:
         settings = load_node(home / "node.toml")
     except HansaError as error:
@@ -200,6 +204,13 @@ def _check_node(home: Path) -> Iterator[Diagnostic]:
     without_wildcards = [reference for reference in allowed if not reference.endswith("*")]
     yield from check_code(without_wildcards, "[policy] allowed_imports")
 
+    yield from _check_witnessed_log(home)
+    yield from _check_data(settings.data, is_node=True, timeout=settings.limits.data_load_timeout)
+    yield from _check_budgets(home, settings)
+
+
+def _check_witnessed_log(home: Path) -> Iterator[Diagnostic]:
+    """Report what this node has noticed as a witness of the hub's audit log: a split view, and restores from a backup."""
     if (home / OTHER).exists():
         yield Diagnostic(
             "problem",
@@ -211,11 +222,9 @@ def _check_node(home: Path) -> Iterator[Diagnostic]:
     if restores:
         yield Diagnostic("warning", "the hub's audit log", restores)
 
-    yield from _check_data(settings.data, is_node=True, timeout=settings.limits.data_load_timeout)
-    yield from _check_budgets(home, settings)
-
 
 def _check_memory_limit(home: Path, memory: int) -> Iterator[Diagnostic]:
+    """Report how the workers' memory limit was enforced at the last start: by cgroups, or by the ``RLIMIT_AS`` fallback."""
     if not memory or sys.platform != "linux":
         return
 
@@ -291,6 +300,7 @@ def _check_budgets(home: Path, settings: NodeSettings) -> Iterator[Diagnostic]:
 
 
 def _check_policy(settings: NodeSettings) -> Iterator[Diagnostic]:
+    """Report who may submit runs under the node's policy, and what in it cannot work."""
     policy = settings.policy
     yield from (Diagnostic("warning", "policy", text) for text in describe_unbound(policy, settings.data))
     empty = find_empty_allowlists(policy)
@@ -309,7 +319,8 @@ def _check_policy(settings: NodeSettings) -> Iterator[Diagnostic]:
         datasets = f" {', '.join(variant.protocols)} on {', '.join(variant.data)}" if policy.rules else ""
         yield Diagnostic("ok", "policy", f"{', '.join(variant.submitters)} may submit{datasets}; {approval_text}")
 
-    for name in dict.fromkeys(name for variant in policy.variants for name in variant.learners):
+    learners = dict.fromkeys(name for variant in policy.variants for name in variant.learners)
+    for name in learners:
         try:
             if name != ANY:
                 registry.find("learners", name)
@@ -331,10 +342,12 @@ def examine_plan(file: Path) -> Iterator[Diagnostic]:
         )
 
     if not references:
-        yield Diagnostic("ok", "code", f"the plan references no {'other' if plan.code else 'custom'} code")
+        text = "the plan references no other code" if plan.code else "the plan references no custom code"
+        yield Diagnostic("ok", "code", text)
         return
 
     yield from check_code(references, "code", file.parent)
+
     by_setting: dict[str, list[str]] = {}
     for reference in references:
         by_setting.setdefault(registry.name_allowlist(reference), []).append(reference)
@@ -360,6 +373,7 @@ def check_code(references: Sequence[str], about: str, folder: Path | None = None
 def _check_data(
     bindings: Mapping[str, Binding], *, is_node: bool, timeout: float | None = None
 ) -> Iterator[Diagnostic]:
+    """Load each configured dataset in a subprocess, and report the result."""
     if is_node and not bindings:
         yield Diagnostic("warning", "data", "no dataset is bound; a run that needs data cannot use this node")
 
@@ -369,6 +383,7 @@ def _check_data(
 
 
 def _check_local_hub(home: Path) -> Iterator[Diagnostic]:
+    """Check the hub whose home this is: its settings, certificate, addresses and data."""
     try:
         settings = load_hub(home / "hub.toml")
         credentials = Credentials.load(home, time.time(), even_expired=True)
@@ -382,13 +397,7 @@ def _check_local_hub(home: Path) -> Iterator[Diagnostic]:
     yield from _check_memory_limit(home, settings.limits.memory)
     yield from _check_oidc(settings.oidc, home, console=settings.console)
 
-    if not credentials.certificate.not_before <= time.time() <= credentials.certificate.not_after:
-        text = f"not valid at {date(time.time())}; if the clock is right, the hub reissues it at startup"
-        yield Diagnostic("warning", "hub certificate", text)
-    else:
-        yield Diagnostic(
-            "ok", "hub certificate", f"until {date(credentials.certificate.not_after)}; the hub renews it automatically"
-        )
+    yield _check_hub_certificate(credentials)
 
     advertised = settings.address or settings.listen
     if advertised.loopback:
@@ -402,6 +411,15 @@ def _check_local_hub(home: Path) -> Iterator[Diagnostic]:
     yield from _check_data(settings.data, is_node=False)
 
 
+def _check_hub_certificate(credentials: Credentials) -> Diagnostic:
+    certificate = credentials.certificate
+    if not certificate.not_before <= time.time() <= certificate.not_after:
+        text = f"not valid at {date(time.time())}; if the clock is right, the hub reissues it at startup"
+        return Diagnostic("warning", "hub certificate", text)
+
+    return Diagnostic("ok", "hub certificate", f"until {date(certificate.not_after)}; the hub renews it automatically")
+
+
 def _check_port(home: Path, settings: HubSettings) -> Iterator[Diagnostic]:
     """Check whether the hub is running, and if not, whether its port is free."""
     address = settings.listen
@@ -413,6 +431,7 @@ def _check_port(home: Path, settings: HubSettings) -> Iterator[Diagnostic]:
         yield Diagnostic("ok", "port", f"the hub is not running, and {settings.listen} is free")
         return
 
+    # The port is in use. Greeting it as the operator shows whether that is this hub.
     local_address = address.local
     try:
         credentials = credentials_at(home)
@@ -447,6 +466,7 @@ def _check_ingress(operator: Credentials, url: str) -> Diagnostic:
 
 
 def _check_remote_hub(credentials: Credentials) -> Iterator[Diagnostic]:
+    """Call the hub at each of its addresses, and compare its clock and its version with this machine's."""
     for address in credentials.addresses:
         try:
             greeting = asyncio.run(_greet(credentials, address))
@@ -467,7 +487,10 @@ def _check_remote_hub(credentials: Credentials) -> Iterator[Diagnostic]:
 
 
 def _check_clock_via_hub(home: Path, reported: str) -> Iterator[Diagnostic]:
-    """Contact the hub to determine whether the certificate has expired or the local clock is wrong."""
+    """Contact the hub to determine whether the certificate has expired or the local clock is wrong.
+
+    ``reported`` is the error that an earlier finding has shown, and that is not repeated.
+    """
     try:
         credentials = apply_node_network(Credentials.load(home, time.time(), even_expired=True))
     except HansaError:
@@ -497,6 +520,7 @@ async def _greet(credentials: Credentials, address: str) -> api.Greeting:
         except (Unreachable, rpc.DeadlineExceeded):
             pass
 
+    # The call gives no reason for the failure, so a separate probe finds one.
     raise await diagnose_member(credentials, address)
 
 
@@ -570,6 +594,7 @@ def _check_events(run: api.RunView, events: Sequence[api.Event]) -> Iterator[Dia
 
 
 def _check_outcome(run: api.RunView) -> Diagnostic:
+    """Report why a run failed or stopped, or else how far it has come."""
     if run.status in ("failed", "stopped"):
         verdict: Verdict = "problem" if run.status == "failed" else "warning"
         location = f"{name_party(run, run.party)}: " if run.party else ""

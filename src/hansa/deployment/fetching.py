@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -48,6 +48,7 @@ def fetch(
         StoreError: the files cannot be written.
         HansaError: as for :func:`hansa.deployment.client.ask`.
     """
+    # The files are gathered in a hidden folder, which is renamed at the end.
     staging = folder.with_name(f".{folder.name}.fetching")
     try:
         if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
@@ -59,16 +60,11 @@ def fetch(
         if "plan.toml" in names:
             _respell_plan(staging / "plan.toml")
 
-        hub_has_model = any(name.endswith(".safetensors") for name in names)
-        if not hub_has_model:
-            names += [path.name for path in local_models.write(local_params, staging, unshared=unshared)]
-            if local_params and "status.json" in names:
-                record_lineage(staging)
-        names += [path.name for path in local_models.write_results(tables, staging)]
+        names += _write_local_results(staging, names, local_params, tables, unshared)
 
         answer = _write_answer(staging) if "status.json" in names else None
         if answer is not None:
-            names = list(dict.fromkeys([*names, answer.name]))
+            names = list(dict.fromkeys([*names, answer.name]))  # The hub may have sent a file of that name.
 
         staging.rename(folder)
     except OSError as error:
@@ -89,6 +85,25 @@ def _download(credentials: Credentials, run: str, folder: Path, model: bool) -> 
     return [path.name for path in run_blocking(download())]
 
 
+def _write_local_results(
+    folder: Path,
+    downloaded: Sequence[str],
+    local_params: Mapping[str, Params],
+    tables: Mapping[str, Message],
+    unshared: Mapping[str, Mapping[str, Array]],
+) -> list[str]:
+    """Add this node's results to the ``downloaded`` files, and return the new files' names; see :func:`fetch`."""
+    paths: list[Path] = []
+    hub_has_model = any(name.endswith(".safetensors") for name in downloaded)
+    if not hub_has_model:
+        paths += local_models.write(local_params, folder, unshared=unshared)
+        if local_params and "status.json" in downloaded:
+            record_lineage(folder)
+
+    paths += local_models.write_results(tables, folder)
+    return [path.name for path in paths]
+
+
 def _write_answer(folder: Path) -> Path | None:
     """Write a query's answer from the run's status as a CSV file, and return its path; None if there is no answer."""
     csv = result_table.get_answer(saved_run.read_tail(folder).status, "csv")
@@ -101,6 +116,7 @@ def _write_answer(folder: Path) -> Path | None:
 
 
 def _remove_folder(folder: Path) -> None:
+    """Remove a folder of files if possible. After a successful download it no longer exists."""
     with contextlib.suppress(OSError):
         for path in folder.iterdir():
             path.unlink()

@@ -1,7 +1,9 @@
 """What an owner reads before approving a bundle: its files, and a diff against the last accepted one.
 
-The node only hands over the two bundles. The command or the console compares them, so that a large diff cannot block
-the node. Every string of a :class:`Review` is safe for a terminal, and shows each character that Python will read.
+A *bundle* is the code that a submitter sends with a plan, and its *baseline* is the accepted bundle to compare it with.
+The node only hands over the two (:func:`find_pending_bundle`). The command or the console compares them
+(:func:`build_review`), so that a large diff cannot block the node. Every string of a :class:`Review` is safe for a
+terminal, and shows each character that Python will read.
 """
 
 from __future__ import annotations
@@ -24,15 +26,20 @@ from hansa.deployment.wire.packets import OfferWithBundle
 from hansa.errors import ConfigError
 
 _CONTEXT: Final = 3
+"""The number of unchanged lines that are shown around a change."""
 _MAX_COMPARISONS: Final = 4_000_000
 """The limit on the product of two files' changed line counts; difflib's time grows at least as fast."""
 _TOKEN: Final = re.compile(r"\w+|[^\t -~]")
+"""Matches a word, or any other character that is neither a tab nor printable ASCII."""
 _PADDING: Final = re.compile(r"[ \t]{12,}")
+"""Matches the runs of white space whose width is compared with ``_MAX_GAP``."""
 _MAX_GAP: Final = 80
 """The widest run of white space, in columns, that is shown as it is."""
 _MAX_LISTED_LINES: Final = 10
 
 Status = Literal["added", "changed", "removed", "unchanged"]
+_Opcode = tuple[str, int, int, int, int]
+"""One of difflib's edits: its kind, its start and end in the old lines, and its start and end in the new ones."""
 
 
 class ShowBundle(Message, frozen=True):
@@ -139,7 +146,16 @@ def find_pending_bundle(
     allowlist = list_code(offer.data, offer.submitter, plan.summary.protocol)
     reason = explain_review(settings, runs.bundles, offer, plan, code=allowlist)
     launcher = () if settings.launcher is None else settings.launcher.command
-    return PendingBundle(offer.bundle, reason, launcher, *runs.bundles.find_baseline(offer.submitter, offer.data))
+    baseline = runs.bundles.find_baseline(offer.submitter, offer.data)
+    return PendingBundle(
+        bundle=offer.bundle,
+        reason=reason,
+        launcher=launcher,
+        baseline=baseline.content,
+        submitter=baseline.submitter,
+        data=baseline.data,
+        accepted=baseline.time,
+    )
 
 
 def build_review(pending: PendingBundle) -> Review | None:
@@ -159,6 +175,7 @@ def build_review(pending: PendingBundle) -> Review | None:
     else:
         old = {}
         compared = "nothing: this node has not accepted a bundle before"
+
     facts = (
         ("Code bundle", bundle.digest),
         ("Approval", pending.reason or "its code is already approved"),
@@ -189,10 +206,12 @@ def escape_source(line: str) -> str:
 
 
 def _escape_token(match: re.Match[str]) -> str:
+    """Return a match of ``_TOKEN`` with each character that could mislead a reader as its code point."""
     token = match[0]
     if token.isascii() and token.isprintable():
         return token
 
+    # The first word of a letter's Unicode name is its script. These scripts have letters that look like Latin ones.
     scripts = {unicodedata.name(c, "").partition(" ")[0] for c in token if c.isalpha()}
     is_mixed = "LATIN" in scripts and bool(scripts & {"CYRILLIC", "GREEK", "ARMENIAN", "CHEROKEE"})
 
@@ -266,28 +285,32 @@ def _diff(before: Sequence[str], after: Sequence[str]) -> Iterator[Line]:
     old = before[offset : len(before) - trimmed_end]
     new = after[offset : len(after) - trimmed_end]
 
-    # A hunk is a list of difflib's opcodes.
-    hunks: Sequence[Sequence[tuple[str, int, int, int, int]]]
+    hunks: Sequence[Sequence[_Opcode]]
     if len(old) * len(new) <= _MAX_COMPARISONS:
         hunks = list(difflib.SequenceMatcher(None, old, new).get_grouped_opcodes(_CONTEXT))
     else:
         hunks = [[("replace", 0, len(old), 0, len(new))]]
 
     for hunk in hunks:
-        _, old_start, _, new_start, _ = hunk[0]
-        _, _, old_end, _, new_end = hunk[-1]
-        old_range = _format_range(offset + old_start, offset + old_end)
-        new_range = _format_range(offset + new_start, offset + new_end)
-        yield Line("@", 0, f"@@ -{old_range} +{new_range} @@")
+        yield from _render_hunk(hunk, old, new, offset)
 
-        for kind, old_start, old_end, new_start, new_end in hunk:
-            if kind != "equal":
-                for index in range(old_start, old_end):
-                    yield Line("-", offset + index + 1, escape_source(old[index]))
 
-            mark = " " if kind == "equal" else "+"
-            for index in range(new_start, new_end):
-                yield Line(mark, offset + index + 1, escape_source(new[index]))
+def _render_hunk(hunk: Sequence[_Opcode], old: Sequence[str], new: Sequence[str], offset: int) -> Iterator[Line]:
+    """Yield a hunk's header and its lines. In the files, ``offset`` lines precede ``old`` and ``new``."""
+    _, old_start, _, new_start, _ = hunk[0]
+    _, _, old_end, _, new_end = hunk[-1]
+    old_range = _format_range(offset + old_start, offset + old_end)
+    new_range = _format_range(offset + new_start, offset + new_end)
+    yield Line("@", 0, f"@@ -{old_range} +{new_range} @@")
+
+    for kind, old_start, old_end, new_start, new_end in hunk:
+        if kind != "equal":
+            for index in range(old_start, old_end):
+                yield Line("-", offset + index + 1, escape_source(old[index]))
+
+        mark = " " if kind == "equal" else "+"
+        for index in range(new_start, new_end):
+            yield Line(mark, offset + index + 1, escape_source(new[index]))
 
 
 def _count_common_lines(first: Sequence[str], second: Sequence[str]) -> int:

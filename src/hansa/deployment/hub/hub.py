@@ -2,6 +2,15 @@
 
 It manages members and runs, and relays end-to-end encrypted messages between parties. It also executes the programs
 that plans place on it, usually the server's. All its state is persisted, so it can be killed at any time.
+
+:class:`Hub` wires the services together, and itself handles membership, the nodes' connections and the routing of their
+messages. The life cycle of runs is in :mod:`hansa.deployment.hub.runs`. These terms are used here:
+
+- A *stream* is a node's open connection. Its *link* keeps the delivery state, and outlives each stream.
+- A *parcel* is a queued message, and a *lane* is an ordered sequence of them. Parcels without a run are control messages.
+- The *mailbox* holds the parcels until they are delivered, and the *spool* holds their large bodies as files.
+- A *sealed* parcel is encrypted to its receiver, so the hub can only relay it.
+- A node's *epoch* identifies its database, so it changes when the node is restored from a backup.
 """
 
 from __future__ import annotations
@@ -175,6 +184,7 @@ class Hub:
             largest=settings.limits.max_message_size,
             spans=None if add_span is None else ProgramSpans(add_span),
         )
+        # The runs and the supervisor refer to each other, so one of the two references is set afterwards.
         self.runs.running.supervisor = self.supervisor
         self.runs.on_end = self._run_ended
         self.retention = Retention(
@@ -190,16 +200,19 @@ class Hub:
             folder=home / "runs",
         )
 
-        # Connections. A node's link holds its lanes, and outlives the streams over which it is served.
+        # Connections.
         self.address: Address | None = None
         self.draining = False
         self._links: dict[str, Link] = {}
         self._send_slots = SendSlots()
         self._streams: dict[str, _Stream] = {}
-        self._streaming: dict[str, set[Callable[[str], None]]] = {}
+        self._streaming: dict[str, set[Callable[[str], None]]] = {}  # by member, a closer for each streaming response
         self._restorations = Rates(MAX_RESTORES_PER_MINUTE, clock, "member")
+
+        # The first storage failure completes this future; see `disk_failure`.
         self._failure: asyncio.Future[StoreError] = asyncio.get_running_loop().create_future()
-        self.database.on_failure = self.supervisor.on_failure = self._fail
+        self.database.on_failure = self._fail
+        self.supervisor.on_failure = self._fail
 
     def _signing_key(self, run: str, machine: str) -> bytes | None:
         """Return the signature verification key from a member's certificate."""
@@ -224,16 +237,19 @@ class Hub:
     async def start(self) -> None:
         """Recover the persisted state and resume all work in progress."""
         self.operator_renewal.renew()
-        files = None
-        if self.spool.copies is not None:  # the previous leader may have run on another machine
+
+        # If the spool has shared copies, the previous leader may have run on another machine, with other local files.
+        spool_files = None
+        if self.spool.copies is not None:
             in_flight = [blob for _, blob in self.power_loss.under_way()]
             await asyncio.to_thread(self.spool.match, self.mailbox.blobs(), in_flight)
-            files = await asyncio.to_thread(self.spool.files)
+            spool_files = await asyncio.to_thread(self.spool.files)
 
+        # Runs whose in-flight messages a power failure may have corrupted are found and rolled back in one transaction.
         with self.database.transaction():
-            doubtful = self.power_loss.doubtful()
-            self.mailbox.sweep(files=files)
-            self.runs.recover(doubtful)
+            doubtful_runs = self.power_loss.doubtful()
+            self.mailbox.sweep(files=spool_files)
+            self.runs.recover(doubtful_runs)
 
         self.retention.sweep()
 
@@ -305,6 +321,7 @@ class Hub:
         self.retention.forget(run, _deletion_fields(self.runs.require_over(run), by))
 
     def _list_expired_runs(self, until: float, limit: int) -> list[tuple[str, Mapping[str, str]]]:
+        """Return up to ``limit`` runs that ended before ``until``, each with the audit log fields for its deletion."""
         by = f"the hub, as [limits] retention is {self.settings.limits.retention / 86400:g} days"
         return [(record.run, _deletion_fields(record, by)) for record in self.runs.table.ended_before(until, limit)]
 
@@ -419,19 +436,21 @@ class Hub:
         if member is not None and self._is_current(member):
             raise IdentityError(f"'{identity.name}' is already a member; ask the operator to revoke it first")
 
-        previous_keys = None
         if member is not None:
             previous_keys = read_undated(member.certificate, self.authority.certificate_pem).sealing
-        if previous_keys is not None and not request.sealing.same_as(previous_keys):
-            # The name now belongs to a new home, which has none of the old home's lane state.
-            self.mailbox.forget_peer(identity.name)
-            self._links.pop(identity.name, None)
-            self.runs.node_lost_state(identity.name, f"{identity.name} rejoined from another home and lost its state")
+            if previous_keys is not None and not request.sealing.same_as(previous_keys):
+                self._forget_former_home(identity.name)
 
         assert identity.admits is not None
         pem = self._certify(request_bytes=asked.request, kind=identity.admits, name=identity.name)
         self.members.use_invitation(invited.serial, request.fingerprint, pem)
         return api.Certified(pem)
+
+    def _forget_former_home(self, name: str) -> None:
+        """Drop the delivery state of a member that has rejoined with new keys, because its new home has none of it."""
+        self.mailbox.forget_peer(name)
+        self._links.pop(name, None)
+        self.runs.node_lost_state(name, f"{name} rejoined from another home and lost its state")
 
     def renew_member(self, current: Certificate, asked: api.Renew) -> api.Certified:
         """Issue a new certificate for a member, with unchanged sealing keys.
@@ -581,6 +600,7 @@ class Hub:
             self.runs.node_lost_state(name, f"{name} was restored from a backup and lost its state")
 
     def _on_connect(self, name: str, peer: versions.Peer) -> None:
+        """Record a node's new stream and its version, and tell the runs."""
         self.members.set_seen(name, self.clock())
         self.metrics.nodes_connected.set(len(self._streams))
         self.log.info("node connected", peer=name, software="0.1.0 or 0.2.0" if peer.ambiguous else peer.software)
@@ -591,6 +611,7 @@ class Hub:
         self.runs.node_connected(name)
 
     def _on_disconnect(self, name: str, *, shut_down: bool) -> None:
+        """Record the end of a node's stream, and tell the runs. ``shut_down`` says that the node announced it."""
         self.metrics.nodes_connected.set(len(self._streams))
         self.log.info("node disconnected", peer=name)
 
@@ -618,8 +639,11 @@ class Hub:
     # Incoming messages.
 
     def admit(self, peer: str, sending: Sending) -> None:
-        """See :class:`hansa.deployment.transport.link.Ingress`."""
-        if not sending.run:
+        """Check a parcel's header: its sender must run on ``peer``, and it must be sealed unless it is for the hub.
+
+        This and the next methods implement :class:`hansa.deployment.transport.link.Ingress`.
+        """
+        if not sending.run:  # A control message has no parties to check.
             return
 
         sender_host = self.runs.running.seat_of(sending.run, sending.sender)
@@ -635,7 +659,8 @@ class Hub:
             self.metrics.refusals.add("foreign-name")
             raise MessageRefused(f"'{sending.sender}' is not hosted on this node")
 
-        if sending.sealed != (receiver_host != HUB):
+        must_be_sealed = receiver_host != HUB
+        if sending.sealed != must_be_sealed:
             self.metrics.refusals.add("sealing")
             raise MessageRefused("a message for another party must be sealed, and one for the hub must not")
 
@@ -643,7 +668,7 @@ class Hub:
             self.runs.running.require_asked(sending.run, sending.sender)
 
     def take(self, peer: str, parcel: Parcel) -> None:
-        """See :class:`hansa.deployment.transport.link.Ingress`."""
+        """Pass an admitted parcel to one of the hub's services or programs, or queue it for the receiver's node."""
         self.metrics.messages.add("in", parcel.body.tag)
         self.metrics.bytes.add("in", by=parcel.body.size)
         if not parcel.run:
@@ -677,7 +702,7 @@ class Hub:
             raise
 
     def refused(self, peer: str, refused: Refused) -> None:
-        """See :class:`hansa.deployment.transport.link.Ingress`."""
+        """Handle a node's rejection of a parcel. Rejecting the version probe shows that it runs release 0.1.0."""
         if versions.rejects_node_probe(refused):
             self.runs.set_version(peer, versions.UNSUPPORTED)
             raise versions.reject_first_release(f"node '{peer}'", "the hub")
@@ -691,6 +716,7 @@ class Hub:
             link.forget(run)
 
     def _fail(self, error: StoreError) -> None:
+        """Hand the first storage failure to :meth:`disk_failure`."""
         if not self._failure.done():
             self._failure.set_result(error)
 

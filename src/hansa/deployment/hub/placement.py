@@ -1,4 +1,9 @@
-"""Run placement: assigns each party a role, a host machine and a dataset."""
+"""Run placement: assigns each party a role, a host machine and a dataset.
+
+Three flags of a plan's role decide its placement. ``many`` marks a multi-party role, such as the clients; ``owns`` a role
+whose parties hold data; and ``starts`` a self-starting one, such as the server, whose program runs without waiting for a
+first message.
+"""
 
 from __future__ import annotations
 
@@ -143,7 +148,8 @@ def _require_inputs_at_hub(plan: Described, assignment: Assignment) -> None:
 
 def _require_separation(plan: Described, assignment: Assignment) -> None:
     """Check that no two parties that must not collude share a machine."""
-    colocated = replace(plan, cast=assignment.roles).together(assignment.hosts)
+    plan_with_parties = replace(plan, cast=assignment.roles)  # `cast` maps each party to its role.
+    colocated = plan_with_parties.together(assignment.hosts)
     if colocated is not None:
         party, peer = colocated
         raise ConfigError(

@@ -1,7 +1,17 @@
 """The ``joining`` state of a run: the hub sends offers, compares the parties' data shapes, and starts or fails the run.
 
-The join window is a timeout, so an unresponsive party cannot block a run. If the run cannot start without a node that
-is busy or awaits its owner's approval, the window is extended to ``[limits] approval_timeout``; see :mod:`.lifecycle.slots`.
+Each invited party has a *seat*, which records its machine's answer to the offer: none yet (empty), "accepted", "refused",
+or "pending" while the node is busy or awaits its owner's approval. A run passes through these steps:
+
+1. :meth:`Joining.send_offers` opens the *join window*, a timeout that keeps an unresponsive party from blocking the run.
+2. :meth:`Joining.receive` stores each answer. ``_decide_if_ready`` then checks whether the outcome is known: all have
+   decided, or so many have refused that the run must fail (``_give_up``).
+3. ``_decide`` closes the window, and starts or fails the run. If the run cannot start without a pending node, it waits up
+   to ``[limits] approval_timeout``, and decides again on each further answer.
+4. If the plan has input model files, a *dry run* checks them before ``_start`` tells the parties.
+
+A node that accepts *holds* one of its run slots. While the run waits for a person, such nodes are put *on standby* to
+free the slot, and are later *called up* to accept again; see :mod:`.lifecycle.slots`.
 """
 
 from __future__ import annotations
@@ -181,11 +191,11 @@ class Joining:
                 self._table.set_answer(run, HUB, "accepted", "")
             elif member is None or member.revoked is not None:
                 self._table.set_answer(run, machine, "refused", "it was revoked")
-            elif self._check_version(record, machine):
+            elif not self._refuse_if_outdated(record, machine):
                 machine_offer = replace(offer, data=resolve_dataset(machine, plan, request, hosts))
                 peer_certificates = {name: pem for name, pem in certificates.items() if name != machine}
                 machine_offer = _restrict_offer(machine_offer, plan, hosts, rosters.build(machine), peer_certificates)
-                self._run_events.send(machine, self._extend(machine_offer, lineage, bundle, machine))
+                self._run_events.send(machine, self._extend_offer(machine_offer, lineage, bundle, machine))
 
         offline = tuple(machine for machine in machines if machine != HUB and not self._connected(machine))
         if offline:
@@ -194,8 +204,12 @@ class Joining:
         self._run_events.schedule(run, window, self._decide)
         self._decide_if_ready(run)
 
-    def _extend(self, offer: Offer, lineage: dict[str, str], bundle: bytes, node: str) -> Offer:
-        """Add the code bundle, and the model files' lineage if the node can decode it; otherwise their origin is unknown."""
+    def _extend_offer(self, offer: Offer, lineage: dict[str, str], bundle: bytes, node: str) -> Offer:
+        """Return the offer with the code bundle, if there is one, and with the lineage of the plan's model files.
+
+        The lineage is omitted if the node cannot decode it or the offer would be too large. The node then treats the files'
+        origin as unknown.
+        """
         if bundle:  # an older node is refused when it connects, before it gets the offer
             bundled = OfferWithBundle(**asdict(offer), lineage=lineage, bundle=bundle)
             if len(encode(bundled)) <= MAX_OFFER_BYTES:
@@ -209,21 +223,22 @@ class Joining:
         extended = OfferWithLineage(**asdict(offer), lineage=lineage)
         return extended if len(encode(extended)) <= MAX_OFFER_BYTES else offer
 
-    def _check_version(self, record: Record, node: str) -> bool:
-        """Return whether to send a node the offer. A connected node that is too old for the run counts as refusing.
+    def _refuse_if_outdated(self, record: Record, node: str) -> bool:
+        """Record a refusal for a connected node that is too old for the run, and return whether one was recorded.
 
-        An offline node may reconnect upgraded, so it is checked when it connects.
+        An offline node may reconnect upgraded, so only the reason is noted, and it is checked when it connects.
         """
         peer = self._peers.get(node)
         reason = "" if peer is None else versions.explain_outdated(record.described, peer, node, "the hub")
-        if reason and self._connected(node):
-            self._refuse_for(record, node, reason)
+        if not reason:
             return False
 
-        if reason:
-            self._table.set_answer(record.run, node, "", reason)
+        if self._connected(node):
+            self._refuse_for(record, node, reason)
+            return True
 
-        return True
+        self._table.set_answer(record.run, node, "", reason)
+        return False
 
     def _refuse_for(self, record: Record, node: str, reason: str) -> None:
         """Record a refusal on behalf of a node."""
@@ -262,12 +277,19 @@ class Joining:
         if record.status != "joining":
             accepted_too_late = answer.verdict == "accepted" and seat.answer != "accepted"
             if accepted_too_late and record.status == "running":
-                self._exclude(record, node)
+                self._send_left_out(record, node)
             return
 
         if seat.answer == "refused" or is_held(seat):
             return  # a decision is final, except on standby
 
+        self._store_answer(record, seat, answer)
+        self._decide_if_ready(record.run)
+        self._on_wait()
+
+    def _store_answer(self, record: Record, seat: Seat, answer: Answer) -> None:
+        """Store a node's answer and add it to the run's events. ``seat`` still holds the node's previous answer."""
+        node = seat.host
         try:
             address = str(Address.of(answer.address)) if answer.address else ""
         except ConfigError:
@@ -286,9 +308,6 @@ class Joining:
             self._run_events.record(
                 record.run, events.Answered(node, answer.verdict, answer.reason, occupied), party=node
             )
-
-        self._decide_if_ready(record.run)
-        self._on_wait()
 
     def node_lost_state(self, record: Record, node: str, cause: str) -> None:
         """Treat a node that has lost its offer, or cannot accept it, as having refused."""
@@ -358,6 +377,7 @@ class Joining:
             wanted_by_older |= busy
 
     def _set_standby(self, record: Record, nodes: Collection[str], *, waiting: bool) -> None:
+        """Put nodes on standby if ``waiting``, and otherwise call them up. Their count of answers starts again."""
         code = OnStandby() if waiting else CalledUp()
         for node in nodes:
             if node in self._peers and self._peers[node].protocol >= 2:  # a node of 0.2.0 keeps its reservations
@@ -407,12 +427,15 @@ class Joining:
         if not self._list_called_up(run):  # otherwise a further answer follows, and the comparison is costly
             self._exclude_mismatched_shapes(record)
 
+        # Fail if there would be too few parties even if every pending node accepted.
         seats = self._table.seats(run)
-        if not self._suffices(record, [seat for seat in seats if seat.answer in ("accepted", "pending")]):
+        possible = [seat for seat in seats if seat.answer in ("accepted", "pending")]
+        if not self._suffices(record, possible):
             missing = [seat for seat in seats if seat.answer in ("", "refused")]
             self._end(run, explain_missing(record, seats, missing))
             return
 
+        # Sharing the slots may put nodes on standby or call them up, so the seats are read again.
         self._share_slots(record)
         seats = self._table.seats(run)
         held = [seat for seat in seats if is_held(seat)]
@@ -423,7 +446,8 @@ class Joining:
         elif remaining > 0:
             self._run_events.schedule(run, remaining, self._decide)
         else:
-            self._end(run, explain_missing(record, seats, [seat for seat in seats if not self._is_willing(seat)]))
+            unwilling = [seat for seat in seats if not self._is_willing(seat)]
+            self._end(run, explain_missing(record, seats, unwilling))
 
     def _measure_approval_time(self, record: Record, now: float) -> float:
         """Return the seconds for which a run may still wait for pending nodes."""
@@ -439,7 +463,7 @@ class Joining:
         has_slot = len(self._table.all(("running",))) < self._limits.max_concurrent_runs
         if not has_slot:
             return
-        if not record.described.files or self._is_dry_run_done(record, seats):
+        if not record.described.files or self._ensure_dry_run(record, seats):
             self._start(record, seats)
 
     def _is_willing(self, seat: Seat) -> bool:
@@ -497,8 +521,8 @@ class Joining:
         accepted = [seat for seat in self._table.seats(earlier.run) if seat.answer == "accepted"]
         return shape_of(earlier.described, accepted)
 
-    def _is_dry_run_done(self, record: Record, seats: list[Seat]) -> bool:
-        """Return whether the dry run with the input model has finished. Start it if needed; it triggers a new decision.
+    def _ensure_dry_run(self, record: Record, seats: list[Seat]) -> bool:
+        """Start the dry run with the input model if needed, and return whether it has finished. Its end triggers a decision.
 
         Whether the model fits depends on the parties' data shapes, so this is the earliest possible check, and no party has
         started yet.
@@ -525,7 +549,9 @@ class Joining:
         """Start the run with these parties, and notify every invited machine."""
         run = record.run
         plan = record.described
-        seats = sorted(seats, key=lambda seat: plan.is_one_of_several(seat.party))
+        seats = sorted(seats, key=lambda seat: plan.is_one_of_several(seat.party))  # single-party roles come first
+
+        # The accepted seats of a running run are its parties, so an acceptance without a held slot is withdrawn.
         late = [seat for seat in self._table.seats(run) if not is_held(seat) and seat.answer != "refused"]
         for seat in late:
             if seat.answer == "accepted":
@@ -542,7 +568,7 @@ class Joining:
             if machine in starts:
                 self._run_events.send(machine, starts[machine])
             elif machine != HUB:
-                self._exclude(record, machine)
+                self._send_left_out(record, machine)
 
         self._begin(self._run_events.get(run))
 
@@ -573,7 +599,8 @@ class Joining:
             return {machine: replace(start, addresses={}) for machine, start in starts.items()}
         return starts
 
-    def _exclude(self, record: Record, machine: str) -> None:
+    def _send_left_out(self, record: Record, machine: str) -> None:
+        """Tell a machine that the run has started without it."""
         cause = f"the run started without this party; {events.explain_late_join(record.run)}"
         self._run_events.send(machine, End(record.run, record.attempt, "left out", cause))
 

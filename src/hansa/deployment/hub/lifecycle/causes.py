@@ -1,4 +1,8 @@
-"""Why a run failed, and which party is responsible."""
+"""Why a run failed, and which party is responsible.
+
+A :class:`~hansa.deployment.store.Seat` is an invited party with its machine's answer to the run's offer: "accepted",
+"refused", "pending", or empty if there is none yet. An ``Ending`` holds a run's cause of failure and a remedy.
+"""
 
 from __future__ import annotations
 
@@ -69,11 +73,9 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
     plan = record.described
     request = request_of(record)
 
-    # Parties that refused come first, because the cause names only the first few.
+    # The cause names only the first few, so single-party roles come first, and then the parties that refused.
     missing = sorted(missing, key=lambda seat: (plan.is_one_of_several(seat.party), seat.answer != "refused"))
-    reasons = "; ".join(_describe_answer(seat) for seat in missing[:MAX_LISTED])
-    if len(missing) > MAX_LISTED:
-        reasons += f"; and {len(missing) - MAX_LISTED} more"
+    reasons = _describe_answers(missing)
 
     if needs_everyone(plan):
         cause = f"a vertical run needs all its parties: {reasons}"
@@ -91,6 +93,7 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
             "--min-parties"
         )
 
+    # What the parties answered may suggest a more specific remedy.
     dataset = _find_rejected_dataset(record, seats, missing)
     if dataset is not None:
         option = "--data NAME" if dataset == request.data else "data in [deployment.roles]"
@@ -123,7 +126,16 @@ def _rejects_dataset(seat: Seat) -> bool:
     return isinstance(seat.code, DatasetNotBound)
 
 
+def _describe_answers(seats: Sequence[Seat]) -> str:
+    """Describe the answers of the first few parties, and count the rest."""
+    description = "; ".join(_describe_answer(seat) for seat in seats[:MAX_LISTED])
+    if len(seats) > MAX_LISTED:
+        description += f"; and {len(seats) - MAX_LISTED} more"
+    return description
+
+
 def _describe_answer(seat: Seat) -> str:
+    """Say why an invited party is missing, as a clause that names its machine."""
     name = seat.host if seat.party == seat.host else f"{seat.host} ({seat.party})"
     if seat.answer == "accepted":
         return f"{name} accepted, but then stopped answering"
