@@ -2,6 +2,9 @@
 
 The parties first run PSI, as in :mod:`~hansa.vertical.inference.batch`. The guest's owner then requests ids, and the
 guest sends the hosts their indices in the intersection, so no host learns an id that it does not have.
+
+A *request* comes from the guest's owner and names ids. A *query* goes from the guest to the hosts and names aligned rows.
+Each host answers it with a partial result, which the guest combines with its own part of the model.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ from hansa.errors import ConfigError, DataError, DeadlineExpired, MessageError, 
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.aligned_rows import Alignment
 from hansa.vertical.engine.receive import expect, expect_from_each, needed
+from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.inference.batch import BATCH, ModelPart, missing_model_error
 from hansa.vertical.inference.new_rows import NewRows
 from hansa.vertical.inference.online import combine_partials, predict_partial
@@ -230,8 +234,7 @@ async def _start_service(
     protocol: PredictionService, me: Party, part: GuestTrees | OwnSplits | RegressionPart
 ) -> _Start:
     """Align and encode the party's rows, or recover the alignment from its checkpoint."""
-    trained_on = part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
-    table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees | OwnSplits))
+    table = NewRows(me, _get_schema(part), accepts_nan=isinstance(part, GuestTrees | OwnSplits))
 
     saved = me.saved if isinstance(me.saved, ServiceState) else None
     if saved is not None and saved.agreement == me.agreement:
@@ -244,6 +247,11 @@ async def _start_service(
         state = ServiceState(me.agreement, rows.alignment, round=0, served=served)
 
     return _Start(x=table.encode(rows.rows), ids=table.ids[rows.rows], state=state, is_new=state is not saved)
+
+
+def _get_schema(part: GuestTrees | OwnSplits | RegressionPart) -> TrainedOn:
+    """Return the hosts and the features with which a party's part was trained."""
+    return part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
 
 
 async def _run_host(protocol: PredictionService, me: Party) -> None:
@@ -272,17 +280,15 @@ async def _run_host(protocol: PredictionService, me: Party) -> None:
         if query.round <= state.round:  # a duplicate; a mask must never be used twice
             continue
 
-        queried = query.rows.array
-        if queried.dtype != np.int64 or queried.ndim != 1 or len(queried) > BATCH or not _in_range(queried, len(x)):
-            raise MessageError(f"malformed query: expected up to {BATCH} int64 indices into the {len(x)} aligned rows")
-
+        queried = _validate_query(query, n_rows=len(x))
         hour = int(me.now() // 3600)
         served, remaining = charge_quota(state.served, hour, len(queried), protocol.max_rows_per_day)
         state = replace(state, round=query.round, served=served)
+
         if remaining >= 0:
             values = predict_partial(part, x[queried], _derive_query_keys(state.keys, query))
             response = ServedRows(query.round, Tensor(values), left=remaining, answered=len(queried))
-        else:
+        else:  # the query exceeds the quota, so it was not charged
             response = ServedRows(query.round, Tensor(np.zeros(0, np.uint8)), left=remaining + len(queried), answered=0)
 
         await me.send(guest, response)
@@ -313,8 +319,17 @@ def charge_quota(
     return list(window.items()), remaining
 
 
-def _in_range(rows: Array, count: int) -> bool:
-    return bool(((rows >= 0) & (rows < count)).all())
+def _validate_query(query: ServiceQuestion, n_rows: int) -> Array:
+    """Return the queried rows.
+
+    Raises:
+        MessageError: they are too many, or not indices below ``n_rows``.
+    """
+    rows = query.rows.array
+    is_index_vector = rows.dtype == np.int64 and rows.ndim == 1 and len(rows) <= BATCH
+    if not is_index_vector or not ((rows >= 0) & (rows < n_rows)).all():
+        raise MessageError(f"malformed query: expected up to {BATCH} int64 indices into the {n_rows} aligned rows")
+    return rows
 
 
 def _derive_query_keys(keys: Sequence[tuple[bytes, bool]], query: ServiceQuestion) -> Sequence[tuple[bytes, bool]]:
@@ -335,12 +350,8 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
         raise missing_model_error(me)
 
     x, ids, state, is_new = await _start_service(protocol, me, part)
-    trained_on = part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
     if is_new:
-        for host in trained_on.hosts:
-            _, host_part = await expect(me, ModelPart, [host], protocol.align.deadline)
-            if host_part.model != part.whole:
-                raise DataError(f"model mismatch between '{host}' and '{me.name}'; use the same run for all parties")
+        await _check_same_model(protocol, me, part)
         await me.save(state)
 
     key = protocol.align.key
@@ -356,6 +367,8 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
         state = replace(state, round=state.round + 1)
         try:
             indices, problem = _resolve_ids(request.ids, key, row_by_digest)
+
+            # The hosts are asked only for the known ids. The others get NaN, unless no id is known.
             is_known = indices >= 0
             values = np.zeros(0)
             if is_known.any():
@@ -371,6 +384,18 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
         await me.send(OWNER, answer)
         if state.round % _CHECKPOINT_INTERVAL == 0:
             await me.save(state)
+
+
+async def _check_same_model(protocol: PredictionService, me: Party, part: GuestTrees | RegressionPart) -> None:
+    """Check at the guest that each host's part comes from the same training as its own.
+
+    Raises:
+        DataError: it does not.
+    """
+    for host in _get_schema(part).hosts:
+        _, host_part = await expect(me, ModelPart, [host], protocol.align.deadline)
+        if host_part.model != part.whole:
+            raise DataError(f"model mismatch between '{host}' and '{me.name}'; use the same run for all parties")
 
 
 def _resolve_ids(
@@ -410,7 +435,8 @@ async def _predict_rows(
 
     responses = await expect_from_each(me, ServedRows, hosts, protocol.deadline, query.round)
     for host, response in responses.items():
-        if not response.values.shape[0] and response.left < len(x):
+        is_refused = not response.values.shape[0] and response.left < len(x)
+        if is_refused:
             raise DataError(
                 f"daily quota exceeded: '{host}' has {response.left:,} rows left, but the request has {len(x):,}"
             )

@@ -12,6 +12,11 @@ the residuals d.
 By default the parties then take a BFGS step (:mod:`hansa.vertical.linear.quasi_newton`), for which the hosts send the
 guest the inner products of their gradients.
 
+The guest and the hosts run the same program, :func:`_train`. Only the guest has a
+:class:`~hansa.vertical.linear.design.Response` (the targets, row weights and offsets), so ``response is None`` marks a
+host. A party's state is its :class:`~hansa.vertical.linear.model.RegressionPart`, called ``part``, which has a whitening
+``basis`` exactly if the solver is BFGS. :class:`_GradientExchange` sends the messages above.
+
 Reference: Hardy, Henecka, Ivey-Law, Nock, Patrini, Smith and Thorne, "Private federated learning on vertically
 partitioned data via entity resolution and additively homomorphic encryption", arXiv 1711.10677, 2017. In the paper the
 coordinator sees the gradients and updates the weights. Here the gradients are masked, and each party runs the
@@ -293,6 +298,7 @@ async def _coordinate(protocol: VerticalRegression, me: Party) -> None:
 
 
 def _import_he_gradients() -> Any:
+    """Import the module that encrypts, which needs an optional dependency."""
     try:
         from hansa.vertical.linear import he_gradients
     except ImportError as error:
@@ -301,6 +307,7 @@ def _import_he_gradients() -> Any:
 
 
 def _make_encrypted_glm(protocol: VerticalRegression, me: Party, key: Sequence[bytes]) -> EncryptedGLM:
+    """Return the encrypted operations of a step under the coordinator's public ``key``."""
     return _import_he_gradients().EncryptedGLM(
         numbers=tuple(key),
         scheme=protocol.scheme,
@@ -341,9 +348,8 @@ async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
         if response is not None and protocol.family == "exponential":
             # With this family, every epoch gives the hosts as many new equations.
             equations = part.host_features * protocol.epochs
-            noise = await draw_target_noise(
-                me, response.y, response.count_effective_rows(batches), equations, epoch=epoch
-            )
+            effective_rows = response.count_effective_rows(batches)
+            noise = await draw_target_noise(me, response.y, effective_rows, equations, epoch=epoch)
 
         iterate = None
         if part.basis is None:
@@ -352,16 +358,11 @@ async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
             part, iterate = await _run_bfgs_epoch(exchange, part, columns, response, noise)
         part = replace(part, epoch=epoch)
 
-        if epoch == protocol.epochs or (iterate is not None and iterate.is_optimal):
+        is_last = epoch == protocol.epochs or (iterate is not None and iterate.is_optimal)
+        if is_last:
             moments = await exchange.probe(part, train, response, step=epoch * len(batches) + 1)
-            outcome = Outcome(
-                drift=_measure_drift(part),
-                moments=moments,
-                remedy=_suggest_remedy(part),
-                change=0.0 if iterate is None else iterate.change,
-                noise=0.0 if response is None else measure_noise(response.y, noise),
-            )
-            part, progress = await conclude(protocol, me, part, train, test, outcome)
+            outcome = _summarize_training(part, moments, iterate, response, noise)
+            part, progress = await conclude(protocol, me, part, train, test, outcome)  # sets part.fit
         elif len(test) and protocol.evaluate_every and epoch % protocol.evaluate_every == 0:
             progress = Progress(epoch, await evaluate(me, part, train, test, protocol.deadline))
         else:
@@ -374,10 +375,19 @@ async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
     return await finalize_part(me, part, protocol.deadline)
 
 
-def _measure_drift(part: RegressionPart) -> Array:
-    """Return the change of the weights since the anchor; 0 with BFGS, which saves none."""
+def _summarize_training(
+    part: RegressionPart, moments: Array | None, iterate: Iterate | None, response: Response | None, noise: Array
+) -> Outcome:
+    """Return what this party knows about convergence and calibration after the last epoch."""
+    # The anchor holds the weights after three quarters of the epochs. BFGS saves none, so its drift is 0.
     anchor = part.weights if part.anchor is None else part.anchor
-    return part.weights.array - anchor.array
+    return Outcome(
+        drift=part.weights.array - anchor.array,
+        moments=moments,
+        remedy=_suggest_remedy(part),
+        change=0.0 if iterate is None else iterate.change,
+        noise=0.0 if response is None else measure_noise(response.y, noise),
+    )
 
 
 def _suggest_remedy(part: RegressionPart) -> str:
@@ -401,6 +411,7 @@ def _init_solver(protocol: VerticalRegression, me: Party, train: Aligned) -> Reg
 
     weights = part.weights.array.copy()
     if is_default and protocol.family == "exponential" and train.labelled:
+        # The guest's intercept starts at the log odds of the labels.
         response = Response.of(part, train)
         frequency = response.average(response.y)
         weights[..., -1] += np.log(frequency / (1 - frequency))
@@ -420,7 +431,7 @@ async def _fetch_key(protocol: VerticalRegression, me: Party, part: RegressionPa
     _, key = await expect(me, CoordinatorKey, me.roster["coordinator"], protocol.deadline)
     if train.labelled:
         host_features = await _count_host_features(me, protocol.deadline)
-        if part.epoch == 0:
+        if part.epoch == 0:  # a resumed training keeps the noise with which it began
             part = replace(part, host_features=host_features)
     elif key.count_features:
         await me.send(me.roster["guest"][0], FeatureCount(train.x.shape[1]))
@@ -429,11 +440,13 @@ async def _fetch_key(protocol: VerticalRegression, me: Party, part: RegressionPa
 
 
 def _score(columns: Array, weights: Array) -> Array:
+    """Return this party's partial scores X_k w_k, from its features in fixed point."""
     scores: Array = columns @ weights.T / 2**FEATURE_FRAC_BITS
     return scores
 
 
 def _select_rows(response: Response, rows: slice) -> Response:
+    """Return the targets, row weights and offsets of one batch."""
     weights = None if response.weights is None else response.weights[rows]
     return Response(response.y[rows], weights, response.offset[rows])
 
@@ -494,8 +507,13 @@ async def _run_bfgs_epoch(
 ) -> tuple[RegressionPart, Iterate]:
     """Evaluate the gradient of the whitened weights theta, and move to the next point.
 
-    The slots hold theta, which is relative to the initial weights, and all gradients so far. The guest adds its history:
-    the Gram matrix and the points of :func:`~hansa.vertical.linear.quasi_newton.find_next_point`.
+    ``columns`` are the whitened features, and the weights are the initial ones plus ``theta @ basis.T``. Between epochs,
+    the part's slots hold:
+
+    - theta, with the shape of the weights;
+    - all gradients so far, shape (epochs, weights);
+    - at the guest, its *history*: the Gram matrix and the points of
+      :func:`~hansa.vertical.linear.quasi_newton.find_next_point`.
     """
     assert part.basis is not None
     protocol = exchange.protocol
@@ -516,6 +534,8 @@ async def _run_bfgs_epoch(
 
     rescaled = _rescale_for_bfgs(protocol, response, noise)
     gradient = await exchange.gradient(columns, scores, rescaled.response, rescaled.noise, step)
+
+    # The L2 penalty applies to the weights, so its gradient is mapped through the basis.
     penalized = basis[: part.center.array.size]  # all but the intercept
     gradient = gradient.reshape(shape) + protocol.l2 * theta @ penalized.T @ penalized
     gradients = np.vstack([gradients, gradient.ravel()])
@@ -543,7 +563,11 @@ async def _count_host_features(me: Party, seconds: float) -> int:
 
 @dataclass(frozen=True)
 class _GradientExchange:
-    """One party's side of the encrypted gradient computation."""
+    """One party's side of the encrypted gradient computation.
+
+    In all methods, ``step`` numbers the messages and derives the step's secrets, so no two gradients may share one.
+    ``scores`` has the shape (rows,), or (rows, classes) if multiclass; it is flattened class by class for encryption.
+    """
 
     me: Party
     protocol: VerticalRegression
@@ -631,7 +655,12 @@ class _GradientExchange:
         return self.encryption.gradient(decrypted.values.array, mask, rows=len(columns) << residuals.weight_bits)
 
     async def probe(self, part: RegressionPart, train: Aligned, response: Response | None, step: int) -> Array | None:
-        """Return :attr:`Outcome.moments`, as the gradient of the probe columns for the residual h / 4."""
+        """Return :attr:`Outcome.moments`, from which a logistic model is calibrated; None for the other families.
+
+        The moments are the means of h, the hosts' summed score, times each of this party's probe columns (see
+        :func:`~hansa.vertical.linear.conclusion.make_probes`). They are computed as one more gradient, with the probes as
+        the features and h / 4 as the residual.
+        """
         if part.family != "logistic":
             return None
 
@@ -680,6 +709,7 @@ class _GradientExchange:
         return iterate, [gram, np.vstack([points, iterate.coefficients])]
 
     async def _receive(self, kind: type[_Ciphertexts], sender: str, rows: int, step: int) -> _Ciphertexts:
+        """Receive a step's ciphertexts from ``sender``, and check that there are ``rows`` of them."""
         _, message = await expect(self.me, kind, [sender], self.protocol.deadline, step)
         count = len(message.values.array)
         if count != rows:
@@ -688,6 +718,7 @@ class _GradientExchange:
 
 
 def _validate_vector(values: Tensor, size: int, sender: str) -> Array:
+    """Return the vector of a BFGS message, after checking that it has ``size`` finite values."""
     if values.shape != (size,) or not np.isfinite(values.array).all():
         raise MessageError(f"malformed BFGS message from '{sender}': expected {size} finite values")
     return values.array

@@ -14,8 +14,19 @@ A dealer who reads a party's incoming messages could unmask all features, so cha
 as they are in a deployment, and no machine may run both the dealer and a party.
 
 A *pass* goes over the training rows once, for one one-vs-rest model, and has its own correlated randomness. Passes are
-numbered from 1 across all epochs and models, and those that calibrate a logistic model follow the last epoch. Between
-epochs, a part's ``slots`` hold this party's shares of each party's weights, and then the learning rate.
+numbered from 1 across all epochs and models, and those that calibrate a logistic model follow the last epoch.
+
+The guest and the hosts run the same program, :func:`_train`, in these steps:
+
+1. :func:`_init_shares` agrees on the learning rate and sets all shares to 0.
+2. :func:`_descend` runs the epochs on the shares.
+3. :func:`_open_weights` reveals to each party the weights of its own features.
+4. For logistic regression, :func:`_probe` computes the statistics that calibrate the probabilities.
+
+Only the guest has a :class:`~hansa.vertical.linear.design.Response` (the targets, row weights and offsets), so
+``response is None`` marks a host. A party's state is its :class:`~hansa.vertical.linear.model.RegressionPart`, called
+``part``. Between epochs, its ``slots`` hold this party's shares of each party's weights, and then the *rate slot*: the
+learning rate, followed by a second entry if the guest has row weights.
 """
 
 from __future__ import annotations
@@ -374,9 +385,9 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
     if response is not None:
         targets, noise_level = await _add_target_noise(me, part, response)
 
-    is_weighted = part.slots[-1].array.size > 1  # see _init_shares
+    is_weighted = part.slots[-1].array.size > 1  # the rate slot's second entry
     session = _Session(protocol=protocol, me=me, rows=len(train), response=response, is_weighted=is_weighted)
-    part, previous = await _descend(session, part, matrix, targets)
+    part, last_checkpoint = await _descend(session, part, matrix, targets)
     part, drift = await _open_weights(session, part)
     moments = await _probe(session, part, train) if protocol.family == "logistic" else None
 
@@ -388,7 +399,7 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
     if progress is not None:
         await me.send(OBSERVER, progress)
 
-    part = await save_checkpoint(me, part, previous)
+    part = await save_checkpoint(me, part, last_checkpoint)
     return await finalize_part(me, part, protocol.deadline)
 
 
@@ -419,13 +430,23 @@ def _uses_momentum(protocol: MPCRegression, rows: int) -> bool:
     """Return whether the plan leaves the choice of the optimizer to the protocol, and full-batch steps suit it."""
     if protocol.learning_rate is not None or protocol.l1 or rows > MAX_ACCUMULATED_ROWS:
         return False
+
     is_default = protocol.batch_size == MPCRegression.batch_size and protocol.epochs >= _MIN_MOMENTUM_EPOCHS
-    return is_default or rows < min(2 * protocol.batch_size, MAX_ACCUMULATED_ROWS // 8)
+    is_one_small_batch = rows < min(2 * protocol.batch_size, MAX_ACCUMULATED_ROWS // 8)
+    return is_default or is_one_small_batch
 
 
 @dataclass
 class _Session:
-    """One party's passes over the training rows, with the correlated randomness that it has not used yet."""
+    """One party's passes over the training rows. Each pass calls :meth:`prepare`, and then :meth:`run`.
+
+    Args:
+        rows: the number of rows in a pass.
+        response: the guest's targets; None at a host.
+        is_weighted: whether the guest has row weights, which all parties know.
+        pending: without a dealer, the correlated randomness that was generated ahead for the next passes.
+        deal: with a dealer, the id of the current pass's randomness, which the parties' messages carry.
+    """
 
     protocol: MPCRegression
     me: Party
@@ -444,13 +465,21 @@ class _Session:
         return Exchange(self.me, self.protocol.deadline, self.deal)
 
     async def prepare(
-        self, turn: int, columns: list[int], rate: float, *, accumulates: bool
+        self, pass_number: int, columns: list[int], rate: float, *, accumulates: bool
     ) -> tuple[EpochParams, EpochRandomness]:
-        """Return the parameters and the correlated randomness of pass number ``turn``."""
+        """Return the parameters and the correlated randomness of a pass.
+
+        Args:
+            pass_number: the number of the pass, from 1.
+            columns: each party's number of columns, the guest first.
+            rate: the learning rate.
+            accumulates: whether the pass sums the gradients of its batches into one full-batch step.
+        """
         protocol = self.protocol
         me = self.me
-        task = DealerTask(turn, self.rows, columns, rate, accumulates, self.is_weighted)
+        task = DealerTask(pass_number, self.rows, columns, rate, accumulates, self.is_weighted)
         descent = _make_epoch(protocol, _owners(me), task)
+
         if protocol.encryption is not None:
             if not self.pending:
                 self.pending = await _generate_triples(protocol, me, descent)
@@ -459,7 +488,7 @@ class _Session:
         if self.response is not None:  # the guest requests everyone's randomness
             await me.send(me.roster["dealer"][0], task)
 
-        _, dealt = await expect(me, DealtNumbers, me.roster["dealer"], protocol.deadline, turn)
+        _, dealt = await expect(me, DealtNumbers, me.roster["dealer"], protocol.deadline, pass_number)
         self.deal = dealt.deal
         corrections = Corrections(*(tensor.array for tensor in dealt.corrections))
         return descent, descent.numbers(me.name, dealt.seed, corrections)
@@ -469,14 +498,15 @@ class _Session:
         row_weights = None if self.response is None else self.response.weights
         await self.exchange.run_epoch(sgd, descent, self.others, row_weights)
 
-    async def open(self, kind: type[SharedNumbers], shares: Array, columns: Sequence[int], turn: int) -> Array:
+    async def open(self, kind: type[SharedNumbers], shares: Array, columns: Sequence[int], round: int) -> Array:
         """Reveal to each party its own columns of a shared array, and return this party's as a flat array of floats."""
-        blocks = np.split(shares, np.cumsum(columns)[:-1], axis=-1)
+        blocks = _split_by_party(shares, columns)
         outgoing = {name: block.flatten() for name, block in zip(_owners(self.me), blocks, strict=True)}
         local = outgoing.pop(self.me.name)
-        received = await self.exchange.all_to_all(kind, outgoing, dict.fromkeys(outgoing, local.shape), turn)
-        values: Array = sum_shares([local, *received.values()]).view(np.int64) / 2.0**WEIGHT_BITS
+        received = await self.exchange.all_to_all(kind, outgoing, dict.fromkeys(outgoing, local.shape), round)
 
+        # The shares add up to a signed fixed-point number.
+        values: Array = sum_shares([local, *received.values()]).view(np.int64) / 2.0**WEIGHT_BITS
         return values
 
 
@@ -486,6 +516,11 @@ def _join_shares(part: RegressionPart) -> tuple[Array, list[int]]:
     return np.concatenate(blocks, axis=1), [block.shape[1] for block in blocks]
 
 
+def _split_by_party(shares: Array, columns: Sequence[int]) -> list[Array]:
+    """Split the last axis into one block for each party, given each party's number of columns."""
+    return np.split(shares, np.cumsum(columns)[:-1], axis=-1)
+
+
 async def _descend(
     session: _Session, part: RegressionPart, matrix: Array, targets: Array | None
 ) -> tuple[RegressionPart, RegressionPart]:
@@ -493,7 +528,7 @@ async def _descend(
     protocol = session.protocol
     me = session.me
     response = session.response
-    previous = part
+    last_checkpoint = part
 
     rate_slot = part.slots[-1]
     rate = float(rate_slot.array[0])
@@ -501,18 +536,20 @@ async def _descend(
     velocity = np.zeros_like(weights) if part.velocity is None else part.velocity.array.copy()
 
     for epoch in range(part.epoch + 1, protocol.epochs + 1):
+        # The anchor holds the shares after three quarters of the epochs; the drift since then tests convergence.
         if part.anchor is None and part.epoch >= find_anchor_epoch(protocol.epochs):
             part = msgspec.structs.replace(part, anchor=Tensor(weights.copy()))
 
         for model in range(len(weights)):
-            turn = (epoch - 1) * len(weights) + model + 1
-            descent, numbers = await session.prepare(turn, columns, rate, accumulates=part.basis is not None)
+            pass_number = (epoch - 1) * len(weights) + model + 1
+            descent, randomness = await session.prepare(pass_number, columns, rate, accumulates=part.basis is not None)
 
             y = None
             offsets = None
             if response is not None and targets is not None:
                 mean_target = float(response.average(response.y).mean())
-                y = descent.targets(np.atleast_2d(targets.T)[model], mean_target)
+                model_targets = np.atleast_2d(targets.T)[model]
+                y = descent.targets(model_targets, mean_target)
                 if part.offset is not None:
                     offsets = descent.encode_offsets(response.center_offset())
 
@@ -520,7 +557,7 @@ async def _descend(
             sgd = SharedSGD(
                 descent=descent,
                 name=me.name,
-                numbers=numbers,
+                numbers=randomness,
                 matrix=matrix,
                 targets=y,
                 weights=weights[model],
@@ -532,16 +569,18 @@ async def _descend(
             weights[model] = sgd.weights
             velocity[model] = sgd.velocity
 
-        shares = [Tensor(share) for share in np.split(weights.copy(), np.cumsum(columns)[:-1], axis=1)]
+        shares = [Tensor(share) for share in _split_by_party(weights.copy(), columns)]
         part = msgspec.structs.replace(part, epoch=epoch, slots=[*shares, rate_slot], velocity=Tensor(velocity.copy()))
+
+        # The caller reports and saves the last epoch, once the weights are open.
         if epoch < protocol.epochs:
             if response is not None:
                 await me.send(OBSERVER, Progress(epoch, {}))
             if not session.pending:  # a restarted party could not recover unused triples
-                part = await save_checkpoint(me, part, previous)
-                previous = part
+                part = await save_checkpoint(me, part, last_checkpoint)
+                last_checkpoint = part
 
-    return part, previous
+    return part, last_checkpoint
 
 
 async def _open_weights(session: _Session, part: RegressionPart) -> tuple[RegressionPart, Array]:
@@ -567,10 +606,15 @@ async def _open_weights(session: _Session, part: RegressionPart) -> tuple[Regres
 
 
 async def _probe(session: _Session, part: RegressionPart, train: Aligned) -> Array:
-    """Return :attr:`Outcome.moments`, as one accumulated step on the probe columns for the residual h."""
+    """Return :attr:`Outcome.moments`, from which a logistic model is calibrated.
+
+    The moments are the means of h, the hosts' summed score, times each of this party's probe columns (see
+    :func:`~hansa.vertical.linear.conclusion.make_probes`). For each model they are computed on shares as one more
+    full-batch step, with the probes as the features and h as the residual.
+    """
     me = session.me
     owners = _owners(me)
-    columns = [3] + [1] * (len(owners) - 1)  # the number of each party's probes
+    columns = [3] + [1] * (len(owners) - 1)  # the guest has three probes, and each host one
     probes_by_model, norms_by_model = make_probes(part, train.x, session.response)
 
     # The order of the rows is pseudorandom, so the first rows of a larger table are a random sample.
@@ -585,13 +629,13 @@ async def _probe(session: _Session, part: RegressionPart, train: Aligned) -> Arr
             weights[position] = round(norms[0] / _PROBE_SCALE * 2**WEIGHT_BITS)
 
         # The learning rate undoes that scale, and the 4 in the Taylor residual.
-        turn = _count_passes(session.protocol) + model + 1
-        descent, numbers = await session.prepare(turn, columns, rate=4 * _PROBE_SCALE, accumulates=True)
+        pass_number = _count_passes(session.protocol) + model + 1
+        descent, randomness = await session.prepare(pass_number, columns, rate=4 * _PROBE_SCALE, accumulates=True)
         matrix = np.rint(probes[: session.rows] * 2**FEATURE_BITS).astype(np.int64)
-        sgd = SharedSGD(descent=descent, name=me.name, numbers=numbers, matrix=matrix, targets=None, weights=weights)
+        sgd = SharedSGD(descent=descent, name=me.name, numbers=randomness, matrix=matrix, targets=None, weights=weights)
         await session.run(sgd, descent)
 
-        step = await session.open(FinalStatistics, sgd.velocity, columns, turn)
+        step = await session.open(FinalStatistics, sgd.velocity, columns, pass_number)
         moments.append(step * norms * descent.rate / descent.effective_rate)
 
     return np.array(moments)
@@ -639,6 +683,7 @@ def _find_last_pass(protocol: MPCRegression, first: int, max_passes: int) -> int
 
 
 def _read_ciphertexts(message: EncryptedNumbers | ProductNumbers) -> TripleCiphertexts:
+    """Return the ciphertexts in a message of the triple generation."""
     return TripleCiphertexts(message.weights.array, message.residuals.array, message.cuts.array)
 
 
@@ -674,6 +719,7 @@ async def _init_shares(
             "their weights for the targets; select fewer columns"
         )
 
+    # The sum of the parties' top eigenvalues bounds that of the joined table, and so the gradient's Lipschitz constant.
     guest = summaries[owners[0]]
     eigenvalue = guest.steepness + guest.max_weight * math.fsum(summaries[name].steepness for name in owners[1:])
     rate = choose_learning_rate(protocol, protocol.learning_rate, eigenvalue, uses_momentum=accumulates)
@@ -696,7 +742,8 @@ async def _exchange_summaries(
     summaries = {me.name: local}
     while waiting:
         sender, message = await expect(me, OwnColumns, waiting, seconds)
-        if message.count < 1 or not 0 <= message.steepness < math.inf or not 1 <= message.max_weight < math.inf:
+        is_valid = message.count >= 1 and 0 <= message.steepness < math.inf and 1 <= message.max_weight < math.inf
+        if not is_valid:
             raise MessageError(
                 f"invalid feature summary from '{sender}': {message.count} features, top eigenvalue {message.steepness:g}"
             )

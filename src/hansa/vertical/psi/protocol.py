@@ -9,6 +9,9 @@ Party p has a secret scalar k_p, and H hashes an id to ristretto255 (RFC 9496).
    the lists. No party can compute this value for a guessed id without the other parties' scalars.
 4. The positions of the matches go back along the ring. Each party undoes its shuffle, until the owner has its rows.
 
+The multiplication is called *blinding*. The last party to blind a point shortens it to a *tag*, since it is then only
+compared. :func:`align` is the entry point for all methods.
+
 If all parties have long lists and can, they multiply with X25519 (RFC 7748), which is faster; see :func:`_negotiate_x25519`.
 For the guest and one host, :mod:`hansa.vertical.psi.kkrt` is many times faster except on small sets. The parties choose
 it automatically when it reveals no more than ECDH; see :attr:`PSI.method`.
@@ -216,6 +219,7 @@ class PSI(Protocol):
             alignment = await align(me, self)
             dataset = me.data.dataset
             if dataset is not None and dataset.has_table and dataset.raw.kept is not None:
+                # Loading has dropped some rows, so the rows' positions in the source table are recorded too.
                 alignment = structs.replace(alignment, positions=Tensor(dataset.raw.kept[alignment.rows.array]))
 
             return await save_checkpoint(me, alignment)
@@ -248,17 +252,19 @@ async def align(me: Party, settings: PSI) -> Alignment:
         DataError: this party's ids are unusable.
         QuorumNotReached: a party timed out, or the intersection is smaller than ``min_intersection``.
     """
+    # Each method gives the size of the intersection, and this party's rows in it if the party may learn them.
     if "ids" in me.inputs:
-        count, matched, id_digests = await _intersect_unbalanced(me, settings)
+        count, matched, matched_digests = await _intersect_unbalanced(me, settings)
     else:
         id_digests, distinct_rows = await _hash_distinct_ids(me, settings)
         if await _should_use_kkrt(me, settings, len(distinct_rows)):
             count, matched = await _intersect_kkrt(me, settings, id_digests, distinct_rows)
         else:
             count, matched = await _intersect_ecdh(me, settings, id_digests, distinct_rows)
-        id_digests = id_digests[matched]
+        matched_digests = id_digests[matched]
+        del id_digests  # it can hold millions of ids
 
-    rows, order = sort_by_digest(id_digests, matched)
+    rows, order = sort_by_digest(matched_digests, matched)
     if me.name in me.roster["guest"]:
         await me.send(OBSERVER, Progress(0, {"common": float(count)}))
 
@@ -339,6 +345,7 @@ async def _intersect_unbalanced(me: Party, settings: PSI) -> tuple[int, Array, A
     if settings.key != setup.key:
         raise ConfigError(f"the PSI setup used key = {list(setup.key)}, but PSI.key is {list(settings.key)}")
 
+    # A host has the key of its published list, and the guest has all hosts' lists.
     if isinstance(setup, IdKey):
         list_rows = await answer_lookup(me, setup, settings.deadline)
         count, rows = await _receive_output(me, settings, list_rows)
@@ -519,19 +526,36 @@ async def _negotiate_x25519(state: _ECDHState, n_ids: int) -> tuple[bool, tuple[
 async def _exchange_lists(state: _ECDHState, id_digests: Array, distinct_rows: Array) -> Mapping[str, Array]:
     """Send this party's list; blind, shuffle and forward the others. Return the lists that end here, at the guest."""
     me = state.me
-    ring = state.ring
-    scalar_seed = state.me.secret("align/number")
-    is_guest = me.name == ring.guest
-    own_batches = split_batches(id_digests[await state.shuffle(me.name, distinct_rows)])
+    scalar_seed = me.secret("align/number")
+    order = await state.shuffle(me.name, distinct_rows)
+    own_batches = split_batches(id_digests[order])
 
     use_x25519, early_batch = await _negotiate_x25519(state, len(distinct_rows))
     kind = BlindedX25519 if use_x25519 else Blinded
     hash_and_blind = ecdh.hash_and_blind_x25519 if use_x25519 else ecdh.hash_and_blind
-    blind = ecdh.blind_x25519 if use_x25519 else ecdh.blind
 
+    successor = state.ring.successor(me.name, me.name)
     for part, batch in enumerate(own_batches):
         points = await me.compute(hash_and_blind, batch, me.agreement, scalar_seed)
-        await me.send(ring.successor(me.name, me.name), kind(me.name, part, len(own_batches), Tensor(points)))
+        await me.send(successor, kind(me.name, part, len(own_batches), Tensor(points)))
+
+    return await _blind_passing_lists(state, kind, scalar_seed, early_batch)
+
+
+async def _blind_passing_lists(
+    state: _ECDHState, kind: type[Blinded], scalar_seed: bytes, early_batch: tuple[str, Blinded] | None
+) -> Mapping[str, Array]:
+    """Blind each list that reaches this party. A host forwards the lists, and the guest returns them by owner.
+
+    Args:
+        kind: the message class of the group that the parties use.
+        scalar_seed: the seed of this party's secret scalar.
+        early_batch: a batch that :func:`_negotiate_x25519` has already received, with its sender.
+    """
+    me = state.me
+    ring = state.ring
+    is_guest = me.name == ring.guest
+    blind = ecdh.blind_x25519 if kind is BlindedX25519 else ecdh.blind
 
     # For each list that has yet to pass this party, the batches received so far. Only the guest gets its own back.
     pending: dict[str, dict[int, Array]] = {owner: {} for owner in ring.names if is_guest or owner != me.name}
@@ -609,6 +633,7 @@ async def _resolve_positions(state: _ECDHState, count: int) -> Array:
 
 
 def _validate_batch(message: Blinded, expected_sender: bool, width: int) -> Array:
+    """Return a batch's points, after checking its sender, its number, and that each point has ``width`` bytes."""
     points = message.points.array
     if not expected_sender or points.dtype != np.uint8 or points.shape[1:] != (width,) or len(points) > BATCH:
         raise MalformedMessage(

@@ -14,6 +14,10 @@ punctured PRFs (:mod:`hansa.vertical.secureboost.ot_backend`). Ciphertext packin
 gradient-based one-side sampling (GOSS) follow [2]. To leak less about the labels, [1] also grows the first tree from
 the guest's features alone. This is omitted: a host that knows some labels infers the rest as well from later trees.
 
+A party's state is its ``part`` of the model, and its ``codes`` are the bin index of each aligned row in each of its
+features. The guest numbers its messages in sequence, in their field ``round``, and a reply repeats that number. A host's
+``part.round`` is therefore the last such number, not a boosting round. All parties checkpoint after each boosting round.
+
 References:
     [1] Cheng, Fan, Jin, Liu, Chen, Papadopoulos and Yang, "SecureBoost: A lossless federated learning framework",
         IEEE Intelligent Systems 36(6), 2021.
@@ -56,7 +60,7 @@ from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.metrics import compute_metrics
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.training_schema import TrainedOn
-from hansa.vertical.psi import common_rows as opening
+from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import (
     common_rows,
     decode_integer_targets,
@@ -257,11 +261,16 @@ class SecureBoost(Protocol):
 
         return {
             "guest": Role(
-                guest, opening.GUEST | from_hosts, starts=True, owns_data=True, saves=GuestTrees, result=GuestTrees
+                guest,
+                alignment_messages.GUEST | from_hosts,
+                starts=True,
+                owns_data=True,
+                saves=GuestTrees,
+                result=GuestTrees,
             ),
             "host": Role(
                 needed(host),
-                opening.HOST | from_guest,
+                alignment_messages.HOST | from_guest,
                 starts=True,
                 multi_party=True,
                 owns_data=True,
@@ -287,19 +296,14 @@ async def _run_host(protocol: SecureBoost, me: Party) -> OwnSplits:
     if part is None:
         part = init_splits(_fit_bins(protocol, me, train), rows.alignment, TrainedOn.of(me))
 
-    # The training rows come first, and only their bins are randomized.
-    codes = part.codes(rows.x)
-    if protocol.bin_noise:
-        key = await derive_noise_key(me, train.x)
-        noisy = await compute_on_start(me, randomize_bins, codes[:, :n_train], protocol.bin_noise, key)
-        codes = np.concatenate([noisy, codes[:, n_train:]], axis=1)
-
+    codes = await _bin_host_rows(protocol, me, part, rows, train)
     filled = FilledBins.of(codes[:, :n_train], protocol.trees.max_bins)
     if is_new:
         categorical = np.isin(np.arange(len(codes)), part.categorical)
         await me.send(guest, HostColumns(Tensor(categorical), Tensor(filled.filled)))
     backend = await _setup_host_backend(protocol, me, codes, n_train, filled, part)
 
+    # The guest either starts the next tree with its gradients, or ends the training.
     previous = part
     while True:
         _, message = await expect(me, Next, me.roster["guest"], protocol.deadline, part.round + 1)
@@ -310,9 +314,23 @@ async def _run_host(protocol: SecureBoost, me: Party) -> OwnSplits:
 
         part, ends_round = await _grow_host_tree(protocol, me, backend, part, codes, message)
         if ends_round:  # the guest checkpoints at the same point
+            # The OT backend's keys are saved once, and not again with the previous checkpoint.
             with_keys = part.with_numbers(backend.saved_state, backend.salt)
             part = await save_checkpoint(me, with_keys, previous.with_numbers(None))
             previous = part
+
+
+async def _bin_host_rows(protocol: SecureBoost, me: Party, part: OwnSplits, rows: Aligned, train: Aligned) -> Array:
+    """Return the bin index of each aligned row in each feature, shape (columns, rows), with the plan's ``bin_noise``."""
+    codes = part.codes(rows.x)
+    if not protocol.bin_noise:
+        return codes
+
+    # The training rows come first, and only their bins are randomized.
+    n_train = len(train)
+    key = await derive_noise_key(me, train.x)
+    noisy = await compute_on_start(me, randomize_bins, codes[:, :n_train], protocol.bin_noise, key)
+    return np.concatenate([noisy, codes[:, n_train:]], axis=1)
 
 
 async def _setup_host_backend(
@@ -328,6 +346,7 @@ async def _setup_host_backend(
     """
     if not protocol.transfers(filled, n_train, len(me.roster["host"])):
         return HEHost(me, protocol.encryption, protocol.security_level, protocol.trees.max_bins, codes)
+
     punctured_keys = part.numbers if part.attempt == me.agreement else None
     return await OTHost.setup(me, codes[:, :n_train], filled, punctured_keys, part.salt, protocol.deadline)
 
@@ -355,6 +374,7 @@ async def _grow_host_tree(
         sequence = request.round
 
         if isinstance(request, Leaves):
+            # The backend indexes rows by their position in the sample.
             leaves = [np.searchsorted(sampled, rows) for rows in _unpack_leaves(request, sampled)]
             await me.send(guest, await backend.build_histograms(leaves, sequence))
         elif isinstance(request, HostSplits):
@@ -393,14 +413,63 @@ async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
     if part is not None and part.own.done:
         return await finalize_part(me, part, protocol.deadline)
 
-    hosts = me.roster["host"]
     rows = await common_rows(me, protocol.align, None if part is None else part.own.alignment, missing=True)
     if protocol.trees.loss != "log_loss":
         rows = decode_integer_targets(me, rows)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
     train, test = rows.divided(protocol.test)
-    bins = _fit_bins(protocol, me, train)
 
+    part, training, widths = await _start_training(protocol, me, part, rows, train, n_test=len(test))
+
+    outputs = len(training.start)
+    hosts = me.roster["host"]
+    filled = {host: FilledBins(layout.filled.array) for host, layout in zip(hosts, part.hosts, strict=True)}
+    backends = await _setup_guest_backends(protocol, me, len(train), filled, outputs, part)
+    mask_seeds = backends[-1].saved_state  # the OT backend comes last, if there is one
+    grower = _GuestGrower(
+        me=me,
+        protocol=protocol,
+        codes=part.own.codes(rows.x),
+        widths=widths,
+        outputs=outputs,
+        sequence=part.own.round,
+        backends=backends,
+    )
+
+    previous = part
+    while growth := training.next_tree():
+        await grower.grow(growth, len(training.trees))
+        training.add(growth)
+        part = part.with_tree(training.trees[-1], grower.offsets)
+
+        if len(training.trees) % outputs == 0:  # a boosting round has one tree for each output
+            test_scores = training.scores[len(train) :]
+            predictions = LOSSES[training.loss].inverse_link(test_scores)
+            metrics = compute_metrics(part.predicts, test.y, predictions, test.weights) if len(test) else {}
+            await me.send(OBSERVER, Progress(len(training.trees) // outputs, metrics))
+
+            part = await save_checkpoint(me, part.after_round(training, grower.sequence, mask_seeds), previous)
+            previous = part
+
+    # With early stopping, all parties drop the trees after the best round.
+    part = part.complete(training.best_tree_count)
+    await broadcast(me, hosts, Trained(grower.sequence + 1, training.best_tree_count))
+    part = await save_checkpoint(me, part, previous)
+    return await finalize_part(me, part, protocol.deadline)
+
+
+async def _start_training(
+    protocol: SecureBoost, me: Party, part: GuestTrees | None, rows: Aligned, train: Aligned, n_test: int
+) -> tuple[GuestTrees, Training, list[int]]:
+    """Set up boosting at the guest, from its checkpoint ``part`` or from scratch.
+
+    Returns:
+        The guest's part, the state of boosting, and the number of features of the guest and of each host.
+
+    Raises:
+        DataError: there are too few training rows for a split.
+    """
+    bins = _fit_bins(protocol, me, train)
     if part is None:
         host_columns = await _receive_host_columns(protocol, me)
         labels = train.y
@@ -410,55 +479,27 @@ async def _run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
 
     categorical = [bins.is_categorical, *(layout.categorical.array for layout in host_columns)]
     weights = None if train.own.weights is None else train.own.weights[train.rows]
-    state = Training(
+    training = Training(
         settings=protocol.trees,
         y=labels,
         weights=weights,
         categorical=np.concatenate(categorical),
         rng=me.rng("boosting"),
-        n_test=len(test),
+        n_test=n_test,
     )
-    if len(state.train_rows) < 2 * protocol.trees.min_samples_leaf:
-        raise DataError(f"{len(state.train_rows)} training rows cannot fill two leaves; lower trees.min_samples_leaf")
+    n_rows = len(training.train_rows)
+    if n_rows < 2 * protocol.trees.min_samples_leaf:
+        raise DataError(f"{n_rows} training rows cannot fill two leaves; lower trees.min_samples_leaf")
 
     # Training continues from the part, which in a new run has no trees yet.
     if part is None:
-        part = init_trees(state, labels, init_splits(bins, rows.alignment, TrainedOn.of(me)), host_columns)
-    state.trees = part.trees()
-    state.scores = part.scores.array.copy()
-    state.history = list(part.history)
+        own_splits = init_splits(bins, rows.alignment, TrainedOn.of(me))
+        part = init_trees(training, labels, own_splits, host_columns)
+    training.trees = part.trees()
+    training.scores = part.scores.array.copy()
+    training.history = list(part.history)
 
-    outputs = len(state.start)
-    filled = {host: FilledBins(layout.filled.array) for host, layout in zip(hosts, host_columns, strict=True)}
-    backends = await _setup_guest_backends(protocol, me, len(train), filled, outputs, part)
-    mask_seeds = backends[-1].saved_state  # the OT backend comes last, if there is one
-    grower = _GuestGrower(
-        me=me,
-        protocol=protocol,
-        codes=part.own.codes(rows.x),
-        widths=[len(flags) for flags in categorical],
-        outputs=outputs,
-        sequence=part.own.round,
-        backends=backends,
-    )
-
-    previous = part
-    while growth := state.next_tree():
-        await grower.grow(growth, len(state.trees))
-        state.add(growth)
-        part = part.with_tree(state.trees[-1], grower.offsets)
-
-        if len(state.trees) % outputs == 0:  # a boosting round has one tree for each output
-            predictions = LOSSES[state.loss].inverse_link(state.scores[len(train) :])
-            metrics = compute_metrics(part.predicts, test.y, predictions, test.weights) if len(test) else {}
-            await me.send(OBSERVER, Progress(len(state.trees) // outputs, metrics))
-            part = await save_checkpoint(me, part.after_round(state, grower.sequence, mask_seeds), previous)
-            previous = part
-
-    part = part.complete(state.best_tree_count)
-    await broadcast(me, hosts, Trained(grower.sequence + 1, state.best_tree_count))
-    part = await save_checkpoint(me, part, previous)
-    return await finalize_part(me, part, protocol.deadline)
+    return part, training, [len(flags) for flags in categorical]
 
 
 async def _receive_host_columns(protocol: SecureBoost, me: Party) -> list[HostColumns]:
@@ -598,12 +639,13 @@ class _GuestGrower:
     async def _partition_rows(self, growth: Growth, splits: Sequence[Split], tree: int) -> list[Array]:
         """Return which rows go left at each split, asking the owner of its feature."""
         hosts = self.me.roster["host"]
+        # The owner of each split's feature: 0 for the guest, and k for the k-th host.
         owners = np.searchsorted(self.offsets, [split.column for split in splits], side="right") - 1
 
         goes_left: dict[int, Array] = {}  # by node
         splits_by_host: dict[str, list[Split]] = {}
         for split, owner in zip(splits, owners.tolist(), strict=True):
-            if owner == 0:  # the guest
+            if owner == 0:
                 goes_left[split.node] = split.left[self.codes[split.column, growth.rows[split.node]]]
             else:
                 splits_by_host.setdefault(hosts[owner - 1], []).append(split)

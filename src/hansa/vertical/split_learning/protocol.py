@@ -9,6 +9,10 @@ cut-layer embeddings, and computes the loss L against its labels. For each batch
 Every party then backpropagates through its own models and updates them. With ``secure_sum`` the top model takes the
 sum of the hosts' embeddings instead of their concatenation.
 
+The guest and the hosts run the same program, :func:`_train`, on their :class:`NetworkPart`; only the guest's has labels
+and a top model. :class:`Side` sends and receives the messages. The functions after it do the arithmetic; they are pure,
+so that a party can pass them to ``me.compute``.
+
 References: Gupta and Raskar, "Distributed learning of deep neural network over multiple agents", 2018; Vepakomma et
 al., "Split learning for health", 2018 (vertically partitioned data).
 """
@@ -45,8 +49,7 @@ from hansa.learners import MLP
 from hansa.learners.metrics import probabilities, values
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
-from hansa.vertical.engine import checkpoint as resumption
-from hansa.vertical.engine import masked_scores
+from hansa.vertical.engine import checkpoint, masked_scores
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment, count_train_rows
 from hansa.vertical.engine.checkpoint import Resumable, finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
@@ -54,7 +57,7 @@ from hansa.vertical.engine.masked_scores import aggregate_scores
 from hansa.vertical.engine.receive import expect_from_each, needed
 from hansa.vertical.engine.row_weights import compute_moments, normalize_weights
 from hansa.vertical.engine.training_schema import TrainedOn
-from hansa.vertical.psi import common_rows as opening
+from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows, randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.split_learning.distance_correlation import dcor_and_grad
@@ -276,8 +279,8 @@ class SplitLearning(Protocol):
         async def program(me: Party) -> NetworkPart:
             return await _train(self, me)
 
-        guest_receives = resumption.GUEST | opening.GUEST
-        host_receives = resumption.HOST | opening.HOST
+        guest_receives = checkpoint.GUEST | alignment_messages.GUEST
+        host_receives = checkpoint.HOST | alignment_messages.HOST
         if self.secure_sum:
             guest_receives |= masked_scores.GUEST
             host_receives |= masked_scores.HOST
@@ -345,7 +348,8 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
                 part, loss = await side.run_guest_step(part, x[batch], y[batch], epoch, number, batch_weights)
                 losses.append(loss)
 
-        metrics = await side.evaluate_if_due(part, test_x, test, epoch, max(batches) + 1)
+        evaluation_number = max(batches) + 1
+        metrics = await side.evaluate_if_due(part, test_x, test, epoch, evaluation_number)
         if y is not None:
             await me.send(OBSERVER, Progress(epoch, {"train_loss": float(np.mean(losses)), **metrics}))
 
@@ -373,6 +377,7 @@ class Side:
         in_flight: deque[tuple[int, Params]] = deque()  # each sent batch's number, and the weights that embedded it
 
         async def apply_next_gradient(part: NetworkPart) -> NetworkPart:
+            """Wait for the gradient of the oldest batch in flight, and update the bottom model with it."""
             number, bottom = in_flight.popleft()
             messages = await expect_from_each(me, Slopes, me.roster["guest"], protocol.deadline, number)
             (guest,) = messages
@@ -466,6 +471,7 @@ class Side:
         return {f"test_{name}": value for name, value in values(metrics).items()}
 
     def _validate(self, tensor: Array, sender: str, rows: int) -> Array:
+        """Return received embeddings or cut-layer gradients, after checking their shape and that they are finite."""
         shape = (rows, self.protocol.embedding_dim)
         if tensor.shape != shape or tensor.dtype.kind != "f" or not np.isfinite(tensor).all():
             raise MessageError(
@@ -483,6 +489,8 @@ def shuffle_batches(protocol: SplitLearning, alignment: Alignment, epoch: int) -
     """
     n_rows = count_train_rows(alignment.common, protocol.test)
     n_batches = max(1, n_rows // protocol.batch_size)
+
+    # The digest of the aligned rows' order is the same at all parties, so it serves as their shared seed.
     order = Key(alignment.order[:16]).child("batches", epoch).permutation(n_rows)
 
     first_number = (epoch - 1) * (n_batches + 1) + 1
@@ -497,6 +505,20 @@ def _count_earlier_steps(number: int, epoch: int) -> int:
     return number - epoch
 
 
+def _init_bottom(protocol: SplitLearning, sample: Array, key: Key) -> Params:
+    """Initialize a bottom model for rows like ``sample``, and check that it returns ``embedding_dim`` values."""
+    width = protocol.embedding_dim
+    params = protocol.bottom.init(key, Examples(sample, np.zeros((1, width), np.float32)))
+
+    shape = _as_split_model(protocol.bottom).forward(params, np.zeros_like(sample), key).shape
+    if shape != (1, width):
+        row_shape = ", ".join(map(str, shape[1:]))
+        raise ConfigError(
+            f"SplitLearning.bottom returns shape (n, {row_shape}) and embedding_dim is {width}; make them equal"
+        )
+    return params
+
+
 def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bottom: Key, top: Key) -> NetworkPart:
     """Initialize a party's models from the RNG keys ``bottom`` and ``top``.
 
@@ -504,17 +526,11 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
         ConfigError: the bottom model's output width differs from the plan's.
     """
     weights = normalize_weights(train, is_guest=train.labelled)
-    width = protocol.embedding_dim
     center, scale = compute_moments(train.x, weights)
 
     # A guest without features has one constant column; see NetworkPart.standardized.
     sample = train.x[:1].astype(np.float32) if center.size else np.zeros((1, 1), np.float32)
-    bottom_params = protocol.bottom.init(bottom, Examples(sample, np.zeros((1, width), np.float32)))
-    shape = _as_split_model(protocol.bottom).forward(bottom_params, np.zeros_like(sample), bottom).shape
-    if shape != (1, width):
-        raise ConfigError(
-            f"SplitLearning.bottom returns shape (n, {', '.join(map(str, shape[1:]))}) and embedding_dim is {width}; make them equal"
-        )
+    bottom_params = _init_bottom(protocol, sample, bottom)
 
     models = [bottom_params]
     top_params = None
@@ -522,7 +538,7 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
     if train.labelled:
         # The top model reads the guest's embedding, and then each host's or their sum.
         n_inputs = 2 if protocol.secure_sum else 1 + len(trained_on.hosts)
-        examples = Examples(np.zeros((len(train), n_inputs * width), np.float32), train.y)
+        examples = Examples(np.zeros((len(train), n_inputs * protocol.embedding_dim), np.float32), train.y)
         top_params = protocol.top.init(top, examples)
         models.append(top_params)
 
@@ -534,6 +550,7 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
     for model in models:
         optimizer_state = optimizer_step.start(protocol.optimizer, model.flat[None])
         slots.append([Tensor(slot) for slot in optimizer_state])
+
     settings = json.dumps(schema.write(protocol, False), default=str)
     labels = Tensor(train.y) if train.labelled else None
     trained_on = msgspec.structs.replace(trained_on, target=None if target is None else Tensor(target))
@@ -553,9 +570,11 @@ def init_part(protocol: SplitLearning, train: Aligned, trained_on: TrainedOn, bo
 
 
 def _evaluate_top(protocol: SplitLearning, part: NetworkPart, examples: Examples) -> Mapping[str, float]:
+    """Return the top model's metrics on joined embeddings. For standardized targets they are in the original units."""
     assert part.top is not None
     if part.target is None:
         return protocol.top.evaluate(part.top, examples)
+
     predicted = restore_outputs(_as_split_model(protocol.top).predict(part.top, examples.x), part.target.array)
     return evaluate_regression(protocol.top, examples.y, predicted, examples.weights)
 
@@ -691,6 +710,7 @@ def predict_top(part: NetworkPart, joined: Array) -> Array:
 
 
 def _as_split_model(learner: Learner) -> Any:
+    """Return the learner, typed so that its ``forward``, ``backward`` and ``predict`` can be called."""
     assert isinstance(learner, SupportsSplit) and isinstance(learner, SupportsPredict)
     return learner
 
