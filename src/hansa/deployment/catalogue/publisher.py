@@ -1,4 +1,10 @@
-"""The node's side of the data catalogue: it describes the datasets with ``publish = true``, and keeps the hub current."""
+"""The node's side of the data catalogue: it describes the datasets with ``publish = true``, and keeps the hub current.
+
+A *binding* is a dataset's section in the node's settings. Reading a dataset for its columns can be slow, so a worker
+does it, and the result is cached until the binding or its files change. Each update has two steps: a preliminary
+catalogue from what is known without reading, and then the full one. Either is sent only if it differs from the last one
+sent, which the node stores, or if a resend was requested.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +35,9 @@ from hansa.errors import HansaError
 CHECK_INTERVAL: Final = 10.0
 """Seconds between checks whether the files of a published dataset have changed."""
 RETRY_DELAY = 300.0
+"""Seconds after which a dataset is read again if reading it failed."""
 MAX_AGE = 86400.0
-"""Seconds after which a dataset is read again if reading failed, and if it has no files, such as a SQL query."""
+"""Seconds after which a dataset without files, such as a SQL query, is read again."""
 _AUDITED_CHARS: Final = 30_000
 """Maximum size of the columns in one audit record, well below the log's limit for a line."""
 _THIS_NODE: Final = ""
@@ -80,8 +87,8 @@ class Publisher:
         self._hub_version = hub_version
         self._clock = clock
         self._described: dict[str, _Described] = {}
-        self._due = asyncio.Event()
-        self._must_resend = False
+        self._due = asyncio.Event()  # set by `refresh`; it wakes `run`, and abandons a build in progress
+        self._must_resend = False  # set by `refresh`, and cleared by the next `_send`
 
     def refresh(self, *, resend: bool = False) -> None:
         """Check for changes now. With ``resend``, send even an unchanged catalogue, which a restored hub may lack."""
@@ -91,27 +98,32 @@ class Publisher:
     async def run(self) -> None:
         """Keep the hub's copy current, until cancelled."""
         while True:
-            with contextlib.suppress(TimeoutError):
-                interval = CHECK_INTERVAL if self._described else None
-                async with asyncio.timeout(interval):
-                    await self._due.wait()
-
+            await self._wait_until_due()
             self._due.clear()
+
+            # A refresh during the build cancels it, and the loop starts a new one.
             building = asyncio.ensure_future(self._build())
-            due = asyncio.ensure_future(self._due.wait())
+            refreshed = asyncio.ensure_future(self._due.wait())
             try:
-                await asyncio.wait((building, due), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait((building, refreshed), return_when=asyncio.FIRST_COMPLETED)
             finally:
                 building.cancel()
-                due.cancel()
+                refreshed.cancel()
 
             # If the settings changed during a slow read, its result may hold a dataset that is withdrawn by now.
             if not self._due.is_set():
                 catalogue, hub = building.result()
                 self._send(catalogue, hub)
 
+    async def _wait_until_due(self) -> None:
+        """Wait for a refresh or, if any dataset is published, until its files are to be checked again."""
+        interval = CHECK_INTERVAL if self._described else None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(interval):
+                await self._due.wait()
+
     async def _build(self) -> tuple[Catalogue, versions.Peer]:
-        """Read the published datasets, and return their catalogue and the hub's version."""
+        """Send a preliminary catalogue, then read the published datasets; return their catalogue and the hub's version."""
         settings = self._settings()
         published = {name: binding for name, binding in sorted(settings.data.items()) if binding.publish}
         self._described = {name: cached for name, cached in self._described.items() if name in published}
@@ -137,12 +149,16 @@ class Publisher:
         return assemble(entries), await self._hub_version()
 
     def _get_unread(self, name: str, binding: Binding, stored: DatasetEntry | None) -> DatasetEntry:
-        """Return a dataset's entry without reading it: the last one, or none with columns if its binding has changed."""
-        bare = DatasetEntry(name, binding.description)
+        """Return a dataset's entry without reading the dataset.
+
+        This is the cached entry, or ``stored`` if none is cached, as after a restart. If the binding has changed or neither
+        exists, it is an entry without columns.
+        """
+        without_columns = DatasetEntry(name, binding.description)
         cached = self._described.get(name)
         if cached is None:
-            return stored or bare
-        return cached.entry if cached.binding == binding else bare
+            return stored or without_columns
+        return cached.entry if cached.binding == binding else without_columns
 
     async def _describe(self, name: str, binding: Binding) -> DatasetEntry:
         """Return a dataset's entry, reading it again only if its binding or files changed."""
@@ -169,7 +185,8 @@ class Publisher:
         """Omit the columns of the widest datasets until the catalogue fits the limit."""
         publications = list(catalogue.publications)
         widths = [len(publication.dataset.columns) for publication in publications]
-        for index in sorted(range(len(publications)), key=lambda index: -widths[index]):
+        widest_first = sorted(range(len(publications)), key=lambda index: -widths[index])
+        for index in widest_first:
             if wire_size(catalogue) <= MAX_CATALOGUE_BYTES:
                 break
 
@@ -178,7 +195,7 @@ class Publisher:
                 DatasetEntry(dataset.name, dataset.description), publications[index].submitters
             )
             catalogue = Catalogue(tuple(publications), catalogue.complete)
-            if self._must_resend:
+            if self._must_resend:  # Warn only then, because the periodic checks would repeat the warning.
                 self._log.warning("dataset published without columns", data=dataset.name, reason="catalogue too large")
 
         return catalogue
@@ -191,7 +208,9 @@ class Publisher:
         stored = self._table.get(_THIS_NODE)
         frame = encode(catalogue)
         previous = Catalogue() if stored is None else decode(stored.frame, Catalogue)
-        if catalogue == previous and (stored is None or not must_resend):
+        has_published = stored is not None
+        has_changed = catalogue != previous
+        if not has_changed and not (must_resend and has_published):
             return
 
         if hub.protocol < 2:
@@ -200,7 +219,7 @@ class Publisher:
                 self._log.warning("datasets not published", reason=reason)
             return
 
-        if catalogue != previous:
+        if has_changed:
             self._record(previous, catalogue, sha256(frame).hexdigest())
             self._table.put(_THIS_NODE, StoredCatalogue(frame, "", self._clock()))
 
@@ -217,22 +236,26 @@ class Publisher:
             if publication in previous.publications and catalogue.complete == previous.complete:
                 continue
 
-            dataset = publication.dataset
-            fields = {
-                "description": dataset.description,
-                "hides_columns": dataset.hides_columns,
-                "has_codebook": dataset.has_codebook,
-                "complete": catalogue.complete,
-            }
-            lists = {
-                "columns": [f"{column.name}: {column.type}, {column.role}" for column in dataset.columns],
-                "classes": list(dataset.classes),
-                "submitters": list(publication.submitters),
-            }
-            for part in _split_lists(lists):
-                self._audit.append("published", data=dataset.name, catalogue=digest, **fields, **part)
+            self._record_publication(publication, catalogue.complete, digest)
 
         self._log.info("catalogue published", datasets=", ".join(names) or "none")
+
+    def _record_publication(self, publication: Publication, is_complete: bool, digest: str) -> None:
+        """Write all that is published of one dataset to the audit log, in several records if one cannot hold it."""
+        dataset = publication.dataset
+        fields = {
+            "description": dataset.description,
+            "hides_columns": dataset.hides_columns,
+            "has_codebook": dataset.has_codebook,
+            "complete": is_complete,
+        }
+        lists = {
+            "columns": [f"{column.name}: {column.type}, {column.role}" for column in dataset.columns],
+            "classes": list(dataset.classes),
+            "submitters": list(publication.submitters),
+        }
+        for part in _split_lists(lists):
+            self._audit.append("published", data=dataset.name, catalogue=digest, **fields, **part)
 
 
 def _split_lists(lists: dict[str, list[str]]) -> Iterator[dict[str, list[str]]]:

@@ -1,7 +1,7 @@
 """Run placement: assigns each party a role, a host machine and a dataset.
 
 Three flags of a plan's role decide its placement. ``many`` marks a multi-party role, such as the clients; ``owns`` a role
-whose parties hold data; and ``starts`` a self-starting one, such as the server, whose program runs without waiting for a
+whose parties hold data; and ``starts`` a self-starting one, such as the server, whose program starts with the run rather than on a
 first message.
 """
 
