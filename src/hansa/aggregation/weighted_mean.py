@@ -105,7 +105,9 @@ class WeightedMean(Stage, Aggregation[U, Mean[U]]):
         return NOTHING
 
     async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[U]]:
+        # Before a DP mechanism the divisor is the plan's cohort size, so with uniform weights each client's share is known.
         client_weight = 1.0 / request.cohort if request.fixed and self.uniform else None
+
         summation = Summation(request.invited)
         arrived = await collect_contributions(me, request, self.weights, summation, add_rows=summation.add_rows)
         if summation.model is not None:
@@ -161,10 +163,18 @@ class _Batch:
 class Summation:
     """A streaming, deterministic weighted sum that releases each contribution as early as possible.
 
-    Arrays are added in invitation order, and one that arrives early is buffered, so the result does not depend on
-    arrival order. While all coefficients are equal, arrays are added unscaled and the sum is scaled once. From the first
-    different coefficient on, each array is scaled individually. The rows of a simulator batch have a fixed order: a
-    batch is summed when its last row arrives, or at the end.
+    For each response, the caller calls :meth:`add` if it is valid, and then always :meth:`settled`. It calls
+    :meth:`mean` once, at the end. A contribution's *coefficient* is its weight times its staleness factor. It reaches
+    the total in one of two ways:
+
+    - An ordinary array waits until all clients before it in invitation order have responded, so the result does not
+      depend on arrival order. While all coefficients are equal, arrays are added unscaled and their sum is scaled once.
+      From the first different coefficient on, each array is scaled individually.
+    - A simulator trains many clients as one batch, and each update is then only a reference to a row of that batch.
+      Just its coefficient is recorded. The batch computes the weighted sum of its rows, possibly in another process,
+      when its last row arrives, or at the end.
+
+    Overflow is ignored while summing, because :meth:`mean` checks the result.
 
     Args:
         invited: the clients, in summation order.
@@ -191,10 +201,10 @@ class Summation:
         # Partial sums in flight in other processes, in summation order.
         self._pending: deque[Callable[[], Array]] = deque()
 
-        # The unscaled sum of the arrays so far, while all have the same factor.
+        # The unscaled sum of the arrays so far, while all have the same coefficient. It is not yet part of the total.
         self._unscaled: Array | None = None
-        self._factor = 0.0
-        self._factors_differ = False
+        self._common_coefficient = 0.0
+        self._coefficients_differ = False
 
         self._total: Array | None = None
 
@@ -202,7 +212,7 @@ class Summation:
         self._owned_total: Array | None = None
 
     def add(self, sender: str, message: Contribution, weight: float, factor: float) -> None:
-        """Add a contribution."""
+        """Record a valid contribution. An ordinary array is only buffered here, and is summed by :meth:`settled`."""
         delta = message.delta
         if message.is_model:
             self.model = Mean(delta.array.copy(), weight, 1, dict(message.scalars), is_model=True)
@@ -244,7 +254,7 @@ class Summation:
         if not used:
             self._buffered[sender] = None
         if self._buffered:
-            self._advance()
+            self._add_ready_arrays()
 
     def mean(self, bound: float | None, cohort: int | None = None) -> Mean[Any]:
         """Return the weighted mean of all contributions, or their sum divided by ``cohort``.
@@ -254,11 +264,13 @@ class Summation:
         """
         # The clients that never responded no longer hold up the arrays behind them.
         self._order = deque([name for name in self._order if name in self._buffered])
-        self._advance()
+        self._add_ready_arrays()
+
+        # Move everything that is still outside the total into it.
         for key in list(self._batches):
             self._sum_batch(key)
         self._flush_unscaled()
-        self._drain(0)
+        self._drain(max_pending=0)
 
         assert self._total is not None
         weight, scalars = average_scalars(self._reports)
@@ -273,7 +285,7 @@ class Summation:
 
         return Mean(delta, weight, len(self._reports), scalars, bound)
 
-    def _advance(self) -> None:
+    def _add_ready_arrays(self) -> None:
         """Add the buffered arrays up to the first client in the order that has not responded."""
         order = self._order
         buffered = self._buffered
@@ -282,9 +294,10 @@ class Summation:
             if entry is not None:
                 message, weight, factor = entry
                 self._reports.append((weight, message.scalars))
-                self._accumulate(message.delta.array, weight * factor)
+                self._add_array(message.delta.array, weight * factor)
 
     def _sum_batch(self, key: int) -> None:
+        """Close a batch, and add the weighted sum of its rows to the total, or start to compute it elsewhere."""
         batch = self._batches.pop(key)
         rows = batch.rows
         coefficients = np.array(batch.coefficients)
@@ -292,50 +305,57 @@ class Summation:
             self._pending.append(cast(SupportsAsyncSum, rows).begin_sum(coefficients))
             self._drain(_MAX_IN_FLIGHT)
         else:
-            self._drain(0)  # the order of the sum must not depend on where each batch ran
-            self._add(rows.weighted_sum(coefficients))
+            self._drain(max_pending=0)  # the order of the sum must not depend on where each batch ran
+            self._add_batch_sum(rows.weighted_sum(coefficients))
 
     def _drain(self, max_pending: int) -> None:
         """Add the oldest partial sums until at most ``max_pending`` remain in flight."""
         while len(self._pending) > max_pending:
             wait_for_sum = self._pending.popleft()
-            self._add(wait_for_sum())
+            self._add_batch_sum(wait_for_sum())
 
-    def _add(self, summed: Array) -> None:
+    def _add_batch_sum(self, summed: Array) -> None:
         with np.errstate(over="ignore", invalid="ignore"):
             self._total = summed if self._total is None else self._total + summed
             self._owned_total = None
 
-    def _accumulate(self, array: Array, factor: float) -> None:
-        # The weights are usually all equal, in which case the sum is scaled only once, at the end.
-        if self._unscaled is None and not self._factors_differ:
+    def _add_array(self, array: Array, coefficient: float) -> None:
+        """Add one client's array: to the unscaled sum while the coefficients are all equal, and else to the total."""
+        is_first_array = self._unscaled is None and not self._coefficients_differ
+        if is_first_array:
             self._unscaled = array.copy()
-            self._factor = factor
-        elif self._unscaled is not None and self._factor == factor and self._unscaled.dtype == array.dtype:
+            self._common_coefficient = coefficient
+        elif (
+            self._unscaled is not None
+            and self._common_coefficient == coefficient
+            and self._unscaled.dtype == array.dtype
+        ):
             with np.errstate(over="ignore", invalid="ignore"):
                 self._unscaled += array
         else:
             self._flush_unscaled()
-            self._factors_differ = True
-            self._add_scaled(array, factor)
+            self._coefficients_differ = True
+            self._add_scaled(array, coefficient)
 
     def _flush_unscaled(self) -> None:
+        """Scale the unscaled sum in place, and move it into the total."""
         unscaled = self._unscaled
         self._unscaled = None
         if unscaled is not None:
-            self._add_scaled(unscaled, self._factor, out=unscaled)
+            self._add_scaled(unscaled, self._common_coefficient, out=unscaled)
 
-    def _add_scaled(self, array: Array, factor: float, out: Array | None = None) -> None:
-        """Add ``array * factor`` to the total; the product may be written to ``out``."""
-        self._drain(0)
+    def _add_scaled(self, array: Array, coefficient: float, out: Array | None = None) -> None:
+        """Add ``array * coefficient`` to the total; the product may be written to ``out``."""
+        self._drain(max_pending=0)  # the sums in flight come first in the order
+
         with np.errstate(over="ignore", invalid="ignore"):
             if self._total is None:
-                self._total = np.multiply(array, array.dtype.type(factor), out=out)
+                self._total = np.multiply(array, array.dtype.type(coefficient), out=out)
                 self._owned_total = self._total
             elif self._total.dtype == array.dtype:
-                add_weighted(self._total, array, factor)
-            else:
-                summand = np.multiply(array, array.dtype.type(factor), out=out)
+                add_weighted(self._total, array, coefficient)
+            else:  # The clients sent different dtypes, so the sum continues in float64.
+                summand = np.multiply(array, array.dtype.type(coefficient), out=out)
                 self._total = self._total.astype(np.float64) + summand
                 self._owned_total = self._total
 
@@ -362,19 +382,19 @@ def average_scalars(reports: Sequence[tuple[float, Mapping[str, float]]]) -> tup
     (4.0, {'loss': 5.0, 'steps': 4.0})
     """
     # Not `sum`: it uses compensated summation only in some Python versions, so results would differ between them.
-    total = 0.0
+    total_weight = 0.0
     for weight, _ in reports:
-        total += weight
+        total_weight += weight
 
     names = dict.fromkeys(chain.from_iterable([scalars for _, scalars in reports]))
     means = {}
     for name in names:
         weighted_sum = 0.0
-        weights = 0.0
+        reporting_weight = 0.0
         for weight, scalars in reports:
             if name in scalars:
                 weighted_sum += weight * scalars[name]
-                weights += weight
-        means[name] = weighted_sum / weights
+                reporting_weight += weight
+        means[name] = weighted_sum / reporting_weight
 
-    return total, means
+    return total_weight, means

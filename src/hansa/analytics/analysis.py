@@ -1,4 +1,15 @@
-"""The federated analytics protocol: the server runs a query in rounds and receives only sums over rows."""
+"""The federated analytics protocol: the server runs a query in rounds and receives only sums over rows.
+
+A :class:`~hansa.analytics.query.Query` defines what is computed, and this module how. Each round has four steps:
+
+1. The server broadcasts a :class:`Question` with the query's public state, such as the current coefficients.
+2. Each party computes the query's named sums over its rows, and flattens them into one vector.
+3. The plan's aggregation adds up the vectors; see :class:`~hansa.aggregation.statistics.exact_sum.ExactSum`.
+4. The server unflattens the total and suppresses its small cells. From it the query computes the next state, or the answer.
+
+A *cell* is a sum that counts rows. DP noise can come from two places: each party adds that of ``record_level_dp`` to its
+own sums, and a noise stage in the aggregation gives client-level DP.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +63,16 @@ _LAYOUT: Final = 2
 
 
 class Question(Message, frozen=True):
-    """One round of a query: its public state, and the number of parties queried."""
+    """One round of a query.
+
+    Args:
+        round: the round number, starting at 1.
+        state: the query's public state.
+        seconds: the round timeout.
+        quorum: the minimum number of answers.
+        told: the settings that the aggregation's stages broadcast.
+        parties: the number of parties queried.
+    """
 
     tag = "hansa.question/1"
     discloses = "a query's public state, such as histogram edges or the current coefficients"
@@ -221,6 +241,7 @@ class Analysis(Protocol):
         return table.reading
 
     def _has_noise(self, aggregation: Aggregation[Any, Any]) -> bool:
+        """Return whether the totals carry DP noise of either kind."""
         return self.record_level_dp is not None or is_noisy(aggregation)
 
     def _require_compatible(self, aggregation: Aggregation[Any, Any]) -> None:
@@ -277,6 +298,7 @@ class Analysis(Protocol):
         return aggregation.roles(roles, "client", "server")
 
     async def _run_server(self, aggregation: Aggregation[Any, Any], me: Party) -> Answer:
+        """Run rounds until the query has its answer, and save a checkpoint after each."""
         clients = me.roster["client"]
         aggregation.admit(clients)
         initial_state = _to_tensors(self.query.first())
@@ -286,8 +308,9 @@ class Analysis(Protocol):
         while True:
             round = checkpoint.round + 1
             self._require_allowed(round)
-            if checkpoint.round and aggregation.is_secure:
-                # After a restart, the old and the new sums would differ by exactly the missing party's.
+            if checkpoint.round > 0 and aggregation.is_secure:
+                # No party may drop out any more: the sums of a restarted query would differ from the earlier ones by
+                # exactly that party's.
                 quorum = len(checkpoint.parties)
 
             question = Question(
@@ -303,12 +326,14 @@ class Analysis(Protocol):
             total, contributors, memory = await summation.collect(me, checkpoint.parties, checkpoint.memory)
 
             note = ""
-            if len(contributors) < len(checkpoint.parties):
+            has_dropouts = len(contributors) < len(checkpoint.parties)
+            if has_dropouts:
                 note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} parties"
                 next_state = dict(initial_state)
             else:
                 state = _to_arrays(checkpoint.state)
-                result = self.query.next(state, self._unflatten_and_suppress(aggregation, state, total))
+                sums = self._unflatten_and_suppress(aggregation, state, total)
+                result = self.query.next(state, sums)
                 if isinstance(result, Answer):
                     await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}))
                     return _qualify_answer(result, aggregation, dropouts=len(clients) - len(contributors))
@@ -331,14 +356,18 @@ class Analysis(Protocol):
         """Return the checkpoint from which the server continues, and save it if this attempt is new."""
         checkpoint = me.saved
         if not isinstance(checkpoint, Inquiry):
-            checkpoint = Inquiry(0, initial_state, list(me.roster["client"]), agreement=me.agreement, layout=_LAYOUT)
+            checkpoint = Inquiry(
+                round=0, state=initial_state, parties=list(me.roster["client"]), agreement=me.agreement, layout=_LAYOUT
+            )
             await me.save(checkpoint)
             return checkpoint
 
+        # The query cannot read a state that an earlier release wrote, so it starts again.
         if checkpoint.layout != _LAYOUT:
             checkpoint = replace(checkpoint, state=initial_state, layout=_LAYOUT)
 
-        if checkpoint.agreement != me.agreement:
+        is_new_attempt = checkpoint.agreement != me.agreement
+        if is_new_attempt:
             # The interrupted attempt may have revealed the next sum. Skip that round, so that it is never repeated
             # with fresh noise or with a party missing.
             skipped = 1 if self._is_unrepeatable(aggregation) else 0
@@ -347,8 +376,12 @@ class Analysis(Protocol):
         return checkpoint
 
     async def _run_client(self, aggregation: Aggregation[Any, Any], me: Party) -> None:
+        """Answer one question. The runtime starts this program again for each."""
         server, question = await me.recv(Question, within=None)
-        if self.record_level_dp is None and self._is_unrepeatable(aggregation):  # _add_noise has its own check
+
+        # A party must not answer a round twice, so it records the round before it answers. With record_level_dp,
+        # _add_noise does that instead.
+        if self.record_level_dp is None and self._is_unrepeatable(aggregation):
             if isinstance(me.saved, LastAnswer) and question.round <= me.saved.round:
                 return
             await me.save(LastAnswer(question.round))
@@ -358,7 +391,8 @@ class Analysis(Protocol):
             self._require_allowed(question.round)
             vector = await self._compute_vector(aggregation, me, state)
             if self.record_level_dp is not None:
-                vector = await self._add_noise(me, question.round, vector, self.query.reach(state))
+                sensitivity = self.query.reach(state)
+                vector = await self._add_noise(me, question.round, vector, sensitivity)
             await self._make_sum(aggregation, question).contribute(me, server, vector)
         except Exception as error:
             # Withdraw, so that the server does not wait for the timeout. The runtime keeps the traceback local.
@@ -377,7 +411,8 @@ class Analysis(Protocol):
             for name, shape in optional.items():
                 sums.setdefault(name, np.zeros(shape))
             unsent = optional.keys() - shapes.keys()
-            vector = _flatten({name: part for name, part in sums.items() if name not in unsent}, shapes)
+            sent_sums = {name: part for name, part in sums.items() if name not in unsent}
+            vector = _flatten(sent_sums, shapes)
 
             if self._reveals_local_sums(aggregation):
                 self._require_no_small_cells(sums, state)
@@ -426,24 +461,27 @@ class Analysis(Protocol):
     def _make_sum(self, aggregation: Aggregation[Any, Any], question: Question) -> ExactSum:
         """Return the exact summation for a question's round."""
         size = _count_elements(self._list_shapes(aggregation, _to_arrays(question.state)))
-        hints = dict(question.told)
-        for name, value in question.state.items():
-            hints[f"state/{name}"] = value
 
+        # The sum is bound to all public state, so a server that sends different states to the parties cannot unmask it.
+        public_state = dict(question.told)
+        for name, value in question.state.items():
+            public_state[f"state/{name}"] = value
+
+        # A query may ask for the range from 2^-exponent to 2^exponent, which spans 2 * exponent bits.
         exponent = self.query.dynamic_range
-        largest = self.max_abs_sum
-        if exponent and self.max_abs_sum == _DEFAULT_MAX_ABS_SUM:
-            largest = 2.0**exponent
+        max_abs_sum = self.max_abs_sum
+        if exponent and max_abs_sum == _DEFAULT_MAX_ABS_SUM:
+            max_abs_sum = 2.0**exponent
 
         return ExactSum(
             aggregation,
-            question.round,
-            size,
-            question.parties,
-            question.quorum,
-            question.seconds,
-            largest,
-            hints,
+            round=question.round,
+            size=size,
+            parties=question.parties,
+            quorum=question.quorum,
+            seconds=question.seconds,
+            largest=max_abs_sum,
+            told=public_state,
             precision=max(PRECISION_BITS, 2 * exponent),
         )
 
@@ -465,7 +503,8 @@ class Analysis(Protocol):
             if min_rows > 1:  # 1 also disables the query's own minimum
                 min_rows = max(min_rows, self.query.get_min_local_rows(name, state))
 
-            if ((sums[name] > 0) & (sums[name] < min_rows)).any():
+            is_small = (sums[name] > 0) & (sums[name] < min_rows)
+            if is_small.any():
                 raise DataError(
                     f"small cell: a local count in '{name}' covers fewer than {min_rows} rows, and the server would see it; "
                     "end the aggregation with 'secure_sum'"
@@ -476,13 +515,14 @@ class Analysis(Protocol):
         optional = self.query.optional_shapes(state)
         sums: dict[str, Array] = {}
         if optional and self._has_noise(aggregation):
-            sums[NOISY] = np.ones(())
+            sums[NOISY] = np.ones(())  # tells the query that its optional sums were not sent
 
         start = 0
         for name, shape in self._list_shapes(aggregation, state).items():
             part = total[start : start + math.prod(shape)].reshape(shape)
             start += part.size
-            if name in optional and not part.any():
+            is_omitted_by_all = name in optional and not part.any()
+            if is_omitted_by_all:
                 continue
 
             if name in self.query.cells or name in optional:
@@ -516,6 +556,7 @@ def _compute_local_sums(query: Query, data: Any, state: State, noisy: bool) -> S
 
 
 def _compute_empty_sums(query: Query, data: Any, state: State) -> Sums:
+    """Run the query on the party's columns without rows, to raise any error that does not depend on them."""
     return query.sums(Table(data).without_rows(), state)
 
 

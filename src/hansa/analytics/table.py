@@ -1,4 +1,12 @@
-"""A party's rows as queries read them, by column name."""
+"""A party's rows as queries read them, by column name.
+
+A query names a stored column, the target by its alias :data:`TARGET`, or ``COLUMN=CATEGORY`` for the 0/1 indicator of a
+category. :meth:`Table.read_column` resolves the name, and :meth:`Table.columns` also converts the values to numbers.
+
+Two things shape the code throughout. First, only a tabular source has typed columns. For any other, ``_table`` is None,
+and the columns are taken from the shard's features. Second, DP noise is calibrated to the effect of one row, so with
+``noisy`` no single row may cause an error or change how the others are read.
+"""
 
 from __future__ import annotations
 
@@ -64,8 +72,11 @@ class Table:
         self._shard = shard
         self._noisy = noisy
         self._table = shard.table
+        self._columns: dict[str, Column] = {}  # the cache of read_column
+
+        # Reading a column has the side effect of recording how it was read: its name, the order of its categories if
+        # they were read as indices, and whether that order was inferred from the rows.
         self._names_read: set[str] = set()
-        self._columns: dict[str, Column] = {}
         self._orders: dict[str, tuple[str, ...]] = {}
         self.inferred: dict[str, int] = {}
 
@@ -146,16 +157,18 @@ class Table:
             target = self._read_stored(table.target)
             if table.threshold is None:
                 return target
+            # The source binarizes its target.
             return Column("integer", (target.values > table.threshold).astype(np.int64), target.valid)
 
+        # In "target=CATEGORY", replace the alias by the stored column's name.
         has_target_alias = TARGET not in table and table.target and table.threshold is None
         if has_target_alias and name.startswith(f"{TARGET}="):
             name = table.target + name.removeprefix(TARGET)
 
-        base = self._find_indicator_column(name)
-        if table.resolve(name) in table or not base:
-            return self._read_stored(name)
-        return self._read_indicator(base, category=name[len(base) + 1 :])
+        categorical = self._find_indicator_column(name)
+        if table.resolve(name) in table or not categorical:
+            return self._read_stored(name)  # raises if there is no such column
+        return self._read_indicator(categorical, category=name.removeprefix(f"{categorical}="))
 
     def _find_indicator_column(self, name: str) -> str:
         """Return the ``COLUMN`` of ``COLUMN=CATEGORY``, or an empty string. Both parts may contain ``=``."""
@@ -189,7 +202,10 @@ class Table:
     def _read_feature(self, name: str) -> Column:
         """Read a feature or the target of a source that is not tabular."""
         shard = self._shard
-        parts = [part for part in (shard.train, shard.test) if len(part)] or [shard.train]
+        parts = [part for part in (shard.train, shard.test) if len(part)]
+        if not parts:  # An empty part still has the right dtype.
+            parts = [shard.train]
+
         if name in shard.features:
             index = shard.features.index(name)
             values = np.concatenate([part.read_by(lambda x, _: x[:, index]).x for part in parts])
@@ -231,7 +247,9 @@ class Table:
             )
 
         if column.kind == "integer":  # float64 cannot tell integers above 2^53 apart
-            bounds = [max(math.ceil(number), -(2**63)) for number in numbers if number < 2**63]
+            # An integer reaches an edge if it reaches the edge's ceiling. No int64 reaches an edge above its range.
+            int64 = np.iinfo(np.int64)
+            bounds = [max(math.ceil(number), int64.min) for number in numbers if number < int64.max + 1]
             bins = np.searchsorted(np.array(bounds, np.int64), column.values, side="right")
         else:
             bins = np.searchsorted(self.round(numbers, name), self._to_numbers(name, column), side="right")
@@ -294,14 +312,19 @@ class Table:
             return _map_categories(column, np.array(column.categories, np.float64))
 
         self._orders[name] = order
-        codes = {text: code for code, text in enumerate(order)}
-        numbers = _map_categories(column, np.array([codes.get(text, np.nan) for text in column.categories]))
+        index_in_order = {text: index for index, text in enumerate(order)}
+        category_numbers = np.array([index_in_order.get(text, np.nan) for text in column.categories])
+        numbers = _map_categories(column, category_numbers)
         if not self._noisy and (np.isnan(numbers) & column.valid).any():
             raise DataError(f"the column '{name}' holds a category that its classes or codebook do not list; add it")
         return numbers
 
     def _find_order(self, name: str, column: Column) -> tuple[str, ...]:
-        """Return the categories of a string column in code order; empty if they are numbers and stand for themselves."""
+        """Return the categories of a string column in code order; empty if they are numbers and stand for themselves.
+
+        The order is the declared one. Without one, the target's classes, and other categories if the source allows it,
+        are sorted, and the column is recorded in :attr:`inferred`.
+        """
         table = self._table
         is_target = self.is_target(name)
         if table is None:
@@ -311,9 +334,12 @@ class Table:
         if is_target:
             name = table.target
         declared = table.ordinal.get(name, ())
+
+        # A feature with a declared order is read as indices even if its categories look like numbers.
         may_be_numeric = is_target or not declared
         if may_be_numeric and _parse_numbers([*declared, *column.categories]) is not None:
             return ()
+
         if declared:
             return declared
         if not (is_target or table.infers_ordinal):

@@ -114,6 +114,7 @@ def predict(
 
     recipe = inference_rows.get_party_recipe(schema["recipe"], party)
     dtype = schema.get("dtype", "float32")
+    # ``x`` holds the features of the readable rows only, and ``rows`` their positions in the table.
     table, x, rows = inference_rows.read(source, recipe, float64=dtype != "float32")
     classes: list[str] = schema["classes"]
     if with_probabilities and not classes:
@@ -121,22 +122,15 @@ def predict(
 
     if not len(x):
         blank: list[Any] = [None] * len(table.origins)
-        return Predictions(table, blank, {name: list(blank) for name in classes if with_probabilities})
+        blank_by_class = {name: list(blank) for name in classes} if with_probabilities else {}
+        return Predictions(table, blank, blank_by_class)
 
+    # A model that was trained on integers, such as token IDs, gets integers again.
     if np.dtype(dtype).kind in "iu" and np.array_equal(x, np.trunc(x)):
-        x = x.astype(np.int64)  # token IDs
+        x = x.astype(np.int64)
 
     output = _predict_independently(learner, params, x)
-
-    # A learner may have more outputs than the data have classes; the surplus ones name no class.
-    named = output
-    if output.ndim == 2 and len(classes) > 1:
-        named = output[:, : len(classes)]
-
-    if classes and not _regresses_on_indices(learner, classes, output):
-        predictions = [classes[number] for number in predict_classes(learner, params, x, named).tolist()]
-    else:
-        predictions = _to_regression_values(output)
+    predictions = _to_predictions(learner, params, x, output, classes)
 
     by_class = {}
     if with_probabilities:
@@ -151,6 +145,17 @@ def predict(
         return column
 
     return Predictions(table, scatter(predictions), {name: scatter(column) for name, column in by_class.items()})
+
+
+def _to_predictions(learner: Learner, params: Params, x: Array, output: Array, classes: list[str]) -> list[Prediction]:
+    """Convert the model's output for ``x`` to a class name or regression values for each row."""
+    if not classes or _regresses_on_indices(learner, classes, output):
+        return _to_regression_values(output)
+
+    # A learner may have more outputs than the data have classes; the surplus ones name no class.
+    if output.ndim == 2 and len(classes) > 1:
+        output = output[:, : len(classes)]
+    return [classes[index] for index in predict_classes(learner, params, x, output).tolist()]
 
 
 def make_no_recipe_error(source: Path) -> ConfigError:
@@ -181,12 +186,14 @@ def _predict_independently(learner: SupportsPredict, params: Params, x: Array) -
                 " a BatchNorm layer needs track_running_stats=True"
             ) from error
 
-    if len(x) > 1:
-        for row in {0, len(x) // 2, len(x) - 1}:
-            alone = predict_row(row)[0]
-            tolerance = _BATCH_TOLERANCE * max(1.0, float(np.abs(alone).max(initial=0.0)))
-            if not np.allclose(alone, output[row], rtol=0, atol=tolerance, equal_nan=True):
-                return np.concatenate([predict_row(row) for row in range(len(x))])
+    def agrees_with_batch(row: int) -> bool:
+        alone = predict_row(row)[0]
+        tolerance = _BATCH_TOLERANCE * max(1.0, float(np.abs(alone).max(initial=0.0)))
+        return np.allclose(alone, output[row], rtol=0, atol=tolerance, equal_nan=True)
+
+    trial_rows = {0, len(x) // 2, len(x) - 1}
+    if len(x) > 1 and not all(agrees_with_batch(row) for row in trial_rows):
+        return np.concatenate([predict_row(row) for row in range(len(x))])
 
     return output
 

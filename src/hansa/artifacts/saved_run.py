@@ -1,4 +1,9 @@
-"""Read a run folder, whether the run is complete, in progress or was killed."""
+"""Read a run folder, whether the run is complete, in progress or was killed.
+
+:class:`IncrementalReader` reads the folder's small files into a :class:`SavedRun`, which reads model files on demand. A
+folder was written either by a simulation (:attr:`SavedRun.virtual`), which has every party's results, or by fetching a
+deployed run, in which case a personalized model is present only on its party's node.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, BinaryIO, Final, final
+from typing import Any, BinaryIO, Final, NamedTuple, final
 
 import msgspec
 from msgspec import structs
@@ -34,6 +39,20 @@ from hansa.learners.metric_distribution import smaller_is_better
 from hansa.learners.metrics import direction
 from hansa.privacy.lineage import make_unknown, select_data_inputs
 from hansa.privacy.statement import Statement
+
+_TAIL_BYTES: Final = 1 << 16
+"""Bytes that :func:`read_tail` reads from the tail of ``metrics.jsonl``."""
+_MAX_SUGGESTIONS: Final = 3
+"""The maximum number of runs suggested in an error message."""
+
+
+class _SelectedModel(NamedTuple):
+    """One of a run's models, with the fields of :class:`ModelArtifact` that depend on which one it is."""
+
+    params: Params
+    variant: str
+    signature: Signature
+    metadata: Mapping[str, str]
 
 
 @final
@@ -80,6 +99,8 @@ class SavedRun:
             ConfigError: the folder holds no model.
         """
         path = self.folder / model_file.FILE
+
+        # A vertical run has no single model file, but one part per party.
         parts = [] if path.is_file() else list(self.folder.glob(part_file.PATTERN))
         if parts and not self.virtual:
             raise ConfigError(
@@ -93,7 +114,7 @@ class SavedRun:
             )
 
         params = model_file.read(path)
-        if not model_file.has_layout(path):
+        if not model_file.has_layout(path):  # The file is from 0.1.0, and does not record the order of its tensors.
             with contextlib.suppress(ConfigError):  # a plan that names a lambda gives no learner
                 return run_folder.order_for(self.learner, params)
 
@@ -113,13 +134,14 @@ class SavedRun:
         if model_file.has_layout(model):
             return {} if self.virtual else self._read_fetched_signature().to_dict()
 
+        # The model file has no layout, so the run is from 0.1.0.
         try:
             plan = self.parse_plan()
         except ConfigError:
             return {}
 
-        last = self.records[-1].metrics if self.records else {}
-        return run_folder.recover_features(self.folder, plan, self.params, self.number("parties"), last)
+        last_metrics = self.records[-1].metrics if self.records else {}
+        return run_folder.recover_features(self.folder, plan, self.params, self.number("parties"), last_metrics)
 
     def _read_fetched_signature(self) -> Signature:
         """Return what the hub knows of the signature. A hub of 0.2.0 records nothing, but the plan may show scales."""
@@ -130,8 +152,9 @@ class SavedRun:
             except (msgspec.ValidationError, TypeError) as error:
                 raise ConfigError(f"{self.folder / 'status.json'} is damaged: {error}") from None
 
-        codes = tables_of(self.plan).get("codebook", {}).values()
-        has_scales = any(code.keys() - {"categories"} for code in codes)
+        # A codebook entry with anything besides categories scales its column.
+        codebook_entries = tables_of(self.plan).get("codebook", {}).values()
+        has_scales = any(entry.keys() - {"categories"} for entry in codebook_entries)
         withheld = "the hub does not know the order of its columns" if has_scales else ""
         return structs.replace(UNKNOWN, withheld=withheld)
 
@@ -206,7 +229,7 @@ class SavedRun:
         plan = self._parse_plan_with(learner)
         signature = self.signature
         require_example_inputs(plan)
-        resolved = learner or self.learner
+        resolved_learner = learner or self.learner
 
         is_personalized = plan is not None and personal_models.has_any(self.folder, plan)
         personal = None
@@ -215,27 +238,16 @@ class SavedRun:
                 raise ConfigError(f"{self.folder} keeps the personalized models of the last round only; omit --best")
             personal = personal_models.load(self.folder, plan, party)
 
-        if personal is None:
-            if party and is_personalized and party not in signature.recipe.get("parties", ()):
+            # A party without a model of its own gets the global one, unless its name is wrong or its model elsewhere.
+            if personal is None and party not in signature.recipe.get("parties", ()):
                 self._require_member(party)
-            if learner is None:
-                self.require_whole()
 
-            path = self._find_best_file() if best else self.folder / model_file.FILE
-            params = self._read_params(path, learner)
-            variant = "best" if best else "global"
-            metadata = model_file.select_facts(model_file.read_metadata(path))
+        if personal is None:
+            model = self._read_global_model(learner, signature, best)
         else:
-            params = personal
-            variant = "personal"
-            # The lineage is left out: it carries the run's DP guarantee, which does not cover a personalized model.
-            metadata = {model_file.PARTY: party}
+            model = self._describe_personal_model(personal, signature, party)
 
-            is_deployed = not self.virtual
-            if is_deployed:  # a node's file also has the party's own statistics
-                party_file = personal_models.find_file(self.folder, party) or self.folder / model_file.FILE
-                signature = model_file.read_signature(party_file) or signature
-
+        metadata = dict(model.metadata)
         if learner is None:
             metadata |= model_file.serialize_learner(tables_of(self.plan))
 
@@ -243,21 +255,40 @@ class SavedRun:
 
         # In a personalized run without per-party standardization, the party only selected the model.
         scaled_by = party
-        if is_personalized and "parties" not in signature.recipe:
+        if is_personalized and "parties" not in model.signature.recipe:
             scaled_by = ""
-        digest = str(self.status.get("digest") or "")
 
         return ModelArtifact(
-            learner=resolved,
-            params=params,
-            signature=signature,
+            learner=resolved_learner,
+            params=model.params,
+            signature=model.signature,
             source=self.folder,
             party=scaled_by,
-            variant=variant,
+            variant=model.variant,
             notice=notice,
             metadata=metadata,
-            plan_digest=digest,
+            plan_digest=str(self.status.get("digest") or ""),
         )
+
+    def _read_global_model(self, learner: Learner | None, signature: Signature, best: bool) -> _SelectedModel:
+        """Read the global model of the last or the best round."""
+        if learner is None:
+            self.require_whole()
+
+        path = self._find_best_file() if best else self.folder / model_file.FILE
+        params = self._read_params(path, learner)
+        metadata = model_file.select_facts(model_file.read_metadata(path))
+        return _SelectedModel(params, "best" if best else "global", signature, metadata)
+
+    def _describe_personal_model(self, params: Params, signature: Signature, party: str) -> _SelectedModel:
+        """Return a party's personalized model with its signature and metadata."""
+        is_deployed = not self.virtual
+        if is_deployed:  # a node's file also has the party's own statistics
+            party_file = personal_models.find_file(self.folder, party) or self.folder / model_file.FILE
+            signature = model_file.read_signature(party_file) or signature
+
+        # The lineage is left out: it carries the run's DP guarantee, which does not cover a personalized model.
+        return _SelectedModel(params, "personal", signature, {model_file.PARTY: party})
 
     def _parse_plan_with(self, learner: Learner | None) -> plans.Plan | None:
         """Return the plan, with ``learner`` if one is given; then None if the rest of it cannot be read either."""
@@ -265,7 +296,8 @@ class SavedRun:
             return self.parse_plan()
 
         with contextlib.suppress(ConfigError):
-            tables = {**tables_of(self.plan), "learner": {"name": "mlp"}}  # the plan's own may name a lambda
+            # The plan's own learner may name a lambda, which cannot be parsed, so any valid one stands in for it.
+            tables = {**tables_of(self.plan), "learner": {"name": "mlp"}}
             plan = plans.parse(plans.to_toml(tables), {}, "plan.toml", Path())[0]
             return replace(plan, learner=learner)
 
@@ -288,7 +320,8 @@ class SavedRun:
             return ""
 
         roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
-        if not any(role.peers for role in roles):
+        is_decentralized = any(role.peers for role in roles)
+        if not is_decentralized:
             model = "the global model"
         elif self.virtual:
             model = "the first peer's model"
@@ -315,6 +348,7 @@ class SavedRun:
         return self.folder / model_file.FILE
 
     def _read_params(self, path: Path, learner: Learner | None) -> Params:
+        """Read a model file, with its tensors in the order that ``learner``, or else the plan's, expects."""
         params = self.params if path.name == model_file.FILE else model_file.read(path)
         if learner is None or model_file.has_layout(path):
             return params
@@ -372,8 +406,15 @@ class SavedRun:
         Raises:
             ConfigError: the run has no self-contained model, or one of neither library.
         """
-        protocol = self.parse_plan().protocol if learner is None and not party else None
-        params = self.artifact(learner, party=party, best=best).params if party or best else self.params
+        protocol = None
+        if learner is None and not party:
+            protocol = self.parse_plan().protocol
+
+        if party or best:
+            params = self.artifact(learner, party=party, best=best).params
+        else:
+            params = self.params
+
         classes = [str(name) for name in self.features.get("classes") or ()]
         return pretrained_folder.write(Path(folder), protocol, learner or self.learner, params, merge, classes)
 
@@ -405,6 +446,7 @@ class SavedRun:
         return self._select(learner, party, best).predict_proba(table)
 
     def _select(self, learner: Learner | None, party: str, best: bool) -> ModelArtifact:
+        """Return the model to predict with, and issue its notice as a warning to the caller of the public method."""
         artifact = self.artifact(learner, party=party, best=best)
         if artifact.notice:
             warnings.warn(artifact.notice.replace("--party", "party="), stacklevel=3)
@@ -466,12 +508,6 @@ def read_tail(folder: Path) -> SavedRun:
     return IncrementalReader(folder, _TAIL_BYTES).read()
 
 
-_TAIL_BYTES: Final = 1 << 16
-"""Bytes that :func:`read_tail` reads from the tail of ``metrics.jsonl``."""
-_MAX_SUGGESTIONS: Final = 3
-"""The maximum number of runs suggested in an error message."""
-
-
 @final
 class IncrementalReader:
     """An incremental reader for the folder of a run in progress, which parses each round record only once.
@@ -488,6 +524,8 @@ class IncrementalReader:
         self._folder = folder
         self._tail_bytes = tail_bytes
         self.passes = 0
+
+        # What has been read of metrics.jsonl: the offset after the last complete line, that line, and the results.
         self._offset = 0
         self._last_line = b""
         self._records: list[RoundRecord] = []
@@ -508,7 +546,11 @@ class IncrementalReader:
             raise ConfigError(f"{folder} is not a run folder: {reason}{_suggest_runs(folder)}")
 
         status = formats.RUN.unmark(read_json_object(folder / "status.json"), folder / "status.json")
-        trailing, malformed = read_lines([self._read_new_lines()])
+
+        # A last line without a newline may still grow, so it is parsed for this result only, and read again next time.
+        partial_line = self._consume_new_lines()
+        trailing, malformed = read_lines([partial_line])
+
         traffic = _read_traffic(folder)
         plan = respell_text(read_text(folder / "plan.toml"), "canonical")
         environment_file = folder / "environment.json"
@@ -526,35 +568,14 @@ class IncrementalReader:
             models={file.name: file.stat().st_size for file in model_files if file.is_file()},
         )
 
-    def _read_new_lines(self) -> bytes:
-        """Parse the lines appended since the last call and return any trailing partial line."""
+    def _consume_new_lines(self) -> bytes:
+        """Add the records of the lines appended since the last call, and return any trailing partial line."""
         path = self._folder / "metrics.jsonl"
         try:
             with path.open("rb") as file:
-                # If the last line that was read is no longer in its place, another run has rewritten the log.
-                file.seek(self._offset - len(self._last_line))
-                is_continued = self.passes > 0 and file.read(len(self._last_line)) == self._last_line
-                if not is_continued:
-                    self._reset()
-                    if self._tail_bytes is not None:
-                        self._offset = _find_tail_offset(file, self._tail_bytes)
-
-                file.seek(self._offset)
+                self._seek_to_unread(file)
                 content = file.read()
-
-            *lines, rest = content.split(b"\n")
-            complete_bytes = len(content) - len(rest)
-            if not content.isascii():
-                content[:complete_bytes].decode()  # only to detect invalid UTF-8
-
-            records, malformed = read_lines(lines)
-            self._offset += complete_bytes
-            if lines:
-                self._last_line = lines[-1] + b"\n"
-            self._records += records
-            self._malformed += malformed
-
-            return rest
+            return self._consume(content)
         except FileNotFoundError:
             if self._offset:
                 self._reset()
@@ -563,6 +584,34 @@ class IncrementalReader:
             raise ConfigError(f"{path} cannot be read: {error.strerror or error}") from None
         except UnicodeDecodeError:
             raise ConfigError(f"{path} is not valid UTF-8; the run folder is damaged") from None
+
+    def _seek_to_unread(self, file: BinaryIO) -> None:
+        """Move to the first unread line of the log, and start from scratch if the log is new or was rewritten."""
+        # If the last line that was read is no longer in its place, another run has rewritten the log.
+        file.seek(self._offset - len(self._last_line))
+        is_continued = self.passes > 0 and file.read(len(self._last_line)) == self._last_line
+        if not is_continued:
+            self._reset()
+            if self._tail_bytes is not None:
+                self._offset = _find_tail_offset(file, self._tail_bytes)
+
+        file.seek(self._offset)
+
+    def _consume(self, content: bytes) -> bytes:
+        """Add the records of the complete lines in ``content``, advance past them, and return the rest."""
+        *lines, rest = content.split(b"\n")
+        complete_bytes = len(content) - len(rest)
+        if not content.isascii():
+            content[:complete_bytes].decode()  # only to detect invalid UTF-8
+
+        records, malformed = read_lines(lines)
+        self._offset += complete_bytes
+        if lines:
+            self._last_line = lines[-1] + b"\n"
+        self._records += records
+        self._malformed += malformed
+
+        return rest
 
     def _reset(self) -> None:
         self.passes += 1
@@ -619,15 +668,15 @@ def select_primary_metric(records: Sequence[RoundRecord]) -> str:
     no quality metric.
     """
     available = names(records)
+
+    def is_candidate(name: str) -> bool:
+        is_summary_of_parties = name.endswith(("_mean", "_median", "_worst_decile"))
+        if not is_quality_metric(name) or is_summary_of_parties:
+            return False
+        return any(finite(record.metrics.get(name)) is not None for record in records)
+
     for prefix in ("test_", "party_", "train_"):
-        candidates = [
-            name
-            for name in available
-            if name.startswith(prefix)
-            and is_quality_metric(name)
-            and not name.endswith(("_mean", "_median", "_worst_decile"))
-            and any(finite(record.metrics.get(name)) is not None for record in records)
-        ]
+        candidates = [name for name in available if name.startswith(prefix) and is_candidate(name)]
         if candidates:
             return min(candidates, key=lambda name: (smaller_is_better(name), not name.endswith("roc_auc")))
 
@@ -650,5 +699,5 @@ def _suggest_runs(folder: Path) -> str:
     except OSError:  # missing folder or permission denied
         return ""
 
-    last = sorted(mtimes, key=lambda run_dir: mtimes[run_dir], reverse=True)[:_MAX_SUGGESTIONS]
-    return f"; recent runs there: {', '.join(map(str, last))}" if last else ""
+    newest = sorted(mtimes, key=lambda run_dir: mtimes[run_dir], reverse=True)[:_MAX_SUGGESTIONS]
+    return f"; recent runs there: {', '.join(map(str, newest))}" if newest else ""

@@ -3,6 +3,10 @@
 The other audits attack one mechanism. This one runs the whole plan, so it also covers the steps before the mechanism
 and the outputs beside it: aborts, error texts, counts, notes and records.
 
+It first checks what needs no statistics: that preprocessing keeps the datasets neighbours, and that no output without
+noise tells them apart. It then trains a linear classifier to guess a run's dataset from its outputs. The classifier's
+error rates on held-out runs give a lower bound on epsilon, which must not exceed the plan's claim.
+
 References:
     Nasr, Song, Thakurta, Papernot and Carlini, "Adversary Instantiation", IEEE S&P 2021.
     Bichsel, Steffen, Bogunovic and Vechev, "DP-Sniper", IEEE S&P 2021 (a trained classifier as the attack).
@@ -143,7 +147,7 @@ def audit_end_to_end(
     data = split_for_audit(plan, data)
     neighbour = split_for_audit(plan, neighbour)
     claim, claimed, delta, adjacency = _select_claim(plan, data, neighbour)
-    _check_stability(claim.unit, "learner" in plan.protocol.uses, data, neighbour)
+    _check_stability(data, neighbour, claim.unit, trains="learner" in plan.protocol.uses)
 
     # Every run has its own seed.
     observations = [_observe(plan.with_seed(seed + 2 * run), data, claim) for run in range(runs)]
@@ -156,12 +160,15 @@ def audit_end_to_end(
     on_neighbour = table.features[runs:]
     n_train = runs // 3
     weights = _train_attack(on_data[:n_train], on_neighbour[:n_train])
+
+    # The threshold lies midway between the two datasets' mean scores, and a guess of 1 means ``data``.
     threshold = (on_data[:n_train] + on_neighbour[:n_train]).mean(axis=0) @ weights / 2
     guesses_on_data = (on_data[n_train:] @ weights > threshold).astype(np.float64)
     guesses_on_neighbour = (on_neighbour[n_train:] @ weights > threshold).astype(np.float64)
 
     epsilon = two_sample_bound(guesses_on_data, guesses_on_neighbour, delta, confidence)
     if epsilon > claimed:
+        # An output's influence is the sum, over its features, of how much each one moves the score.
         influence = np.bincount(table.output_of_feature, np.abs(weights) * table.features.std(axis=0))
         strongest = table.outputs[int(influence.argmax())]
         raise AuditError(
@@ -211,13 +218,19 @@ def _select_claim(plan: Plan, data: FederatedData, neighbour: FederatedData) -> 
     if list(data.names) != list(neighbour.names):
         raise ConfigError("the datasets have different parties; change rows of one party instead of removing it")
 
-    changes = np.abs(_count_rows(data) - _count_rows(neighbour))
-    if np.count_nonzero(changes) > 1 or (claim.unit == "example" and changes.sum() > 1):
-        raise ConfigError(f"the datasets are not neighbours: the sizes of their parties differ by {changes.sum()} rows")
+    size_changes = np.abs(_count_rows(data) - _count_rows(neighbour))
+    n_changed_rows = size_changes.sum()
+    is_example_level = claim.unit == "example"
+    if np.count_nonzero(size_changes) > 1 or (is_example_level and n_changed_rows > 1):
+        raise ConfigError(
+            f"the datasets are not neighbours: the sizes of their parties differ by {n_changed_rows} rows"
+        )
 
-    adds_or_removes_example = claim.unit == "example" and changes.any()
+    adds_or_removes_example = is_example_level and n_changed_rows > 0
     if claim.adjacency == "replace-one" or adds_or_removes_example:
         return _PairClaim(claim, claim.epsilon, claim.delta, claim.adjacency)
+
+    # The pair differs by a replacement, but the claim is stated for an addition or a removal.
     if claim.replace_epsilon is not None:
         return _PairClaim(claim, claim.replace_epsilon, claim.delta, "replace-one")
 
@@ -231,26 +244,28 @@ def _count_rows(data: FederatedData) -> npt.NDArray[np.int64]:
     return np.array([len(shard.train) + len(shard.test) for shard in shards])
 
 
-def _check_stability(unit: str, trains: bool, data: FederatedData, neighbour: FederatedData) -> None:
+def _check_stability(data: FederatedData, neighbour: FederatedData, unit: str, *, trains: bool) -> None:
     """Check that the training sets are still neighbours after preprocessing; this needs no statistics.
+
+    A protocol that trains no model, such as an analysis, reads the test rows too, so these are then compared as well.
 
     Raises:
         AuditError: they differ in more than one example, or at more than one client.
     """
-    lost = 0
-    gained = 0
-    parties = 0
+    n_lost = 0
+    n_gained = 0
+    n_changed_parties = 0
     for party in range(len(data)):
         examples = _count_examples(data.shard(party), include_test=not trains)
         neighbour_examples = _count_examples(neighbour.shard(party), include_test=not trains)
-        lost += (examples - neighbour_examples).total()
-        gained += (neighbour_examples - examples).total()
+        n_lost += (examples - neighbour_examples).total()
+        n_gained += (neighbour_examples - examples).total()
         if examples != neighbour_examples:
-            parties += 1
+            n_changed_parties += 1
 
-    if parties > 1 or (unit == "example" and max(lost, gained) > 1):
+    if n_changed_parties > 1 or (unit == "example" and max(n_lost, n_gained) > 1):
         raise AuditError(
-            f"privacy claim refuted: after preprocessing, {lost + gained} examples at {parties} of {len(data)} parties "
+            f"privacy claim refuted: after preprocessing, {n_lost + n_gained} examples at {n_changed_parties} of {len(data)} parties "
             f"are in only one of the datasets; either the sources differ in more than one {unit}, or a step depends on others"
         )
 
@@ -279,8 +294,11 @@ def _observe(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
     receivers = [name for name in run.journals if not (is_server_trusted and name in servers)]
     outputs |= _collect_messages({name: run.view(name) for name in receivers})
 
-    # Under DP-SGD, the numbers of training examples are public.
-    public_counts = {*data.sizes.tolist(), int(data.sizes.sum())} if uses_dp_sgd(plan.learner) else set()
+    # Under DP-SGD, the numbers of training examples are public, so the outputs that only state them are dropped.
+    public_counts = set()
+    if uses_dp_sgd(plan.learner):
+        public_counts = {*data.sizes.tolist(), int(data.sizes.sum())}
+
     observation = {}
     for name, output in outputs.items():
         for path, values in _flatten(name, output):
@@ -310,7 +328,7 @@ def _collect_messages(views: Mapping[str, View]) -> dict[str, Any]:
 
 
 def _flatten(path: str, value: Any) -> Iterator[tuple[str, npt.NDArray[np.float32]]]:
-    """Yield the leaves of a message, record or result."""
+    """Yield the leaves of a message, record or result, as the entries of an :data:`Observation` under ``path``."""
     if isinstance(value, Params):
         value = value.flat
     elif isinstance(value, Tensor):
@@ -356,11 +374,17 @@ def _tabulate(observations: Sequence[Observation]) -> _FeatureTable:
 
 
 def _train_attack(on_data: Floats, on_neighbour: Floats) -> Floats:
-    """Return the weights of a diagonal linear discriminant, on all features or only on the significant ones."""
+    """Return the weights of a diagonal linear discriminant, on all features or only on the significant ones.
+
+    A feature's weight is the difference of its means on the two datasets, divided by the sum of its variances. Both
+    arguments have the shape (runs, features).
+    """
     difference = on_data.mean(axis=0) - on_neighbour.mean(axis=0)
-    variance = on_data.var(axis=0) + on_neighbour.var(axis=0)
-    variance = np.maximum(variance, np.maximum(1e-4 * difference**2, 1e-60))
-    t = np.abs(difference) / np.sqrt(variance / len(on_data))
+
+    # The floor keeps the weight of a feature finite if it does not vary within the datasets.
+    variance_floor = np.maximum(1e-4 * difference**2, 1e-60)
+    variance = np.maximum(on_data.var(axis=0) + on_neighbour.var(axis=0), variance_floor)
+    t = np.abs(difference) / np.sqrt(variance / len(on_data))  # Welch's t statistic
 
     # Among d features without signal, the largest t statistic is near sqrt(2 ln d).
     significant = t > 1.5 * math.sqrt(2 * math.log(len(t)))

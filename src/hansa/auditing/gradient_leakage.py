@@ -51,8 +51,9 @@ _MAX_SHOWN: Final = 8
 """The maximum number of examples in the image grid."""
 _MIN_IMAGE_SIDE: Final = 7
 """A flat example is shown as a square image only if the side is at least this long."""
+_ALTERED_MODELS: Final = "a malicious server that sends altered models, which can make any update leak more"
+"""The limitation of an audit without ``altered=True``."""
 _LIMITATIONS: Final[Sequence[str]] = (
-    "a malicious server that sends altered models, which can make any update leak more",
     "later rounds, and the joint leakage of several updates from one party",
     "stronger attacks, such as those that use a data prior or simulate the local steps",
 )
@@ -135,13 +136,13 @@ class Leak:
         return render_grid(rows)
 
     def __str__(self) -> str:
-        behind = f"{self.baseline_psnr.size:,} examples behind"
+        examples = f"{self.baseline_psnr.size:,} examples"
         if self.refused:
             lines = ["the parties refuse the altered model, and send the server nothing"]
         elif self.group_size > 1:
-            lines = [f"the server sees no single update, only the sum of {self.group_size}, with {behind} it"]
+            lines = [f"the server sees no single update, only the sum of {self.group_size}, with {examples} behind it"]
         else:
-            lines = [f"the server sees every update; {self.updates} were attacked, with {behind} them"]
+            lines = [f"the server sees every update; {self.updates} were attacked, with {examples} behind them"]
 
         for attack, ratios in self.psnr.items():
             index = int((ratios - self.baseline_psnr).argmax())
@@ -209,41 +210,47 @@ def audit_leak(
         ConfigError: the plan cannot run or has no synchronous server rounds, or the model does not admit an imprint.
     """
     data = split_for_audit(plan, data)
-    model = None
-    unseen = _LIMITATIONS
     if altered:
         model = _build_imprinted_model(plan, data)
         inversions = {"imprint": read_imprint}
-        unseen = _LIMITATIONS[1:]
+        limitations = _LIMITATIONS
+    else:
+        model = None
+        limitations = (_ALTERED_MODELS, *_LIMITATIONS)
 
-    attacker = _Attacker(plan.learner, data, inversions, unseen)
-    indices = {name: n for n, name in enumerate(data.names)}
+    attacker = _Attacker(plan.learner, data, inversions, limitations)
+    party_indices = {name: index for index, name in enumerate(data.names)}
 
     try:
         observed = observe_first_round(plan, data, model)[:updates]
     except QuorumNotReached as error:
-        if model is None or not error.is_caused_by(MessageRefused):
-            raise
-        return Leak(
-            group_size=1,
-            updates=0,
-            psnr={},
-            baseline_psnr=np.zeros(0),
-            best=[],
-            span=1.0,
-            labels=None,
-            guessed=None,
-            limitations=unseen,
-            refused=True,
-        )
+        if altered and error.is_caused_by(MessageRefused):
+            return _make_refused_leak(limitations)
+        raise
 
     for number, update in enumerate(observed):
-        shards = [(name, data.shard(indices[name]).train) for name in update.parties]
+        shards = [(name, data.shard(party_indices[name]).train) for name in update.parties]
         # The server knows the example counts; under secure aggregation only approximately.
         update = replace(update, examples=sum(len(part) for _, part in shards))
         attacker.attack(update, shards, Key.root(seed).child("leak", number))
 
     return attacker.summarize(observed)
+
+
+def _make_refused_leak(limitations: Sequence[str]) -> Leak:
+    """Return the result for parties that rejected the altered model, so that there was nothing to attack."""
+    return Leak(
+        group_size=1,
+        updates=0,
+        psnr={},
+        baseline_psnr=np.zeros(0),
+        best=[],
+        span=1.0,
+        labels=None,
+        guessed=None,
+        limitations=limitations,
+        refused=True,
+    )
 
 
 def _build_imprinted_model(plan: Plan, data: FederatedData) -> Params:
@@ -266,17 +273,19 @@ def _build_imprinted_model(plan: Plan, data: FederatedData) -> Params:
 
 @final
 class _Attacker:
-    """Runs the attacks on each update and accumulates their results.
+    """Runs the attacks on each update, and accumulates their results: call :meth:`attack` for each, then :meth:`summarize`.
+
+    An attack returns *candidates*, an unordered array of guessed examples. The true examples serve only to score them.
 
     Args:
         learner: the plan's learner.
         data: the federated dataset; the attacker knows the range and the mean of its features.
         inversions: the attacks, by name.
-        unseen: the audit's known limitations.
+        limitations: the audit's known limitations. The reason why an attack cannot run is added to them.
     """
 
     def __init__(
-        self, learner: Learner, data: FederatedData, inversions: Mapping[str, Inversion], unseen: Sequence[str]
+        self, learner: Learner, data: FederatedData, inversions: Mapping[str, Inversion], limitations: Sequence[str]
     ) -> None:
         features, targets = data.example.base
         self.learner = learner
@@ -290,7 +299,7 @@ class _Attacker:
         self.baseline_psnr: list[Array] = []
         self.best: list[Reconstruction] = []
         self.applicable: set[str] = set()  # the attacks that have returned candidates
-        self.limitations = dict.fromkeys(unseen)  # an ordered set
+        self.limitations = dict.fromkeys(limitations)  # an ordered set
 
         self.n_labels = 0
         self.n_recovered_labels = 0
@@ -298,24 +307,31 @@ class _Attacker:
 
     @property
     def span(self) -> float:
+        """The data range of the features, which is the peak value in the PSNR; 1 if they are constant."""
         return (self.high - self.low) or 1.0
 
     def attack(self, update: ObservedUpdate, shards: Sequence[tuple[str, Examples]], key: Key) -> None:
         """Attack one update, and compare the candidates with the examples that produced it."""
         labels = _infer_labels(self.learner, update, self.mean.shape) if self.has_classes else None
         if labels is not None:
-            truth = np.concatenate([part.y for _, part in shards])
-            *_, last_bias_gradient = update.slopes().values()
-            uniform_labels = np.arange(update.examples) % len(last_bias_gradient)
-            self.n_labels += update.examples
-            self.n_recovered_labels += _count_common_labels(truth, labels)
-            self.n_baseline_labels += _count_common_labels(truth, uniform_labels)
+            self._score_labels(update, shards, labels)
 
         knowledge = Knowledge(self.learner, self.mean.shape, labels)
         candidates = {name: self._run(name, update, knowledge, key.child(name)) for name in self.inversions}
         for name, part in shards:
             if len(part):
                 self._compare(name, part.x, candidates)
+
+    def _score_labels(self, update: ObservedUpdate, shards: Sequence[tuple[str, Examples]], labels: Array) -> None:
+        """Count the true labels that the recovered ``labels`` match, and those that a guess of uniform classes matches."""
+        truth = np.concatenate([part.y for _, part in shards])
+        *_, last_bias_gradient = update.slopes().values()
+        n_classes = len(last_bias_gradient)
+        uniform_labels = np.arange(update.examples) % n_classes
+
+        self.n_labels += update.examples
+        self.n_recovered_labels += _count_common_labels(truth, labels)
+        self.n_baseline_labels += _count_common_labels(truth, uniform_labels)
 
     def _run(self, name: str, update: ObservedUpdate, knowledge: Knowledge, key: Key) -> Array:
         """Return an attack's candidates, or the mean example if it has none."""
@@ -332,14 +348,15 @@ class _Attacker:
         return np.nan_to_num(candidates).clip(self.low, self.high)
 
     def _compare(self, party: str, originals: Array, candidates: Mapping[str, Array]) -> None:
-        """Record each attack's PSNR on each of a party's examples."""
+        """Record each attack's PSNR on each of a party's examples, and keep the best reconstructions so far."""
         baseline = psnr(originals, np.broadcast_to(self.mean, originals.shape), self.span)
         nearest = {name: pool[nearest_to(originals, pool)] for name, pool in candidates.items()}
         psnr_by_attack = {name: psnr(originals, closest, self.span) for name, closest in nearest.items()}
         for name, ratios in psnr_by_attack.items():
             self.psnr[name].append(ratios)
-
         self.baseline_psnr.append(baseline)
+
+        # An example's gain is that of its most successful attack over the baseline.
         gain = np.max([ratios - baseline for ratios in psnr_by_attack.values()], axis=0)
         for index in np.argsort(-gain)[:_MAX_SHOWN].tolist():
             closest = {name: results[index] for name, results in nearest.items()}
@@ -364,6 +381,7 @@ class _Attacker:
 
 def _infer_labels(learner: Learner, update: ObservedUpdate, shape: tuple[int, ...]) -> Array | None:
     """Return the labels recovered from the last layer, or None if it is not a classification layer."""
+    # In a classifier, the last tensor is the output layer's bias, which has one element per class.
     *_, last = update.slopes().values()
     if not isinstance(learner, SupportsPredict) or last.ndim != 1 or len(last) < 2:
         return None
@@ -372,6 +390,7 @@ def _infer_labels(learner: Learner, update: ObservedUpdate, shape: tuple[int, ..
     if scores.shape != (1, len(last)):
         return None
 
+    # The softmax of the scores for a zero input stands in for the model's predictions on the unknown examples.
     exp_logits = np.exp(scores[0].astype(np.float64) - scores.max())
     return recover_labels(update, exp_logits / exp_logits.sum())
 

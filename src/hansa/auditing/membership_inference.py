@@ -1,4 +1,9 @@
-"""Membership inference audit: loss threshold, LiRA and gradient cosine attacks on a plan."""
+"""Membership inference audit: loss threshold, LiRA and gradient cosine attacks on a plan.
+
+The plan is trained several times, each time on a random half of the examples, which are that run's *members*. The
+*candidates* are the examples of a sample of the parties. Each attack scores every candidate in every run, and is judged
+by how well the scores separate members from non-members.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,9 @@ RATIO = "likelihood ratio"
 _MAX_CANDIDATES: Final = 2000
 """The maximum number of candidate examples."""
 _MIN_RUNS: Final = 4
-"""With fewer runs, most examples lack either an IN or an OUT shadow model."""
+"""With fewer runs, most examples lack either a shadow model that was trained on them (IN), or one that was not (OUT)."""
+_MAX_GROUP_EPSILON: Final = 20
+"""From this client-level epsilon on, no example-level guarantee is derived by group privacy."""
 _LIMITATIONS: Final = (
     "the joint leakage of all rounds' models, or of several updates from one party",
     "examples outside this dataset, which may be more vulnerable",
@@ -92,7 +99,8 @@ class Membership:
         """Return an attack's true positive rate at the false positive rate ``false``."""
         positives = self.scores[attack][self.members[attack]]
         negatives = self.scores[attack][~self.members[attack]]
-        threshold = np.sort(negatives)[::-1][math.floor(false * len(negatives))]
+        n_false_positives = math.floor(false * len(negatives))
+        threshold = np.sort(negatives)[::-1][n_false_positives]
 
         # Break ties at the threshold at random, to meet the false positive rate exactly.
         remaining_fpr = false - (negatives > threshold).mean()
@@ -172,7 +180,7 @@ def audit_membership(
     # These have one row per run, and one column per candidate.
     members = np.array([np.concatenate([half.get_members(party) for party in parties]) for half in halves])
     has_classes = data.example.y.dtype.kind in "iu"
-    confidences = log_odds(np.array(losses)) if has_classes else -np.array(losses)
+    confidences = log_odds(np.array(losses)) if has_classes else -np.array(losses)  # higher where the model fits better
     ratios = likelihood_ratio(confidences, members)
 
     scores = {THRESHOLD: confidences.ravel(), RATIO: ratios.ravel()}
@@ -184,6 +192,7 @@ def audit_membership(
     else:
         unseen.append(f"leakage through gradients: {type(plan.learner).__name__} does not expose them")
 
+    # The bound on epsilon is that of a one-run audit, so it uses the first run only.
     claim = _derive_claim(plan, halves[0].population, delta)
     finding = None if claim is None else _test_claim(ratios[0], members[0], claim, confidence)
     return Membership(scores, memberships, finding, unseen)
@@ -223,16 +232,19 @@ def _score_by_cosine(plan: Plan, half: RandomHalf, limit: int) -> tuple[Array, M
 
     scores = [np.zeros(0)]
     members = [np.zeros(0, bool)]
-    if isinstance(learner, SupportsGradients):
-        indices = {name: index for index, name in enumerate(half.data.names)}
-        n_scored = 0
-        for update in observe_first_round(plan, half.population):
-            for name in update.parties:
-                party = indices[name]
-                if n_scored < limit:
-                    scores.append(gradient_cosine(update, learner, half.data.shard(party).train))
-                    members.append(half.get_members(party))
-                    n_scored += len(scores[-1])
+    if not isinstance(learner, SupportsGradients):
+        return scores[0], members[0]
+
+    party_indices = {name: index for index, name in enumerate(half.data.names)}
+    n_scored = 0
+    for update in observe_first_round(plan, half.population):
+        # The update comes from the members only, but all of its parties' examples are scored against it.
+        for name in update.parties:
+            party = party_indices[name]
+            if n_scored < limit:
+                scores.append(gradient_cosine(update, learner, half.data.shard(party).train))
+                members.append(half.get_members(party))
+                n_scored += len(scores[-1])
 
     return np.concatenate(scores), np.concatenate(members)
 
@@ -247,10 +259,12 @@ def _derive_claim(plan: Plan, data: FederatedData, delta: float) -> Guarantee | 
     guarantees: list[Guarantee] = []
     for stage in stages(plan.aggregation):
         if isinstance(stage, Mechanism):
-            client_level = account(accounting_terms(terms, plan.aggregation).event(stage.guarantee(), len(data)), delta)
+            event = accounting_terms(terms, plan.aggregation).event(stage.guarantee(), len(data))
+            client_level = account(event, delta)
             if client_level.relation == "replace":
+                # Removing one example is one way to replace the party's data.
                 guarantees.append(replace(client_level, relation="add or remove", unit="example"))
-            elif client_level.epsilon < 20:
+            elif client_level.epsilon < _MAX_GROUP_EPSILON:
                 # Group privacy with k = 2: remove the party, then add it back without the example.
                 group_delta = min(delta * (1 + math.exp(client_level.epsilon)), 0.5)
                 guarantees.append(Guarantee(2 * client_level.epsilon, group_delta, "add or remove", "example"))
@@ -259,7 +273,7 @@ def _derive_claim(plan: Plan, data: FederatedData, delta: float) -> Guarantee | 
     by_size = (example_release(plan.learner, size) for size in set(data.sizes.tolist()) if size)
     releases = [release for release in by_size if release]
     if releases:
-        # Epsilon grows with q sqrt(T).
+        # Epsilon grows with q sqrt(T), for the sampling probability q and T steps.
         worst = max(releases, key=lambda entry: entry.probability * entry.steps**0.5)
         guarantees.append(account(terms.event(worst, len(data)), delta))
 

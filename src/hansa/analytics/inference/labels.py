@@ -1,4 +1,8 @@
-"""Labels: the values by which a plan names groups, factor levels and events."""
+"""Labels: the values by which a plan names groups, factor levels and events.
+
+A plan stores a label as a float or a string, but each party's column may hold integers, reals, dates, booleans or
+strings. :func:`encode_levels` matches the two, so that the level ``1`` also selects the rows with ``"1"`` or ``true``.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,8 @@ Label: TypeAlias = bool | int | float | str | date
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECONDS_PER_DAY: Final = 86_400_000
+_MAX_EXACT_INTEGER: Final = 2**53
+"""Above this magnitude, a float cannot hold every integer."""
 
 
 def normalize_label(setting: str, value: object) -> float | str:
@@ -32,7 +38,8 @@ def normalize_label(setting: str, value: object) -> float | str:
     """
     if isinstance(value, date):
         return value.isoformat()
-    if isinstance(value, str) or (isinstance(value, int) and abs(value) > 2**53):
+    is_large_integer = isinstance(value, int) and abs(value) > _MAX_EXACT_INTEGER
+    if isinstance(value, str) or is_large_integer:
         return str(value)
     if isinstance(value, int | float) and math.isfinite(value):
         return float(value)
@@ -59,9 +66,11 @@ def format_level(label: Label) -> str:
     >>> format_level(41000120.0), format_level(0.1), format_level("drug")
     ('41000120', '0.1', 'drug')
     """
-    if isinstance(label, float):
-        return str(int(label)) if label.is_integer() and abs(label) <= 2**53 else repr(label)
-    return str(label)
+    if not isinstance(label, float):
+        return str(label)
+
+    is_exact_integer = label.is_integer() and abs(label) <= _MAX_EXACT_INTEGER
+    return str(int(label)) if is_exact_integer else repr(label)
 
 
 def format_number(value: float) -> str:
@@ -106,21 +115,30 @@ def encode_levels(table: Table, name: str, levels: Sequence[Label]) -> Array:
     """Return each row's index into ``levels``; -1 if its value is missing or not among them."""
     column = table.read_column(name)
     texts, codes = factorize(column)
-    indices = {text: index for index, text in enumerate(texts)}
+    code_of = {text: code for code, text in enumerate(texts)}
+
+    def match_rows(level: Label) -> Array:
+        """Return the mask of the rows that have this level."""
+        mask: Array
+        if isinstance(level, str):
+            # The exact spelling comes first. The table also accepts others, such as another case or "1.0" for 1.
+            mask = codes == code_of[level] if level in code_of else table.matches(name, level)
+        elif _holds_booleans(column):
+            # The levels 1 and 0 stand for true and false.
+            matching_codes = [code for text, code in code_of.items() if (text.lower() == "true") == level]
+            mask = np.isin(codes, matching_codes)
+        elif holds_text(table, name):
+            # The level is a number among words, such as 1, 2 and "other", so it is compared as a string.
+            unused_code = len(texts)
+            mask = codes == code_of.get(format_level(level), unused_code)
+        else:
+            value = level if isinstance(level, float) else str(level)
+            mask = table.matches(name, value)
+        return mask
 
     encoded = np.full(len(column), -1)
     for index, level in enumerate(levels):
-        if isinstance(level, str) and level in indices:
-            mask = codes == indices[level]
-        elif isinstance(level, str):
-            mask = table.matches(name, level)
-        elif _holds_booleans(column):  # the levels 1 and 0 stand for true and false
-            mask = np.isin(codes, [code for text, code in indices.items() if (text.lower() == "true") == level])
-        elif holds_text(table, name):  # a code among words, such as 1, 2 and "other"
-            unused_code = len(texts)
-            mask = codes == indices.get(format_level(level), unused_code)
-        else:
-            mask = table.matches(name, level if isinstance(level, float) else str(level))
+        mask = match_rows(level)
         encoded[mask & (encoded < 0)] = index  # the first level that matches a row wins
 
     return encoded
