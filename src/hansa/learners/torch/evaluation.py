@@ -1,4 +1,9 @@
-"""Inference and per-party metrics for a fixed PyTorch model."""
+"""Inference and per-party metrics for a fixed PyTorch model.
+
+A loss or metric with a per-example form (``each``) is computed batch by batch, and averaged over each party's examples.
+One without that form needs all of a party's outputs at once. Where those are too large to hold, the parties are
+evaluated one at a time; and if one party's outputs are still too large, its values are accumulated over batches.
+"""
 
 from __future__ import annotations
 
@@ -35,21 +40,35 @@ def evaluate_parties(
     size = choose_batch_size(config, cached, datas[0].shape)
     cached.set_training(False)
 
-    # A loss or metric without a per-example form (``each``) is computed from all of a party's outputs at once.
     needs_all_outputs = loss.each is None or any(metric.each is None for metric in metrics)
     if needs_all_outputs and not can_hold_outputs(cached, datas):
         if len(datas) == 1:
             return [_evaluate_by_batch(config, cached, loss, metrics, datas[0], size)]
         return _evaluate_separately(config, cached, loss, metrics, datas)
 
+    results = _evaluate_together(config, cached, loss, metrics, datas, size, hold_outputs=needs_all_outputs)
+    return [_sort_metrics(result, metrics) for result in results]
+
+
+def _evaluate_together(
+    config: TrainConfig,
+    cached: CachedModule,
+    loss: Loss,
+    metrics: tuple[Metric, ...],
+    datas: Sequence[Examples],
+    size: int,
+    hold_outputs: bool,
+) -> list[dict[str, float]]:
+    """Evaluate all parties in one pass over batches of ``size``; ``hold_outputs`` if a function needs them all at once."""
     functions = {"loss": loss.each} | {metric.name: metric.each for metric in metrics}
     per_example_functions = {name: function for name, function in functions.items() if function is not None}
-    columns: dict[str, list[torch.Tensor]] = {name: [] for name in per_example_functions}
 
+    # Each list gets one tensor per batch.
+    columns: dict[str, list[torch.Tensor]] = {name: [] for name in per_example_functions}
     outputs: list[torch.Tensor] = []
     targets: list[torch.Tensor] = []
     label_fractions: list[torch.Tensor] = []
-    with torch.no_grad(), forked(cached.device, cached.runs_user_code or needs_all_outputs) as seed:
+    with torch.no_grad(), forked(cached.device, cached.runs_user_code or hold_outputs) as seed:
         for x, y in iter_batches(cached, loss, datas, size, seed):
             with config.make_autocast():
                 output = cached.module(x).to(cached.loss_dtype)
@@ -58,15 +77,16 @@ def evaluate_parties(
                 columns[name].append(function(output, y))
 
             label_fractions.append(labelled_fraction(loss, y))
-            if needs_all_outputs:
+            if hold_outputs:
                 outputs.append(output)
                 targets.append(y)
 
+        # Party p has the examples from offsets[p] up to offsets[p + 1].
         offsets = np.cumsum([0, *(len(data) for data in datas)])
         means = _means(columns, label_fractions, offsets)
         results = [{name: values[party] for name, values in means.items()} for party in range(len(datas))]
 
-        if needs_all_outputs:
+        if hold_outputs:
             all_outputs = torch.cat(outputs)
             all_targets = torch.cat(targets)
             for result, start, end in zip(results, offsets[:-1], offsets[1:], strict=True):
@@ -76,14 +96,14 @@ def evaluate_parties(
                     result["loss"] = float(loss.mean(party_outputs, party_targets))
                 result |= compute_dataset_metrics(metrics, loss, party_outputs, party_targets)
 
-    # The loss and the declared metrics come first, in their order, and then any other values.
-    declared = ["loss", *(metric.name for metric in metrics)]
-    ordered_results: list[Metrics] = []
-    for result in results:
-        names = [*declared, *(result.keys() - declared)]
-        ordered_results.append({name: result[name] for name in names})
+    return results
 
-    return ordered_results
+
+def _sort_metrics(result: Mapping[str, float], metrics: tuple[Metric, ...]) -> Metrics:
+    """Return the values with the loss first, then the declared metrics in their order, and then any others."""
+    declared = ["loss", *(metric.name for metric in metrics)]
+    names = [*declared, *(result.keys() - declared)]
+    return {name: result[name] for name in names}
 
 
 def can_hold_outputs(cached: CachedModule, datas: Sequence[Examples]) -> bool:
@@ -125,6 +145,7 @@ def predict_outputs(config: TrainConfig, cached: CachedModule, x: Array) -> Arra
     size = choose_batch_size(config, cached, x.shape[1:])
     cached.set_training(False)
 
+    # This is the result for no examples. Otherwise the first batch gives the shape and the dtype.
     outputs = np.zeros((0, *cached.output_shape(x.shape[1:])), np.float32)
     with torch.no_grad(), config.make_autocast(), forked(cached.device, cached.runs_user_code) as seed:
         seed(0)
@@ -159,6 +180,7 @@ def iter_batches(
             yield x, cached.targets(loss, tuple(x.shape[1:]), np.take(base_y, batch_rows, axis=0))
         return
 
+    # An isolated party starts from the same model and the same seed, so that the parties before it have no effect.
     start = cached.flat.clone() if needs_isolation else None
     for data in datas:
         if start is not None:
@@ -180,11 +202,11 @@ def _means(
     if not columns:
         return {}
 
-    weights = np.add.reduceat(torch.cat(label_fractions).cpu().double().numpy(), offsets[:-1])
+    def sum_by_party(batches: list[torch.Tensor]) -> npt.NDArray[np.float64]:
+        return np.add.reduceat(torch.cat(batches).cpu().double().numpy(), offsets[:-1])
+
+    weights = sum_by_party(label_fractions)
     if not weights.all():
         raise DataError("the evaluation examples have no labels; exclude parties without labels")
 
-    return {
-        name: (np.add.reduceat(torch.cat(parts).cpu().double().numpy(), offsets[:-1]) / weights).tolist()
-        for name, parts in columns.items()
-    }
+    return {name: (sum_by_party(batches) / weights).tolist() for name, batches in columns.items()}

@@ -36,8 +36,11 @@ def forked(device: torch.device, user_code: bool) -> Iterator[Seeding]:
         elif device.type != "cpu":
             torch.get_device_module(device.type).manual_seed(number)
 
+    # fork_rng always forks the CPU's generator. For the CPU alone it takes no devices, and its default device type.
     on_cpu = device.type == "cpu"
-    with torch.random.fork_rng([] if on_cpu else [device], device_type="cuda" if on_cpu else device.type):
+    accelerators = [] if on_cpu else [device]
+    device_type = "cuda" if on_cpu else device.type
+    with torch.random.fork_rng(accelerators, device_type=device_type):
         if not user_code:
             yield seed
             return

@@ -1,9 +1,13 @@
 """Exact low-rank SGD for dense chains: trains many parties at once without materializing their weights.
 
-The gradient of step i is ``G_i = D_i^T A_i`` (output gradients times inputs). The weights after ``t`` steps are
+For one layer, let ``W_0`` be the received weights, ``A_i`` the inputs of step i with a row per example, and ``D_i`` the
+gradients at its outputs. The gradient of step i is ``G_i = D_i^T A_i``. The weights after ``t`` steps are
 ``a_t W_0 + sum_i c_{t,i} G_i``; momentum, Nesterov, weight decay and a proximal term change only the scalars. A forward
-pass is therefore one product ``X W_0^T`` shared by all parties, plus the low-rank correction ``(X A^T * c) D``. A bias
-is a weight with constant input 1, which adds 1 to every entry of ``X A^T``.
+pass on inputs ``X`` is therefore one product ``X W_0^T`` shared by all parties, plus the low-rank correction
+``(X A^T * c) D``, where ``A`` and ``D`` stack all earlier steps. A bias is a weight with constant input 1, which adds 1
+to every entry of ``X A^T``.
+
+:class:`FactoredLayer` stores a layer's ``A`` and ``D``, and :class:`Coefficients` tracks the scalars ``a`` and ``c``.
 
 The result equals sequential training up to rounding. The cost is quadratic in the number of examples processed, so the
 engine pays off when ``steps * batch`` is small relative to the layer widths, and for small models, where per-call
@@ -28,6 +32,7 @@ from hansa.learners.torch.engines.minibatches import PaddedBatches
 from hansa.learners.torch.losses.named import Loss
 
 Tape: TypeAlias = list[tuple[Activation, torch.Tensor, torch.Tensor]]
+"""A layer's activations in order, each with its input and its output; a ReLU needs only its output, which it holds twice."""
 
 
 def fit_low_rank(
@@ -38,8 +43,13 @@ def fit_low_rank(
     x = x.reshape(*x.shape[:2], -1)
     coefficients = Coefficients(sgd, works, data, start)
 
+    # The first layer's inputs are the features, which are known for all steps. The others' are recorded step by step.
     first = FactoredLayer(chain.layers[0], start, x, preloaded=True)
-    layers = [first, *(FactoredLayer(n, start, start.new_empty((*x.shape[:2], n.inputs))) for n in chain.layers[1:])]
+    layers = [first]
+    for spec in chain.layers[1:]:
+        input_storage = start.new_empty((*x.shape[:2], spec.inputs))
+        layers.append(FactoredLayer(spec, start, input_storage))
+
     losses = []
     for index in range(data.steps):
         step = coefficients.advance(index)
@@ -52,6 +62,7 @@ def fit_low_rank(
         step_losses, grad = compute_loss_and_grad(loss, value, y[:, step.rows], step.example_weights)
         losses.append(step_losses)
 
+        # There is no separate weight update: recording the output gradients is the step.
         for layer in reversed(layers):
             grad = _backpropagate(tapes.pop(), grad)
             layer.output_grads[:, step.rows] = grad
@@ -86,6 +97,10 @@ class FactoredLayer:
         start: the received model.
         inputs: the storage for the inputs of all steps, shape (parties, examples, spec.inputs).
         preloaded: whether it already holds them, so that one product with ``W_0`` serves all steps.
+
+    Attributes:
+        output_grads: the storage for ``D``, shape (parties, examples, spec.outputs). :meth:`forward` records a step's
+            inputs, but the caller must write its output gradients here before the next step.
     """
 
     def __init__(self, spec: Dense, start: torch.Tensor, inputs: torch.Tensor, preloaded: bool = False) -> None:
@@ -122,8 +137,12 @@ class FactoredLayer:
 def _correct(
     base: torch.Tensor, x: torch.Tensor, left: torch.Tensor, right: torch.Tensor, step: Step, has_bias: bool
 ) -> torch.Tensor:
-    """Turn ``base``, the product of ``x`` with the initial weights, into that with each party's current weights."""
-    past = step.rows.start
+    """Turn ``base``, the product of ``x`` with the initial weights, into that with each party's current weights.
+
+    The result is ``shrink * base + (x left^T * factor) right`` over the examples of earlier steps, and may overwrite
+    ``base``. The forward pass has ``left = A`` and ``right = D``; the backward pass swaps them.
+    """
+    past = step.rows.start  # the number of examples in earlier steps
     if not past:
         return base
 
@@ -156,6 +175,7 @@ def _activate(activations: Sequence[Activation], value: torch.Tensor) -> tuple[t
 
 
 def _backpropagate(tape: Tape, grad: torch.Tensor) -> torch.Tensor:
+    """Return the gradient at the input of the tape's first activation, given that at the output of its last."""
     for activation, before, after in reversed(tape):
         if activation is torch.relu:
             grad = torch.ops.aten.threshold_backward(grad, after, 0)
@@ -173,6 +193,8 @@ def compute_loss_and_grad(
         log_p = output.permute(2, 0, 1).log_softmax(0)
         labels = target[None]
         losses = log_p.gather(0, labels).neg_()[0]
+
+        # The gradient is weight * (softmax - onehot(label)).
         grad = log_p.exp_().mul_(example_weights).scatter_add_(0, labels, -example_weights[None])
         return losses, grad.permute(1, 2, 0).contiguous()
 
@@ -205,6 +227,7 @@ class Coefficients:
         weights = data.example_weights * -data.rates[:, :, None] if self.is_plain else data.example_weights
         self._example_weights = self._to_tensor(data.pack(weights))
 
+        # A row holds a party's coefficients of W_0, G_0, G_1 and so on. The received model is (1, 0, 0, ...).
         if not self.is_plain:
             self._origin = np.eye(1, 1 + data.steps)
             self._weights = np.repeat(self._origin, data.parties, axis=0)
@@ -220,7 +243,9 @@ class Coefficients:
         sgd = self._sgd
         weights = self._weights
         shrink = self._to_tensor(weights[:, :1, None]) if sgd.weight_decay else None
-        step = Step(rows, example_weights, self._spread(index)[:, None, :], shrink)
+        step = Step(rows, example_weights, factor=self._spread(index)[:, None, :], shrink=shrink)
+
+        # The penalties are linear in the weights, so they apply to the coefficients. The loss contributes G_index.
         gradient = np.array(self.proximal)[:, None] * (weights - self._origin) + sgd.weight_decay * weights
         gradient[:, 1 + index] += 1.0
         if sgd.momentum:
@@ -233,7 +258,10 @@ class Coefficients:
     def make_updates(
         self, layers: Sequence[FactoredLayer], stacked: Sequence[tuple[int, torch.Tensor]] = ()
     ) -> FactoredUpdates:
-        """Return the parties' deltas after the last step; ``stacked`` is as in :class:`FactoredUpdates`."""
+        """Return the parties' deltas after the last step; ``stacked`` is as in :class:`FactoredUpdates`.
+
+        This scales the layers' output gradients in place, so it may be called only once.
+        """
         shrink = np.zeros(self._data.parties)
         if not self.is_plain:
             shrink = self._weights[:, 0] - 1.0

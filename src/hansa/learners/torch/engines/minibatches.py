@@ -63,7 +63,7 @@ class PaddedBatches:
         is_example = table >= 0
         self.sizes = is_example.sum(2)
         self.widths: list[int] = self.sizes.max(0).tolist() if trim else [width] * self.steps
-        self._columns = np.arange(width) < np.array(self.widths)[:, None]
+        self._columns = np.arange(width) < np.array(self.widths)[:, None]  # what pack() keeps, shape (steps, width)
 
         sample_weights = factors(datas, table)
         self._loss_weights = is_example if sample_weights is None else is_example * sample_weights
@@ -102,20 +102,25 @@ def _gather(datas: Sequence[Examples], table: npt.NDArray[np.int64]) -> tuple[Ar
 
     # Turn each party's own indices into indices of all parties' examples in sequence. Padding takes its first example.
     counts = list(map(len, selected if all_select_rows else datas))
+    first_examples = np.array([0, *accumulate(counts[:-1])])
     indices = np.maximum(table, 0)
-    indices += np.array([0, *accumulate(counts[:-1])])[:, None, None]
+    indices += first_examples[:, None, None]
 
+    # Simulated parties usually select their rows from the same base arrays, which can then be indexed directly.
     if all_select_rows:
         bases = [data.base for data in datas]
         other_bases = [base_x for base_x, base_y in bases if base_x is not x or base_y is not y]
         if not other_bases:
             return x, y, np.concatenate(selected)[indices]
 
-    for kind, arrays in (("features", [data.base[0] for data in datas]), ("targets", [data.base[1] for data in datas])):
-        shapes = {array.shape[1:] for array in arrays}
-        if len(shapes) > 1:
-            raise DataError(
-                f"the parties' {kind} differ in shape: {' and '.join(map(str, sorted(shapes)))} for one example"
-            )
-
+    _require_same_shape("features", [data.base[0] for data in datas])
+    _require_same_shape("targets", [data.base[1] for data in datas])
     return np.concatenate([data.x for data in datas]), np.concatenate([data.y for data in datas]), indices
+
+
+def _require_same_shape(kind: str, arrays: Sequence[Array]) -> None:
+    """Raise a ``DataError`` unless an example has the same shape in all parties' arrays."""
+    shapes = {array.shape[1:] for array in arrays}
+    if len(shapes) > 1:
+        listed = " and ".join(map(str, sorted(shapes)))
+        raise DataError(f"the parties' {kind} differ in shape: {listed} for one example")

@@ -1,5 +1,7 @@
 """Per-sample gradient clipping for DP-SGD: three ways to compute ``sum_i g_i min(1, C / |g_i|)``.
 
+Here ``g_i`` is the gradient of example i, and ``C`` is the clip norm, which the code calls ``bound``.
+
 - ``LOOP``: one backward pass per example. It supports every model and is the reference for the others.
 - ``make_vmap_method``: ``torch.func.vmap`` of the gradient over microbatches, for models that it can batch.
 - ``make_layer_method``: one backward pass to all layer outputs, for models of linear, convolution, GroupNorm and
@@ -148,6 +150,7 @@ def clip_batch(
 def _clip_by_loop(
     cached: CachedModule, example_loss: Function, x: torch.Tensor, y: torch.Tensor, bound: float
 ) -> torch.Tensor:
+    """Return the clipped gradient of a batch of one example, by an ordinary backward pass."""
     loss = example_loss(cached.module(x), y)
     if not loss.requires_grad:
         return cached.flat.new_zeros(cached.trained_size)
@@ -168,6 +171,7 @@ def make_vmap_method(cached: CachedModule) -> Method | None:
 def _clip_by_vmap(
     cached: CachedModule, example_loss: Function, x: torch.Tensor, y: torch.Tensor, bound: float
 ) -> torch.Tensor:
+    """Materialize the gradient of each example with ``vmap``, and return their clipped sum."""
     names = cached.layout.names[: len(cached.trained)]
 
     def compute_loss(weights: Sequence[torch.Tensor], x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
@@ -209,18 +213,24 @@ def make_layer_method(objective: Objective, example: torch.Tensor) -> Method | N
         return None
 
     shapes: dict[nn.Module, torch.Size] = {}
-    with torch.no_grad(), _hooked(layers, lambda layer, _, output: shapes.update({layer: output.shape})):
+
+    def record_shape(layer: nn.Module, _args: Any, output: torch.Tensor) -> None:
+        shapes[layer] = output.shape
+
+    with torch.no_grad(), _hooked(layers, record_shape):
         objective.cached.module(example.clone())
 
     if len(shapes) < len(layers):  # the forward skips a layer
         return None
 
     # A linear layer on a single vector is the only one whose per-sample gradients are not materialized.
-    materialized = [
-        layer for layer in layers if type(layer) is not nn.Linear or shapes[layer].numel() > shapes[layer][-1]
-    ]
-    size = sum(parameter.numel() for layer in materialized for parameter in layer.parameters())
-    return Method(partial(_clip_by_layers, shapes), _microbatch_size(size))
+    materialized_size = 0
+    for layer, shape in shapes.items():
+        has_several_vectors = shape.numel() > shape[-1]
+        if type(layer) is not nn.Linear or has_several_vectors:
+            materialized_size += sum(parameter.numel() for parameter in layer.parameters())
+
+    return Method(partial(_clip_by_layers, shapes), _microbatch_size(materialized_size))
 
 
 def _clip_by_layers(
@@ -231,6 +241,7 @@ def _clip_by_layers(
     y: torch.Tensor,
     bound: float,
 ) -> torch.Tensor:
+    """Return the clipped sum from each layer's inputs and output gradients; ``shapes`` are the layers' output shapes."""
     layers = list(shapes)
 
     def compute_loss(
@@ -271,6 +282,7 @@ def _clip_layer_gradients(
     """Clip and sum the gradients that follow from each layer's inputs and output gradients, of shape (n, 1, ...)."""
     layer_gradients = []
     for layer, activation, grad_output in zip(layers, activations, grad_outputs, strict=True):
+        # Axis 1 is the batch axis that the layer saw. Linear and LayerNorm may take it as one more axis of positions.
         if type(layer) not in (nn.Linear, nn.LayerNorm) and activation.shape[1] != 1:
             raise RuntimeError("the forward splits an example along the batch axis")
         if activation.ndim > 2:
@@ -297,6 +309,7 @@ def _clip_layer_gradients(
 
 @contextmanager
 def _hooked(layers: Sequence[nn.Module], hook: Callable[..., torch.Tensor | None]) -> Iterator[None]:
+    """Register ``hook`` as a forward hook of the layers, for the duration of the block."""
     handles = [layer.register_forward_hook(hook) for layer in layers]
     try:
         yield
@@ -327,6 +340,7 @@ def _find_layers(cached: CachedModule) -> list[nn.Module] | None:
     if isinstance(traced, str):  # the reason why it cannot be traced
         return None
 
+    # A forward that reads a parameter directly gives it a gradient that no layer's rule would include.
     graph, root = traced
     parameter_names = {name for name, _ in root.named_parameters(remove_duplicate=False)}
     if any(node.op == "get_attr" and str(node.target) in parameter_names for node in graph.nodes):
@@ -353,6 +367,7 @@ def _has_rule(layer: nn.Module) -> bool:
 
 
 def _dense(layer: nn.Linear, activation: torch.Tensor, grad_output: torch.Tensor) -> LayerGradients:
+    """Compute a linear layer's per-sample gradients; for one vector per example, without materializing them."""
     has_bias = layer.bias is not None
     if activation.ndim > 2:  # an example has several positions, and its gradient is the sum over them
         activation = activation.flatten(1, -2)
@@ -398,7 +413,9 @@ def _convolution(
 
 def _group_norm(layer: nn.GroupNorm, activation: torch.Tensor, grad_output: torch.Tensor) -> LayerGradients:
     normalized = F.group_norm(activation, layer.num_groups, eps=layer.eps)
-    return _from_per_sample_gradients([(normalized * grad_output).flatten(2).sum(2), grad_output.flatten(2).sum(2)])
+    weight_grads = (normalized * grad_output).flatten(2).sum(2)
+    bias_grads = grad_output.flatten(2).sum(2)
+    return _from_per_sample_gradients([weight_grads, bias_grads])
 
 
 def _layer_norm(layer: nn.LayerNorm, activation: torch.Tensor, grad_output: torch.Tensor) -> LayerGradients:
@@ -429,3 +446,4 @@ _RULES: Final[dict[type, Callable[[Any, torch.Tensor, torch.Tensor], LayerGradie
     nn.GroupNorm: _group_norm,
     nn.LayerNorm: _layer_norm,
 }
+"""For each type of layer, the function from the layer, its inputs and its output gradients to its per-sample gradients."""

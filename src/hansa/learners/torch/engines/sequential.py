@@ -30,6 +30,9 @@ from hansa.learners.torch.model.module import CachedModule, tensor_of
 
 _MIN_LOSS_SCALE = 1.0
 _INITIAL_LOSS_SCALE = 65536.0
+_LOSS_SCALE_BACKOFF = 16.0
+_CLIP_EPSILON = 1e-6
+"""Added to the gradient's norm before dividing by it, as in ``torch.nn.utils.clip_grad_norm_``."""
 
 
 def fit_sequential(
@@ -43,9 +46,9 @@ def fit_sequential(
 ) -> tuple[Dense, list[float]]:
     """Train each party from ``start`` or its own row of it; return deltas as rows, and mean training losses."""
     size = start.shape[-1]
-    kind = "float64" if start.dtype == torch.float64 else "float32"
+    dtype = "float64" if start.dtype == torch.float64 else "float32"
     origins = start.expand(len(datas), size)
-    matrix = np.empty((len(datas), size), kind)  # NumPy asks for huge pages, which torch does not
+    matrix = np.empty((len(datas), size), dtype)  # NumPy asks for huge pages, which torch does not
     deltas = torch.from_numpy(matrix)
     losses = []
     cached.set_training(True)
@@ -57,8 +60,9 @@ def fit_sequential(
         orders = [np.concatenate(batches(schedule, rng)) for schedule, rng in zip(schedules, rngs, strict=True)]
 
     trainable = cached.select_trainable(works[0].trainable)
+    runs_user_code = cached.runs_user_code or config.loss.each is None
     with (
-        forked(cached.device, cached.runs_user_code or config.loss.each is None) as seed,
+        forked(cached.device, runs_user_code) as seed,
         cached.track_gradients(trainable),
         allow_rnn_backward(cached.module, cached.device),
     ):
@@ -68,6 +72,8 @@ def fit_sequential(
             cached.load(origin)
             seed(seed_from(rng.child("torch")))
             losses.append(_train(config, cached, origin, data, work, schedule, order[order >= 0]))
+
+            # The buffers follow the trained parameters in the flat buffer. Local ones get a delta of zero.
             if config.buffers == "local" and not work.statistics:
                 cached.flat[cached.trained_size :] = origin[cached.trained_size :]
 
@@ -97,12 +103,24 @@ def _train(
     trainable = cached.select_trainable(work.trainable)
     indices = torch.from_numpy(order).to(cached.device)
     sizes = schedule.sizes()
-    shares = data.normalized_weights()
-    sample_weights = None if shares is None else torch.from_numpy(shares)
+    normalized_weights = data.normalized_weights()
+    sample_weights = None if normalized_weights is None else torch.from_numpy(normalized_weights)
 
     def compute_loss(x: torch.Tensor, y: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
         mean = loss.mean if sample_weights is None else weighted(loss, sample_weights[rows.cpu()])
         return mean(cached.module(x).to(cached.loss_dtype), y)
+
+    def accumulate_gradients(
+        x: torch.Tensor, y: torch.Tensor, rows: torch.Tensor
+    ) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
+        """Return the loss and the gradients of one step's examples, from a pass for each microbatch."""
+        accumulator = GradientAccumulator(loss.is_sum)
+        microbatches = [torch.split(tensor, config.batch_size) for tensor in (x, y, rows)]
+        for micro_x, micro_y, micro_rows in zip(*microbatches, strict=True):
+            compute_micro_loss = partial(compute_loss, micro_x, micro_y, micro_rows)
+            value, gradients = compute_gradients(config, cached, trainable, compute_micro_loss)
+            accumulator.add(value, gradients, count_terms(loss, micro_y))
+        return accumulator.compute_mean()
 
     batches_x = torch.split(x_all[indices], sizes)
     batches_y = torch.split(y_all[indices], sizes)
@@ -114,13 +132,7 @@ def _train(
         if config.accumulate == 1:
             value, gradients = compute_gradients(config, cached, trainable, partial(compute_loss, x, y, rows))
         else:
-            accumulator = GradientAccumulator(loss.is_sum)
-            microbatches = [torch.split(tensor, config.batch_size) for tensor in (x, y, rows)]
-            for micro_x, micro_y, micro_rows in zip(*microbatches, strict=True):
-                compute_micro_loss = partial(compute_loss, micro_x, micro_y, micro_rows)
-                value, gradients = compute_gradients(config, cached, trainable, compute_micro_loss)
-                accumulator.add(value, gradients, count_terms(loss, micro_y))
-            value, gradients = accumulator.compute_mean()
+            value, gradients = accumulate_gradients(x, y, rows)
 
         if trainable:
             step(gradients, rate)
@@ -148,7 +160,7 @@ class GradientAccumulator:
         self.batches = 0
         self._is_sum = is_sum
         self._terms = 0.0
-        self._mean: list[torch.Tensor] = []
+        self._mean: list[torch.Tensor] = []  # the loss, followed by the gradients
 
     def add(self, value: torch.Tensor, gradients: tuple[torch.Tensor, ...], terms: float) -> None:
         """Add a batch whose loss is a mean over ``terms`` terms."""
@@ -195,7 +207,8 @@ def compute_gradients(
             torch._foreach_div_(gradients, scale)
             return value.detach(), gradients
 
-        scale = max(scale / 16.0, _MIN_LOSS_SCALE)  # the half-precision gradient overflowed: scale it less
+        # The half-precision gradient overflowed, so the batch is run again with a smaller scale.
+        scale = max(scale / _LOSS_SCALE_BACKOFF, _MIN_LOSS_SCALE)
 
 
 def _differentiate(
@@ -206,7 +219,8 @@ def _differentiate(
     Raises:
         RuntimeError: ``value`` depends on none of the model's parameters.
     """
-    if not value.requires_grad and (not trainable or len(trainable) < len(cached.trained)):
+    trains_subset = not trainable or len(trainable) < len(cached.trained)
+    if trains_subset and not value.requires_grad:
         gradients = tuple(torch.zeros_like(part) for part in trainable)
     else:
         gradients = torch.autograd.grad(value, trainable, materialize_grads=True)
@@ -216,7 +230,11 @@ def _differentiate(
 
 
 class _FlatOptimizerStep:
-    """An optimizer step on the flat buffer; holds the momentum or moments of one local training."""
+    """An optimizer step on the flat buffer; holds the momentum or moments of one local training.
+
+    A call copies the gradients into one flat vector, adds the algorithm's proximal and linear terms, zeroes the frozen
+    elements and clips the result. It then runs SGD or Adam on the module's weights, in place.
+    """
 
     def __init__(self, config: TrainConfig, cached: CachedModule, origin: torch.Tensor, work: LocalWork) -> None:
         size = cached.trained_size
@@ -266,7 +284,7 @@ class _FlatOptimizerStep:
         if self.frozen_mask is not None:
             g.masked_fill_(self.frozen_mask, 0.0)
         if self.clip is not None:
-            g.mul_(torch.clamp(self.clip / (torch.linalg.vector_norm(g) + 1e-6), max=1.0))
+            g.mul_(torch.clamp(self.clip / (torch.linalg.vector_norm(g) + _CLIP_EPSILON), max=1.0))
 
         self.count += 1
         before = None if self.factors is None else self.weights.clone()
@@ -278,7 +296,9 @@ class _FlatOptimizerStep:
 
         if self.frozen_mask is not None:  # weight decay has moved them
             torch.where(self.frozen_mask, self.origin, self.weights, out=self.weights)
-        if before is not None and self.factors is not None:  # each optimizer's step is proportional to its rate
+
+        # Each optimizer's step is proportional to its rate, so scaling the step applies the layers' multipliers.
+        if before is not None and self.factors is not None:
             torch.lerp(before, self.weights, self.factors, out=self.weights)
 
     def _sgd(self, sgd: SGD, g: torch.Tensor, rate: float) -> None:
@@ -332,7 +352,7 @@ class _PlainSGDStep:
         self.proximal = work.proximal
 
     def __call__(self, gradients: tuple[torch.Tensor, ...], rate: float) -> None:
-        if self.proximal:
+        if self.proximal:  # w -= rate * proximal * (w - origin)
             self.flat.lerp_(self.origin, rate * self.proximal)
         torch._foreach_add_(self.weights, gradients, alpha=-rate)
 
@@ -341,8 +361,9 @@ def make_optimizer_step(
     config: TrainConfig, cached: CachedModule, origin: torch.Tensor, work: LocalWork
 ) -> _FlatOptimizerStep | _PlainSGDStep:
     """Return a function ``(gradients, learning_rate)`` that applies one optimizer step to the module."""
-    sgd = config.optimizer
-    plain = isinstance(sgd, SGD) and not sgd.momentum and not sgd.weight_decay and config.clip_gradient is None
-    if plain and not config.rates and work.gradient_correction is None:
+    optimizer = config.optimizer
+    is_plain_sgd = isinstance(optimizer, SGD) and not optimizer.momentum and not optimizer.weight_decay
+    needs_flat_gradient = config.clip_gradient is not None or config.rates or work.gradient_correction is not None
+    if is_plain_sgd and not needs_flat_gradient:
         return _PlainSGDStep(cached, origin, work)
     return _FlatOptimizerStep(config, cached, origin, work)

@@ -25,13 +25,17 @@ def is_softmax_regression(
 ) -> bool:
     """Return whether :func:`fit_softmax_regression` applies, and beats low-rank factors."""
     layer = chain.layers[0]
-    if len(chain.layers) > 1 or layer.activations or layer.weight or not start.is_cpu:
+    is_single_linear_layer = len(chain.layers) == 1 and not layer.activations
+    weight_comes_first = layer.weight == 0  # its offset in the flat buffer
+    if not (is_single_linear_layer and weight_comes_first and start.is_cpu):
         return False
     if loss.name != "cross_entropy" or not data.has_integer_targets:
         return False
+    if sgd.momentum or sgd.weight_decay or any([work.proximal for work in works]):  # noqa: C419 - faster
+        return False
 
-    is_plain = not (sgd.momentum or sgd.weight_decay or any([work.proximal for work in works]))  # noqa: C419 - faster
-    return is_plain and sum(data.widths) * (layer.inputs + layer.outputs) > start.shape[0]
+    factor_elements = sum(data.widths) * (layer.inputs + layer.outputs)
+    return factor_elements > start.shape[0]
 
 
 def fit_softmax_regression(chain: Chain, start: torch.Tensor, data: PaddedBatches) -> tuple[Dense, list[float]]:
@@ -44,20 +48,24 @@ def fit_softmax_regression(chain: Chain, start: torch.Tensor, data: PaddedBatche
     parties = data.parties
     classes = layer.outputs
     size = layer.outputs * layer.inputs  # of the weight matrix, which the bias follows
+
+    # Each party's examples of all steps lie side by side: x has the shape (parties, examples, inputs), and y, step_sizes
+    # and losses the shape (parties, examples). A step size is -rate times the example's weight in its batch.
     x, y = (tensor.numpy() for tensor in data.batch())
     x = x.reshape(parties, -1, layer.inputs)
     step_sizes = data.pack(data.example_weights * -data.rates[:, :, None]).astype(origin.dtype)
-    deltas = np.empty((parties, len(origin)), origin.dtype)
-
     losses = np.empty(y.shape, origin.dtype)
-    models = origin[None]  # shared by all parties until the first step
+
+    # These have a row of flat parameters for each party.
+    deltas = np.empty((parties, len(origin)), origin.dtype)  # the change in the current step
     total = None  # the sum of the steps so far
+    models = origin[None]  # a single row, shared by all parties, until the first step
     with np.errstate(all="ignore"):  # a diverged party's update is rejected later
         for first, last in pairwise([0, *accumulate(data.widths)]):
             features = x[:, first:last]
             scales = step_sizes[:, first:last]
 
-            # The logits. The classes come first, because NumPy reduces short last axes slowly.
+            # The logits, shape (classes, parties, batch). Classes come first, as NumPy reduces short last axes slowly.
             z = np.empty((classes, *scales.shape), origin.dtype)
             weights = models[:, :size].reshape(-1, classes, layer.inputs)
             np.matmul(weights, features.swapaxes(1, 2), out=z.swapaxes(0, 1))

@@ -3,6 +3,11 @@
 Each party's weights are materialized, so this pays off for models that are small relative to the CPU cache.
 Compilation fuses the forward pass, backward pass and update; it pays off for small convolutional models once its cost
 is amortized.
+
+A *stacked* tensor has the parties on its first axis. :func:`make_step` builds one SGD step as a pure function of such
+tensors, :func:`compiled_step` compiles it, and :func:`fit_vectorized` calls it for each minibatch. Two steps are special.
+If all parties start from one model, the first step takes unstacked, *shared* weights. The *last* step returns the deltas
+from the received model instead of the weights.
 """
 
 from __future__ import annotations
@@ -88,19 +93,12 @@ def fit_vectorized(
     shared = start.ndim == 1
     cached.load(start if shared else start[0])
     cached.set_training(True)
+
     weights = _parts(cached, start[:size]) if shared else _split(cached, start[:, :size])
     origin = weights
     velocity = [torch.zeros_like(part) for part in weights] if terms.momentum else []
-
     proximal = start.new_tensor([work.proximal for work in works])
-    linear: Tensors = []
-    if terms.linear:
-        zero = np.zeros(size)
-        rows = [
-            zero if work.gradient_correction is None else np.asarray(work.gradient_correction)[:size] for work in works
-        ]
-        linear = _split(cached, tensor_of(np.stack(rows)).to(cached.device, cached.dtype))
-
+    linear = _stack_linear_terms(cached, works) if terms.linear else []
     rates = torch.from_numpy(data.rates).to(cached.device, cached.dtype)
     example_weights = torch.from_numpy(data.example_weights).to(cached.device, cached.dtype)
     step_losses = []
@@ -108,10 +106,11 @@ def fit_vectorized(
         x, y = data.batch(index)
         last = index == data.steps - 1
         step = make(shared and index == 0, last)
+        needs_origin = terms.proximal or last
         weights, velocity, losses = step(
             weights,
             velocity,
-            origin if terms.proximal or last else [],
+            origin if needs_origin else [],
             x,
             y,
             example_weights[:, index, : x.shape[1]],
@@ -125,7 +124,16 @@ def fit_vectorized(
         loss_sums = (torch.stack(step_losses, 1).cpu().numpy() * data.sizes).sum(1)
 
     means: list[float] = (loss_sums / np.maximum(data.sizes.sum(1), 1)).tolist()
-    return weights, means
+    deltas = weights  # the last step has subtracted the origin
+    return deltas, means
+
+
+def _stack_linear_terms(cached: CachedModule, works: Sequence[LocalWork]) -> Tensors:
+    """Return the parties' gradient corrections, one stacked tensor for each parameter; zeros for a party without one."""
+    size = cached.trained_size
+    zero = np.zeros(size)
+    rows = [zero if work.gradient_correction is None else np.asarray(work.gradient_correction)[:size] for work in works]
+    return _split(cached, tensor_of(np.stack(rows)).to(cached.device, cached.dtype))
 
 
 @final
@@ -154,6 +162,8 @@ class StackedUpdates(Rows):
         for group in self._groups:
             group_coefficients = coefficients[first : first + len(group[0])]
             first += len(group_coefficients)
+
+            # Parties with a coefficient of 0 are left out, since 0 times a NaN in their deltas would spoil the sum.
             used = np.flatnonzero(group_coefficients)
             if not len(used):
                 continue
@@ -224,13 +234,29 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
     def objective(
         trainable_weights: Tensors, weights: Tensors, x: torch.Tensor, y: torch.Tensor, example_weights: torch.Tensor
     ) -> torch.Tensor:
+        """Return one party's batch loss, as a function of the trainable weights alone."""
         parameters = dict(zip(names, weights, strict=True))
         for index, part in zip(trainable, trainable_weights, strict=True):
             parameters[names[index]] = part
-        return (each(functional_call(module, parameters, (x,)), y) * example_weights).sum()
+        output = functional_call(module, parameters, (x,))
+        return (each(output, y) * example_weights).sum()
 
     weight_axis = None if shared else 0
     batched = vmap(grad_and_value(objective), in_dims=(weight_axis, weight_axis, 0, 0, 0))
+
+    def compute_gradients(
+        weights: Tensors, x: torch.Tensor, y: torch.Tensor, example_weights: torch.Tensor
+    ) -> tuple[Tensors, torch.Tensor]:
+        """Return the stacked gradient of every parameter, zero for a frozen one, and each party's loss."""
+        trainable_grads, losses = batched([weights[i] for i in trainable], weights, x, y, example_weights)
+        if terms.trains is None:
+            return list(trainable_grads), losses
+
+        shapes = [w.shape if shared else w.shape[1:] for w in weights]
+        gradients = [w.new_zeros(len(x), *shape) for w, shape in zip(weights, shapes, strict=True)]
+        for index, part in zip(trainable, trainable_grads, strict=True):
+            gradients[index] = part
+        return gradients, losses
 
     def step(
         weights: Tensors,
@@ -243,13 +269,7 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
         proximal: torch.Tensor,
         linear: Tensors,
     ) -> tuple[Tensors, Tensors, torch.Tensor]:
-        trainable_grads, losses = batched([weights[i] for i in trainable], weights, x, y, example_weights)
-        if terms.trains is None:
-            gradients = list(trainable_grads)
-        else:
-            gradients = [w.new_zeros(len(x), *(w.shape if shared else w.shape[1:])) for w in weights]
-            for index, part in zip(trainable, trainable_grads, strict=True):
-                gradients[index] = part
+        gradients, losses = compute_gradients(weights, x, y, example_weights)
 
         if terms.proximal:
             gradients = [
@@ -264,9 +284,7 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
             ]
 
         if terms.clip is not None:
-            squares = torch.stack([g.flatten(1).square().sum(1) for g in gradients]).sum(0)
-            factor = torch.clamp(terms.clip / (squares.sqrt() + 1e-6), max=1.0)
-            gradients = [g * _broadcast_like(factor, g) for g in gradients]
+            gradients = _clip_by_party(gradients, terms.clip)
 
         if terms.weight_decay:
             decays = [0.0 if is_frozen else terms.weight_decay for is_frozen in frozen]
@@ -288,6 +306,13 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
         return weights, velocity, losses
 
     return step
+
+
+def _clip_by_party(gradients: Tensors, max_norm: float) -> Tensors:
+    """Scale each party's gradient, taken over all parameters, to an L2 norm of at most ``max_norm``."""
+    squares = torch.stack([g.flatten(1).square().sum(1) for g in gradients]).sum(0)
+    factor = torch.clamp(max_norm / (squares.sqrt() + 1e-6), max=1.0)
+    return [g * _broadcast_like(factor, g) for g in gradients]
 
 
 def compiled_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool, last: bool) -> Step:
@@ -352,4 +377,5 @@ def _split(cached: CachedModule, rows: torch.Tensor) -> Tensors:
 
 
 def _broadcast_like(factor: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
+    """Return one factor per party in a shape that broadcasts against the stacked tensor ``like``."""
     return factor.view(-1, *[1] * (like.ndim - 1))

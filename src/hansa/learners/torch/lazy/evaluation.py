@@ -88,7 +88,8 @@ def compute_lazy_gradient(config: TrainConfig, cached: CachedModule, data: Local
     """Return the gradient of the evaluation loss with respect to the trainable parameters."""
     accumulator = GradientAccumulator(config.loss.is_sum)
     with torch.enable_grad(), _open(config, cached, data, config.batch_size) as (caller, batches):
-        for prediction in map(caller.run, map(caller.prepare, batches)):
+        for batch in map(caller.prepare, batches):
+            prediction = caller.run(batch)
             if prediction.terms:
                 gradients = torch.autograd.grad(prediction.loss, cached.trained, materialize_grads=True)
                 accumulator.add(prediction.loss.detach(), gradients, prediction.terms)

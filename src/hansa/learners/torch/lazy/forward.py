@@ -11,6 +11,10 @@ anything else          ``model(batch)``, with ``batch.y`` as the target if there
 
 A dict's target is the entry ``labels``, ``label``, ``targets``, ``target`` or ``y``. The output is a tensor, a tuple of
 logits and a scalar loss, or an object or dict with ``logits`` or ``loss``.
+
+:meth:`ModelCaller.prepare` turns a loader's batch into the arguments of the call, and :meth:`ModelCaller.run` makes the
+call and computes the loss. A loss that the model returns is its *own loss*. It is used unless the learner sets a loss
+other than the default, and there are logits and targets to compute that from.
 """
 
 from __future__ import annotations
@@ -115,7 +119,8 @@ class ModelCaller:
         Raises:
             DataError: the batch holds no tensor.
         """
-        if isinstance(raw, PairDict) and len(raw.keys()) == 2:  # the dtypes that these samples have as arrays
+        # A PairDict unpacks to its features and targets, in the dtypes that these samples have as arrays.
+        if isinstance(raw, PairDict) and len(raw.keys()) == 2:
             x, y = raw
             raw = {name: y if name in _TARGET_KEYS else x for name, _ in raw.items()}
 
@@ -163,7 +168,11 @@ class ModelCaller:
 
     def _cast_features(self, x: torch.Tensor) -> torch.Tensor:
         """Convert integer features for a model without embeddings, and floats for one with them, as for arrays."""
-        if self._cached is None or x.is_floating_point() != self._cached.embeds:
+        if self._cached is None:
+            return x
+
+        needs_integers = self._cached.embeds
+        if x.is_floating_point() != needs_integers:  # floats for a model of floats, or integers for embeddings
             return x
 
         if self._input_dtype is None:
@@ -180,6 +189,7 @@ class ModelCaller:
         return x.to(self._input_dtype)
 
     def _move(self, value: Any) -> Any:
+        """Move a batch's tensors to the model's device, floats in the loss's dtype; :meth:`call` casts the inputs further."""
         if isinstance(value, torch.Tensor):
             return value.to(self._device, self._loss_dtype if value.is_floating_point() else value.dtype)
         if isinstance(value, Mapping):
@@ -202,7 +212,8 @@ class ModelCaller:
             kwargs |= tensors
 
         # If no name matches, forward gets the only tensor, or else the dict itself.
-        if not kwargs and (len(tensors) != 1 or self._names[:1] == ["batch"]):
+        wants_whole_batch = self._names[:1] == ["batch"]
+        if not kwargs and (len(tensors) != 1 or wants_whole_batch):
             return (batch,), {}
 
         # A model that takes the target too can compute its own loss.
@@ -223,7 +234,8 @@ class ModelCaller:
             DataError: the targets do not fit the loss.
         """
         own_loss, logits = self.call(batch)
-        if own_loss is not None and (self.loss == _DEFAULT_LOSS or logits is None or batch.target is None):
+        prefers_own_loss = self.loss == _DEFAULT_LOSS or logits is None or batch.target is None
+        if own_loss is not None and prefers_own_loss:
             pair = None if logits is None else self._try_to_align(logits, batch.target, own_loss)
             if pair is None:
                 return Prediction(own_loss, batch.size, None)
@@ -270,6 +282,7 @@ class ModelCaller:
     def _try_to_align(
         self, logits: torch.Tensor, target: Any, own_loss: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor] | None:
+        """Return the logits and targets for the metrics of a model with its own loss; None if they do not fit."""
         if not torch.is_tensor(target) or (self.loss == _DEFAULT_LOSS and target.is_floating_point()):
             return None
         try:
@@ -280,11 +293,15 @@ class ModelCaller:
     def _align(
         self, logits: torch.Tensor, target: torch.Tensor, own_loss: torch.Tensor | None
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return logits and targets in the form that losses and metrics take."""
+        """Return logits and targets in the form that losses and metrics take, with the classes on axis 1."""
+        # A sequence model gives logits of shape (n, positions, classes) for labels of shape (n, positions).
         is_sequence = logits.ndim == 3 and logits.shape[:2] == target.shape and not target.is_floating_point()
+        has_classes_last = False
+        if is_sequence and self.loss.kind == "classes":
+            # If both axes have the targets' length, only a model with its own loss is taken to put the classes last.
+            has_classes_last = own_loss is not None or logits.shape[2] != logits.shape[1]
 
-        # If both axes have the targets' length, only a model with a loss of its own is taken to put the classes last.
-        if is_sequence and self.loss.kind == "classes" and (own_loss is not None or logits.shape[2] != logits.shape[1]):
+        if has_classes_last:
             if own_loss is not None and self._predicts_next_token(logits, target, own_loss):
                 logits = logits[:, :-1]
                 target = target[:, 1:]
@@ -294,7 +311,10 @@ class ModelCaller:
 
     def _predicts_next_token(self, logits: torch.Tensor, target: torch.Tensor, own_loss: torch.Tensor) -> bool:
         """Return whether the model shifts the labels, as a causal language model does, by reproducing its loss."""
-        labels = target.where((target >= 0) & (target < logits.shape[-1]), -100).long()
+        is_class = (target >= 0) & (target < logits.shape[-1])
+        labels = target.where(is_class, _DEFAULT_LOSS.ignore_index).long()
+
+        # The first batch that has a label after its first position decides for all later ones.
         if self._is_causal is None and (labels[:, 1:] >= 0).any():
 
             def distance_to_own_loss(scores: torch.Tensor, classes: torch.Tensor) -> float:

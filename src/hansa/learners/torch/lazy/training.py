@@ -53,11 +53,6 @@ def fit_lazy(
 
     training = _Training(config, cached, origin, work)
 
-    # An algorithm that sets either the steps or the epochs overrides both settings of the learner.
-    overrides_duration = work.steps is not None or work.epochs is not None
-    steps = work.steps if overrides_duration else duration.steps
-    epochs = duration.epochs if work.epochs is None else work.epochs
-    epoch_numbers = range(epochs) if steps is None else count()
     with (
         torch.enable_grad(),
         forked(cached.device, user_code=True) as seed,
@@ -66,17 +61,9 @@ def fit_lazy(
     ):
         seed(seed_from(rng.child("torch")))
         batches, size = open_batches(cached.module, data, config.batch_size, shuffle=True)
-        first_pass = 0
-        for epoch in epoch_numbers:
-            if training.steps == steps:
-                break
-            examples = training.run_epoch(_iter_epoch(training.caller, batches, duration.drop_last), epoch, steps)
-            if not examples and epoch:
-                raise DataError("the loader yields no batches in its second epoch; return a new iterator in each call")
-            if not examples:
-                break
-            first_pass = first_pass or examples
+        first_pass = _run_epochs(training, batches, work, duration)
 
+    # The buffers follow the trained parameters in the flat buffer. Local ones get a delta of zero.
     if config.buffers == "local" and not work.statistics:
         cached.flat[cached.trained_size :] = origin[cached.trained_size :]
 
@@ -90,22 +77,60 @@ def fit_lazy(
     return Update(Tensor(array_of(cached.flat - origin)), weight, scalars)
 
 
+def _run_epochs(training: _Training, batches: Iterable[Any], work: LocalWork, duration: Duration) -> int:
+    """Pass over ``batches`` until the epochs or the steps are done; return the number of examples in the first pass."""
+    # An algorithm that sets either the steps or the epochs overrides both settings of the learner.
+    overrides_duration = work.steps is not None or work.epochs is not None
+    steps = work.steps if overrides_duration else duration.steps
+    epochs = duration.epochs if work.epochs is None else work.epochs
+    epoch_numbers = range(epochs) if steps is None else count()
+
+    first_pass = 0
+    for epoch in epoch_numbers:
+        if training.steps == steps:
+            break
+
+        examples = training.run_epoch(_iter_epoch(training.caller, batches, duration.drop_last), epoch, steps)
+        if epoch == 0:
+            if not examples:  # the party has no data
+                break
+            first_pass = examples
+        elif not examples:
+            raise DataError("the loader yields no batches in its second epoch; return a new iterator in each call")
+
+    return first_pass
+
+
 def _iter_epoch(caller: ModelCaller, batches: Iterable[Any], drop_last: bool) -> Iterator[Batch]:
-    """Yield one pass over a loader. To recognize the last batch, ``drop_last`` holds back one that is incomplete."""
+    """Yield one pass over a loader; with ``drop_last``, without a last batch that is smaller than the first.
+
+    A loader does not announce its last batch, so an incomplete one is held back until another follows it.
+    """
     full_size = 0
     held = None
     for batch in map(caller.prepare, batches):
         if held is not None:
             yield held
-        full_size = full_size or batch.size
-        held = batch if drop_last and batch.size < full_size else None
-        if held is None:
+            held = None
+
+        if not full_size:
+            full_size = batch.size
+        if drop_last and batch.size < full_size:
+            held = batch
+        else:
             yield batch
 
 
 @final
 class _Training:
-    """The optimizer and the counters of one local training."""
+    """The optimizer and the counters of one local training.
+
+    Attributes:
+        steps, examples: the optimizer steps taken, and the examples in them.
+        labels: the number of target elements seen.
+        terms: the sum of the batches' loss denominators; with class weights, the sum of the labels' weights.
+        loss_sum: the sum over the steps of the loss times the number of examples.
+    """
 
     def __init__(self, config: TrainConfig, cached: CachedModule, origin: torch.Tensor, work: LocalWork) -> None:
         self._config = config
@@ -126,7 +151,7 @@ class _Training:
         before = self.examples
         is_sum = self._config.loss.is_sum
         accumulator = GradientAccumulator(is_sum)
-        pending = 0
+        pending = 0  # the examples that the accumulator holds
         for batch in batches:
             self._accumulate(accumulator, batch)
             pending += batch.size
@@ -143,6 +168,8 @@ class _Training:
         return self.examples - before
 
     def _accumulate(self, accumulator: GradientAccumulator, batch: Batch) -> None:
+        """Run the forward and backward pass on a batch, and add its loss and gradients to ``accumulator``."""
+        # Loss scaling may call compute_loss several times, so the counters are updated only afterwards.
         terms = 0.0
         labels = 0
 
@@ -150,7 +177,11 @@ class _Training:
             nonlocal terms, labels
             prediction = self.caller.run(batch)
             terms = prediction.terms
-            labels = batch.size if prediction.pair is None else prediction.pair[1].numel()
+            if prediction.pair is None:
+                labels = batch.size
+            else:
+                _, target = prediction.pair
+                labels = target.numel()
             return prediction.loss
 
         value, gradients = compute_gradients(self._config, self._cached, self.trainable, compute_loss)

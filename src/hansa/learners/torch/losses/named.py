@@ -49,7 +49,7 @@ _LOGSUMEXP_TOLERANCE: Final = 0.1
 class Loss:
     """A loss over a batch.
 
-    *Law* of a named loss: ``mean(output, target) == each(output, target).mean()``.
+    A loss that has ``each`` satisfies ``mean(output, target) == each(output, target).mean()``.
 
     Args:
         name: its name in errors.
@@ -90,12 +90,9 @@ def _rowwise(function: Function) -> Function:
 
 
 def _named(name: str, kind: str, function: Callable[..., torch.Tensor]) -> Loss:
-    return Loss(
-        name,
-        kind,
-        function,
-        _rowwise(lambda output, target: function(output, target, reduction="none")),
-    )
+    """Return the loss for one of PyTorch's loss functions, with its default settings."""
+    each = _rowwise(lambda output, target: function(output, target, reduction="none"))
+    return Loss(name, kind, mean=function, each=each)
 
 
 def _cross_entropy(output: torch.Tensor, target: torch.Tensor, **settings: Any) -> torch.Tensor:
@@ -143,6 +140,7 @@ def resolve_loss(loss: LossSpec) -> Loss:
 
 
 def _with_settings(name: str, settings: Mapping[str, Any]) -> Loss:
+    """Return a named loss with non-default settings, or a custom loss if ``name`` is not one of ``LOSSES``."""
     if settings.get("reduction") == "none":
         raise ConfigError(
             "Torch.loss with reduction 'none' returns per-example values, but training needs a scalar; remove reduction"
@@ -159,6 +157,7 @@ def _with_settings(name: str, settings: Mapping[str, Any]) -> Loss:
     each = None
     if _BY_EXAMPLE.issuperset(settings):
         each = _rowwise(partial(_elementwise_loss, plain.mean, to_tensor_settings(settings)))
+
     weights = tuple(settings.get("weight") or ()) if plain.kind == "classes" else ()
     is_sum = settings.get("reduction") == "sum"
     ignore_index = settings.get("ignore_index", _IGNORE_INDEX)
@@ -224,9 +223,14 @@ def check_last_layer(loss: Loss, output: torch.Tensor) -> None:
         raise double_activation_error("Torch.loss", loss.name, "sigmoid")
     if loss.kind == "classes" and loss.name.startswith("cross_entropy") and last.startswith("SoftmaxBackward"):
         raise double_activation_error("Torch.loss", loss.name, "softmax")
-    if loss.kind != "classes" or not loss.name.startswith("nll") or output.ndim < 2:
+
+    needs_log_probabilities = loss.kind == "classes" and loss.name.startswith("nll")
+    if not needs_log_probabilities or output.ndim < 2:
         return
-    if float(output.detach().cpu().double().logsumexp(1).max()) > _LOGSUMEXP_TOLERANCE:
+
+    # Probabilities sum to 1, so the logsumexp of log-probabilities is 0.
+    max_logsumexp = float(output.detach().cpu().double().logsumexp(1).max())
+    if max_logsumexp > _LOGSUMEXP_TOLERANCE:
         raise ConfigError(
             f"Torch.loss {loss.name!r} needs log-probabilities; end the model with nn.LogSoftmax(dim=1), or use"
             " cross_entropy without a final activation"
@@ -298,6 +302,7 @@ def count_terms(loss: Loss, target: torch.Tensor) -> float:
 
 @lru_cache(maxsize=16)
 def _over_labelled(loss: Loss) -> Loss:
+    """Return the variant of ``loss`` for partly labelled targets. The cache makes equal losses get the same object."""
     return replace(loss, mean=partial(_labelled_mean, loss), each=None)
 
 
@@ -324,13 +329,24 @@ def prepare_target(loss: Loss, target: torch.Tensor, output: tuple[int, ...], fl
         return _prepare_class_labels(loss, target, output, floating)
 
     if loss.kind == "free":
-        target = target.to(floating) if target.is_floating_point() else target.long()
-        target_shape = tuple(target.shape[1:])
-        broadcastable = target_shape != output and _squeezed(target_shape) == _squeezed(output)
-        if broadcastable and needs_shape_of_output(loss.mean, output, target_shape, target.dtype):
-            return target.reshape(len(target), *output)
-        return target
+        return _prepare_custom_targets(loss, target, output, floating)
+    return _prepare_values(loss, target, output, floating)
 
+
+def _prepare_custom_targets(
+    loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating: torch.dtype
+) -> torch.Tensor:
+    """Convert the targets of a custom loss. They are reshaped only if it needs them in the shape of the output."""
+    target = target.to(floating) if target.is_floating_point() else target.long()
+    target_shape = tuple(target.shape[1:])
+    differs_by_unit_axes = target_shape != output and _squeezed(target_shape) == _squeezed(output)
+    if differs_by_unit_axes and needs_shape_of_output(loss.mean, output, target_shape, target.dtype):
+        return target.reshape(len(target), *output)
+    return target
+
+
+def _prepare_values(loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating: torch.dtype) -> torch.Tensor:
+    """Convert and check the targets of a regression or a binary loss, which has one target for each output."""
     target = target.to(floating)
     per_example = target.shape[1:]
     if per_example != output:
@@ -354,7 +370,7 @@ def prepare_target(loss: Loss, target: torch.Tensor, output: tuple[int, ...], fl
 def _prepare_class_labels(
     loss: Loss, target: torch.Tensor, output: tuple[int, ...], floating: torch.dtype
 ) -> torch.Tensor:
-    """Do what :func:`prepare_target` does, for a loss on classes."""
+    """Convert and check the targets of a loss on classes: integer labels, or probabilities for the cross-entropy."""
     check_class_weights(loss, output)
     if not output:
         raise ConfigError(f"loss {loss.name!r} needs one output per class, but the model returns a scalar per example")
@@ -378,16 +394,22 @@ def _prepare_class_labels(
         target = target.reshape(len(target), *output[1:])
 
     if len(target):
-        low, high = (int(bound) for bound in target.aminmax())
-        if loss.ignore_index in (low, high):
-            low, high = (int(bound) for bound in target.where(target != loss.ignore_index, 0).aminmax())
-        if low < 0 or high >= output[0]:
-            raise DataError(
-                f"label {low if low < 0 else high} is out of range: the model has {output[0]} outputs,"
-                f" so labels must be from 0 to {output[0] - 1}"
-            )
+        _check_label_range(target, classes=output[0], ignore_index=loss.ignore_index)
 
     return target
+
+
+def _check_label_range(target: torch.Tensor, classes: int, ignore_index: int) -> None:
+    """Raise a ``DataError`` if a label other than ``ignore_index`` is not the index of a class."""
+    low, high = (int(bound) for bound in target.aminmax())
+    if ignore_index in (low, high):
+        low, high = (int(bound) for bound in target.where(target != ignore_index, 0).aminmax())
+
+    if low < 0 or high >= classes:
+        label = low if low < 0 else high
+        raise DataError(
+            f"label {label} is out of range: the model has {classes} outputs, so labels must be from 0 to {classes - 1}"
+        )
 
 
 def _squeezed(shape: tuple[int, ...]) -> tuple[int, ...]:

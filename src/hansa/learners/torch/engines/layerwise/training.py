@@ -63,7 +63,7 @@ class DropoutMasks:
 
         for data, rng in zip(datas, rngs, strict=True):
             x, _ = data.base
-            key = tuple(np.argsort(x.strides[1:]).tolist())
+            key = tuple(np.argsort(x.strides[1:]).tolist())  # the memory order of an example's axes
             if key not in graph.inputs_by_layout:
                 two_examples = np.ones_like(x[[0, 0]])  # in the memory order of this party's features
                 graph.inputs_by_layout[key] = graph.probe(cached.features(two_examples).to(graph.dtype))
@@ -72,10 +72,11 @@ class DropoutMasks:
 
     def draw(self, dropout: Dropout, x: torch.Tensor, sizes: Sequence[int]) -> torch.Tensor:
         """Return the scaled mask for ``x``, in which party ``p`` has ``sizes[p]`` examples before its padding."""
+        # Channel dropout draws one value for each example and channel, in contiguous memory.
         mask = x.new_zeros((*x.shape[:2], 1, 1)) if dropout.drops_channels else torch.zeros_like(x)
         for rows, size, (generator, inputs) in zip(mask.chunk(len(sizes)), sizes, self._streams, strict=True):
-            axes = range(4) if dropout.drops_channels else inputs[dropout].axes
-            drawn = torch.empty_permuted((size, *mask.shape[1:]), list(axes), dtype=x.dtype)
+            memory_order = range(mask.ndim) if dropout.drops_channels else inputs[dropout].axes
+            drawn = torch.empty_permuted((size, *mask.shape[1:]), list(memory_order), dtype=x.dtype)
             rows[:size] = drawn.bernoulli_(1.0 - dropout.p, generator=generator)
 
         return mask.div_(1.0 - dropout.p)
@@ -97,17 +98,14 @@ def fit_layerwise(
     proximal = start.new_tensor(coefficients.proximal)[:, None] if any(coefficients.proximal) else None
     optimizer = StackedSGD(sgd, proximal)
 
-    layers: dict[Slot, FactoredDense | StackedLayer] = {}
-    for slot in graph.inputs:
-        if not isinstance(slot, Layer):
-            continue
-        if is_factored(graph, slot, examples):
-            layers[slot] = FactoredDense(slot, start, parties, examples)
-        else:
-            layers[slot] = StackedLayer(slot, start, parties, optimizer)
+    layers = _make_layers(graph, start, parties, examples, optimizer)
+
+    # The layers' parameters are outside autograd. A scalar anchor stands in for them, so that autograd visits each layer.
     anchors = {slot: start.new_zeros((), requires_grad=True) for slot in layers}
 
     def train_step(index: int, step: Step) -> torch.Tensor:
+        """Run one SGD step of all parties; return each example's loss, shape (parties, examples)."""
+
         def apply(slot: Slot, x: torch.Tensor) -> torch.Tensor:
             if isinstance(slot, Dropout):
                 return x * masks.draw(slot, x, data.sizes[:, index].tolist())
@@ -125,10 +123,33 @@ def fit_layerwise(
 
     losses = []
     for index in range(data.steps):
+        # Plain SGD needs no rates here, because the step's example weights already include them.
         optimizer.rates = None if coefficients.is_plain else start.new_tensor(data.rates[:, index, None])
         losses.append(train_step(index, coefficients.advance(index)))
 
-    factored = [layer.factors for layer in layers.values() if isinstance(layer, FactoredDense)]
-    stacked = [part for layer in layers.values() if isinstance(layer, StackedLayer) for part in layer.parameters]
-    updates = coefficients.make_updates(factored, [(part.offset, part.compute_deltas()) for part in stacked])
+    factored = []
+    stacked = []
+    for layer in layers.values():
+        if isinstance(layer, FactoredDense):
+            factored.append(layer.factors)
+        else:
+            stacked += [(parameter.offset, parameter.compute_deltas()) for parameter in layer.parameters]
+
+    updates = coefficients.make_updates(factored, stacked)
     return updates, data.average_losses(torch.cat(losses, 1).cpu().numpy())
+
+
+def _make_layers(
+    graph: Graph, start: torch.Tensor, parties: int, examples: int, optimizer: StackedSGD
+) -> dict[Slot, FactoredDense | StackedLayer]:
+    """Create the training state of each layer with parameters; ``examples`` counts a party's over all steps."""
+    layers: dict[Slot, FactoredDense | StackedLayer] = {}
+    for slot in graph.inputs:
+        if not isinstance(slot, Layer):
+            continue
+        if is_factored(graph, slot, examples):
+            layers[slot] = FactoredDense(slot, start, parties, examples)
+        else:
+            layers[slot] = StackedLayer(slot, start, parties, optimizer)
+
+    return layers

@@ -4,9 +4,12 @@ A 6 x 6 input tile d and a kernel g give a 4 x 4 output tile by 36 multiplicatio
 
     Y = A^T [U * V] A,   U = G g G^T,   V = B^T d B
 
-With M = A dY A^T, the gradients are ``dd = B [U * M] B^T`` and ``dg = G^T [V * M] G``. The sums over channels and tiles
-are 36 matrix products per party. The interpolation points are closer to 1 in magnitude than those of [1], which
-reduces the rounding error [2].
+Here ``*`` is the elementwise product, and A, G and B are constant matrices. With M = A dY A^T, the gradients are
+``dd = B [U * M] B^T`` and ``dg = G^T dU G``, where ``dU = V * M``. The code names its variables after these symbols, in
+lower case. It flattens each tile to a vector, on which ``A t A^T`` is a product with the Kronecker square of A.
+
+The sums over channels and tiles are 36 matrix products per party. The interpolation points are closer to 1 in magnitude
+than those of [1], which reduces the rounding error [2].
 
 References:
     [1] Lavin and Gray, "Fast Algorithms for Convolutional Neural Networks", CVPR 2016.
@@ -70,22 +73,24 @@ def backward(
 
     input_grads = []
     weight_grads = []
-    u: torch.Tensor | None = None
+    u: torch.Tensor | None = None  # only the input's gradient needs U
     for first in range(0, parties, block_parties):
         count = min(block_parties, parties - first)
         if needs_input and (u is None or len(weight) > 1):  # shared weights are transformed once
-            u = (g @ weight[first : first + count].reshape(-1, _KERNEL**2).T).view(-1, outputs, channels)
+            kernels = weight[first : first + count].reshape(-1, _KERNEL**2)
+            u = (g @ kernels.T).view(-1, outputs, channels)
 
+        # These parties' dU is the sum over their blocks of images.
         rows = slice(first * examples, (first + count) * examples)
-        du: torch.Tensor | None = None
         blocks = (count * examples + block_images - 1) // block_images
+        du: torch.Tensor | None = None
         for grads, images in zip(grad[rows].chunk(blocks), x[rows].chunk(blocks), strict=True):
-            block_input_grad, part = _backward_block(grads, images, u, padding, count)
+            block_input_grad, block_du = _backward_block(grads, images, u, padding, count)
             input_grads.append(block_input_grad)
-            du = part if du is None else du.add_(part)
+            du = block_du if du is None else du.add_(block_du)
 
         assert du is not None
-        weight_grads.append(du.view(_PRODUCTS, -1).T @ g)
+        weight_grads.append(du.view(_PRODUCTS, -1).T @ g)  # dg = G^T dU G
 
     input_grad = torch.cat(input_grads) if needs_input else None
     return input_grad, torch.cat(weight_grads).view(parties, *weight.shape[1:])
@@ -94,7 +99,10 @@ def backward(
 def _backward_block(
     grad: torch.Tensor, x: torch.Tensor, u: torch.Tensor | None, padding: Sequence[int], parties: int
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the gradients of ``x`` (``x`` itself without ``u``) and of U, shape (36 * parties, outputs, channels)."""
+    """Return the gradient of one block of images ``x``, and its part of dU, shape (36 * parties, outputs, channels).
+
+    If ``u`` is None, the input's gradient is not needed, and ``x`` itself is returned as a placeholder.
+    """
     a, _, b = _make_transforms(x.dtype)
     images, channels, height, width = x.shape
     _, outputs, output_height, output_width = grad.shape
@@ -102,6 +110,7 @@ def _backward_block(
     input_tiling = _make_tiling(images, (height, width), tiles, _INPUT_TILE, tuple(padding))
     output_tiling = _make_tiling(images, (output_height, output_width), tiles, _OUTPUT_TILE, (0, 0))
 
+    # M has the shape (36 * parties, a party's tiles, outputs), and V the same with channels on the last axis.
     m = (a @ output_tiling.split(grad)).view(_PRODUCTS * parties, -1, outputs)
     v = _transform(b.T, input_tiling.split(x)).view(_PRODUCTS * parties, -1, channels)
     du = torch.bmm(m.mT, v)
@@ -128,6 +137,7 @@ def _make_transforms(dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor, to
     """Return the Kronecker squares of A and G, and B itself, by the Toom-Cook construction."""
 
     def evaluate(coefficients: int) -> npt.NDArray[np.float64]:
+        """Return the matrix that evaluates a polynomial with this many coefficients at the points and at infinity."""
         at_infinity = np.eye(coefficients)[-1]
         return np.vstack([np.vander(_POINTS, coefficients, increasing=True), at_infinity])
 
@@ -147,7 +157,14 @@ class _Tiling:
     """The map between the pixels of a batch of images and its square tiles, which start four pixels apart.
 
     ``embedding_bag`` copies and sums rows of channels several times faster than strided copies do, and an empty bag
-    provides the zero padding.
+    provides the zero padding. A *bag* is a list of row indices, whose rows that function sums.
+
+    Args:
+        images: the number of images.
+        shape: their height and width.
+        tiles: the number of tiles along the height and the width.
+        side: the side length of a tile.
+        padding: the rows of zeros above the image, and the columns to its left.
     """
 
     def __init__(
