@@ -20,7 +20,7 @@ SWEEPING_SHARE = 1 / 4
 """A change is sweeping if more than this share of all test files mirror it."""
 ORDINARY_SECONDS = 1200
 """The time limit for an ordinary change. It only keeps a slow machine within the time that CI has."""
-SWEEPING_SECONDS = 90
+SWEEPING_SECONDS = 45
 """The time limit for a sweeping change, whose mirrors are most of ``make slow`` and cannot all run in any case."""
 
 

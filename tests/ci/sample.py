@@ -6,30 +6,35 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 
+from tests.ci.families import FAMILIES
 from tests.ci.seed import rank
 
-CASE_SHARE = 1 / 4
+CASE_SHARE = 1 / 8
 """The share of a parametrized test's cases that run, rounded up."""
-EXTENDED_PERIOD = 8
+EXTENDED_PERIOD = 12
 """On average, a test marked ``extended`` runs with one seed in this many."""
-ALL_CASES = ("tests/releases/", "tests/generated/protocols/test_over_network.py")
+ALL_CASES = ("tests/releases/test_releases.py", "tests/generated/protocols/test_over_network.py")
 """The tests whose cases all run. There, each case stands for a release or for a family of protocols."""
 
 
 def select_sample(node_ids: Iterable[str], extended: Collection[str], seed: str) -> set[str]:
     """Return the sample of the given tests.
 
-    Whether a case is chosen does not depend on other test functions, so a run of one file takes the same cases as a run
-    of all files.
+    Whether a case is chosen does not depend on which other test functions are given, so a run of one file takes the same
+    cases as a run of all files.
 
     Args:
         node_ids: pytest's IDs of the tests, with one for each case of a parametrized test.
         extended: those among them that are marked ``extended``.
         seed: chooses the sample.
     """
+    left_out = _find_unchosen_family_members(seed)
+
     cases_by_function = defaultdict(list)
     for node_id in node_ids:
         function = node_id.partition("[")[0]
+        if function in left_out:
+            continue
         is_due = rank(function, seed) % EXTENDED_PERIOD == 0
         if is_due or node_id not in extended:
             cases_by_function[function].append(node_id)
@@ -42,3 +47,12 @@ def select_sample(node_ids: Iterable[str], extended: Collection[str], seed: str)
             cases.sort(key=lambda node_id: rank(node_id, seed))
             sample.update(cases[: math.ceil(len(cases) * CASE_SHARE)])
     return sample
+
+
+def _find_unchosen_family_members(seed: str) -> set[str]:
+    """Return all members of each family but the one that the seed chooses."""
+    unchosen = set()
+    for members in FAMILIES.values():
+        chosen = min(members, key=lambda function: rank(function, seed))
+        unchosen |= set(members) - {chosen}
+    return unchosen

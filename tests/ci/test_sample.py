@@ -1,10 +1,15 @@
 """The seed rotates the sample through all cases, and one seed always gives the same sample."""
 
+import ast
+from pathlib import Path
+
 import pytest
 
 from tests.ci import seed
+from tests.ci.families import FAMILIES
 from tests.ci.sample import EXTENDED_PERIOD, select_sample
 
+ROOT = Path(__file__).resolve().parents[2]
 SEEDS = [str(number) for number in range(200)]
 
 
@@ -12,8 +17,8 @@ def list_cases(function, count):
     return [f"{function}[{number}]" for number in range(count)]
 
 
-@pytest.mark.parametrize(("count", "chosen"), [(1, 1), (4, 1), (5, 2), (40, 10)])
-def test_sample_has_a_quarter_of_each_function(count, chosen):
+@pytest.mark.parametrize(("count", "chosen"), [(1, 1), (8, 1), (9, 2), (40, 5)])
+def test_sample_has_an_eighth_of_each_function(count, chosen):
     assert len(select_sample(list_cases("tests/test_a.py::test_a", count), (), "seed")) == chosen
 
 
@@ -48,6 +53,34 @@ def test_extended_case_does_not_leave_its_function_without_a_case():
     cases = list_cases("tests/test_a.py::test_a", 2)
 
     assert all(select_sample(cases, {cases[0]}, each) for each in SEEDS)
+
+
+@pytest.mark.parametrize("members", FAMILIES.values(), ids=FAMILIES)
+def test_each_run_takes_one_member_of_a_family_and_each_has_a_turn(members):
+    samples = [select_sample(members, (), each) for each in SEEDS]
+
+    assert {len(sample) for sample in samples} == {1}
+    assert set().union(*samples) == set(members)
+
+
+def test_choice_in_a_family_is_the_same_when_members_run_separately():
+    members = FAMILIES["a long guide runs as written"]
+
+    for each in SEEDS:
+        separately = [select_sample([member], (), each) for member in members]
+        assert set().union(*separately) == select_sample(members, (), each)
+
+
+@pytest.mark.parametrize("members", FAMILIES.values(), ids=FAMILIES)
+def test_family_members_exist_and_are_not_extended(members):
+    # A run that chose a missing or an extended member would leave the family without a test.
+    for member in members:
+        file, name = member.split("::")
+        module = ast.parse((ROOT / file).read_text(encoding="utf-8"))
+        functions = {node.name: node for node in module.body if isinstance(node, ast.FunctionDef)}
+
+        assert name in functions, member
+        assert "pytest.mark.extended" not in map(ast.unparse, functions[name].decorator_list), member
 
 
 def test_every_release_is_checked():

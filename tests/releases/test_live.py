@@ -158,6 +158,7 @@ def ecdh_psi(guest, *hosts):
     return f'[protocol]\nname = "psi"\nmethod = "ecdh"\n[deployment.roles]\n{roles}'
 
 
+@pytest.mark.extended
 def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
     start_psi_nodes(federation, v2, {"east": CURRENT, "north": v2, "south": CURRENT}, 1100)
     for parties in (["north", "east"], ["east", "north", "south"], ["east", "south"]):

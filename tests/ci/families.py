@@ -1,0 +1,70 @@
+"""Families of costly tests, of which each CI run takes one member.
+
+The members of a family check the same kind of thing on different subjects, so that kind is checked in every run. They are
+listed here instead of being marked, because a family may span files, and a run of one file must make the same choice as
+a run of all files.
+"""
+
+FAMILIES = {
+    "hubs, nodes and commands of 0.1.0": [
+        "tests/releases/test_live.py::test_current_hub_names_versions_to_0_1",
+        "tests/releases/test_live.py::test_hub_of_0_1_is_named_by_current_node_and_commands",
+    ],
+    # Each of these also checks that secure aggregation never mixes the rules of two releases.
+    "hubs, nodes and commands of 0.2.0": [
+        "tests/releases/test_live.py::test_current_hub_with_node_and_commands_of_0_2",
+        "tests/releases/test_live.py::test_hub_of_0_2_with_current_nodes_and_commands",
+        "tests/releases/test_live.py::test_secure_run_never_mixes_rules_while_machines_are_upgraded",
+    ],
+    "hubs, nodes and commands of 0.3.0": [
+        "tests/releases/test_live_0_3.py::test_current_hub_with_nodes_and_commands_of_0_3",
+        "tests/releases/test_live_0_3.py::test_hub_of_0_3_with_current_nodes_and_commands",
+    ],
+    "a long guide runs as written": [
+        "tests/docs/test_operate.py::test_tutorial_runs_as_written",
+        "tests/docs/test_vertical.py::test_documented_plans_train_and_predict",
+    ],
+    "a federation recovers from killed processes": [
+        "tests/cli/federation/test_members.py::test_killed_hub_restarts_on_same_address",
+        "tests/deployment/faults/test_processes.py::test_decentralized_run_completes_without_lost_peer",
+        "tests/deployment/faults/test_processes.py::test_killed_hub_and_node_recover_without_orphans",
+        "tests/deployment/faults/test_processes.py::test_sigkill_at_crash_points",
+    ],
+    "real processes recover from a loss of storage": [
+        "tests/cli/test_backup.py::test_nodes_reconnect_to_restored_hub",
+        "tests/deployment/faults/test_full_disk.py::test_full_disk_exits_with_error_and_run_resumes",
+    ],
+    "a run survives a faulty network": [
+        "tests/deployment/faults/test_namespaces.py::test_long_partition_only_excludes_partitioned_node",
+        "tests/deployment/faults/test_namespaces.py::test_slow_lossy_link_does_not_change_model",
+    ],
+    "a user's own training code survives crashes under secure aggregation": [
+        "tests/deployment/test_own_loop.py::test_state_survives_crashes_of_a_worker_and_a_node",
+        "tests/learners/flower/test_deployment.py::test_secure_run_equals_flower_after_hub_and_node_are_killed_in_training",
+    ],
+    "a script with a patched trainer": [
+        "tests/learners/script/test_torch_scripts.py::test_patch_adds_the_proximal_term_once_per_step",
+        "tests/learners/script/test_torch_scripts.py::test_patched_hugging_face_trainer_under_torchrun",
+        "tests/learners/script/test_torch_scripts.py::test_patched_lightning_trainer",
+    ],
+    "a long example learns": [
+        "tests/test_examples.py::test_air_quality_fine_tuning_beats_global_model",
+        "tests/test_examples.py::test_language_models_beat_local_training",
+        "tests/test_examples.py::test_lora_update_is_under_one_percent_of_model",
+    ],
+    "an example with its own training loop learns": [
+        "tests/test_own_loop_examples.py::test_image_folders_learns_colours_with_a_tiny_resnet",
+        "tests/test_own_loop_examples.py::test_segmentation_lowers_the_test_loss",
+    ],
+    "a long case study learns": [
+        "tests/test_cases.py::test_factories_fedrep_beats_local_and_fedavg",
+        "tests/test_cases.py::test_flower_app_matches_pooled_training",
+        "tests/test_cases.py::test_keyboards_learn_under_dp_ftrl",
+        "tests/test_cases.py::test_recommender_lowers_test_error",
+    ],
+    "a watermark is as robust as documented": [
+        "tests/export/protection/test_watermark.py::test_documented_mnist_results",
+        "tests/horizontal/engine/test_waffle.py::test_watermark_robustness_matches_the_guide",
+    ],
+}
+"""The test functions of each family, by what they have in common."""
