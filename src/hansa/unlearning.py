@@ -69,11 +69,14 @@ class WithoutParty(FederatedData):
         self.recipe = data.recipe
         self.standardize = data.standardize
         self.mixed_by = data.mixed_by
+
+        # A query reads a party's source table instead of its examples, so that must be empty too.
         if data.origin.tables is not None:
             raw = RawData(error=data.origin.raw.error)
             self.origin = Origin(inferred_classes=data.origin.inferred_classes, raw=raw, tables=self._get_table)
 
     def _get_table(self, party: int) -> Table:
+        """Return a party's source table, without rows for the removed party."""
         assert self.data.origin.tables is not None
         table = self.data.origin.tables(party)
         return table.take(np.arange(0)) if party == self.index else table
@@ -98,6 +101,7 @@ class WithoutParty(FederatedData):
 
     @property
     def central_test(self) -> Examples:
+        """The central test set, without the rows that it shares with the removed party's test set."""
         central = self.data.central_test
         party_test = self.data.shard(self.index).test
         if central.rows is None or party_test.rows is None:
@@ -209,10 +213,12 @@ def unlearn_party(
     if holds_run(out):
         raise ConfigError(f"{out} already holds a run; choose another output folder")
 
+    # Exact unlearning resumes from a checkpoint that precedes the party. Calibration starts a new run from stored states.
     since = 0
     inputs: dict[str, SavedStates] = {}
     if epochs is None:
-        since = _copy_checkpoint(folder, out, _find_first_round(plan, full_data, party))
+        first_round = _find_first_round(plan, full_data, party)
+        since = _copy_checkpoint(folder, out, first_round)
     else:
         plan, inputs["history"] = _prepare_calibration(folder, plan, party, epochs)
 
@@ -285,7 +291,10 @@ def _require_repeatable(old: SavedRun, plan: Plan) -> None:
 
 
 def _find_first_round(plan: Plan, data: FederatedData, party: str) -> int:
-    """Return the first round that sampled a party, or 1 if that cannot be determined from the plan."""
+    """Return the first round that sampled a party, or 1 if that cannot be determined from the plan.
+
+    If no round sampled the party, the result is the number after the last round.
+    """
     protocol: Any = plan.protocol
     uses_dp = any(isinstance(stage, Mechanism) for stage in stages(plan.aggregation))
     if not isinstance(protocol, Synchronous) or uses_dp:
@@ -296,8 +305,10 @@ def _find_first_round(plan: Plan, data: FederatedData, party: str) -> int:
     if protocol.stop.ends or protocol.evaluation.parties_every or protocol.evaluation.held_out_clients:
         return 1
 
+    # Repeat the server's client sampling, with the keys that it used.
     for round in range(1, protocol.rounds + 1):
-        if party in protocol.invited(Key.root(plan.seed).child("server/cohort", round), data.names, round):
+        key = Key.root(plan.seed).child("server/cohort", round)
+        if party in protocol.invited(key, data.names, round):
             return round
 
     return protocol.rounds + 1

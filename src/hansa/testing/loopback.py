@@ -137,7 +137,7 @@ def _name_nodes(roles: Mapping[str, Role], role_data: Mapping[str, FederatedData
 
 
 def _place_roles(
-    roles: Mapping[str, Role], data_roles: Collection[str], machines: Mapping[str, _NodeData], server: str
+    roles: Mapping[str, Role], data_roles: Collection[str], machines: dict[str, _NodeData], server: str
 ) -> dict[str, api.RolePlacement]:
     """Return the nodes on which each role runs. The roles that are omitted run on ``server``."""
     placements: dict[str, api.RolePlacement] = {}

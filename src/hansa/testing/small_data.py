@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -138,18 +139,21 @@ class LeastSquares:
         if not len(data):
             raise ValueError("nothing to train on")
 
+        # The work may name a starting point of its own, which replaces the global model.
         models, [work] = apply_start_values(params, [work])
-        start = get_initial_values(models)[1].reshape(-1)
-        x = data.x
-        y = data.y
+        _, initial_values = get_initial_values(models)
+        start = initial_values.reshape(-1)
         frozen = make_frozen_mask(params.layout, work.trainable)
 
+        x = data.x
+        y = data.y
         w = start.copy()
         velocity = np.zeros_like(start)
         losses = []
         for step, (epoch, rows) in enumerate(self._batches(len(y), work, rng)):
             residual = x[rows] @ w - y[rows]
             losses.append(0.5 * float(np.mean(residual**2)))
+
             gradient = x[rows].T @ residual / len(rows) + work.proximal * (w - start)
             gradient = gradient + self.optimizer.weight_decay * w
             if work.gradient_correction is not None:
@@ -158,7 +162,8 @@ class LeastSquares:
             velocity = self.optimizer.momentum * velocity + gradient
             direction = gradient + self.optimizer.momentum * velocity if self.optimizer.nesterov else velocity
             w = w - learning_rate(self.optimizer, work, epoch, step) * direction
-            w = w if frozen is None else np.where(frozen, start, w)
+            if frozen is not None:
+                w = np.where(frozen, start, w)
 
         scalars = {"loss": float(np.mean(losses)), "steps": float(len(losses))}
         return Update(Tensor(w - start), float(len(y)), scalars)
@@ -182,19 +187,18 @@ class LeastSquares:
         return Dense(np.stack([self.gradient(params, data) for data in datas]))
 
     def _batches(self, count: int, work: LocalWork, rng: Key) -> Iterator[tuple[int, npt.NDArray[np.int64]]]:
-        """Yield (epoch, row indices) for each minibatch."""
+        """Yield (epoch, row indices) for each minibatch. ``work.steps``, if set, takes precedence over the epochs."""
         size = count if work.full_batch else self.batch_size
-        epochs = work.epochs or self.epochs
+        epochs = range(work.epochs or self.epochs) if work.steps is None else itertools.count()
+
         steps = 0
-        epoch = 0
-        while (epoch < epochs) if work.steps is None else (steps < work.steps):
+        for epoch in epochs:
             order = rng.permutation(count, epoch)
             for start in range(0, count, size):
-                if work.steps is not None and steps == work.steps:
+                if steps == work.steps:
                     return
                 yield epoch, order[start : start + size]
                 steps += 1
-            epoch += 1
 
 
 def row_order(party: str, round: int, count: int, epoch: int = 0, *, seed: int = 0) -> npt.NDArray[np.int64]:

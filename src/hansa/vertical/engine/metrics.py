@@ -28,7 +28,13 @@ _LIFT_FRACTION: Final = 0.1
 
 
 class _RankingMetrics(NamedTuple):
-    """How well scores rank one class above the others."""
+    """How well scores rank one class above the others.
+
+    Args:
+        roc_auc: the area under the ROC curve.
+        ks: the Kolmogorov-Smirnov statistic, the largest gap between the true and the false positive rate.
+        lift: the frequency of the class in the top decile of the scores, relative to its frequency in all rows.
+    """
 
     roc_auc: float
     ks: float
@@ -106,6 +112,8 @@ def _measure_ranking(scores: Array, is_positive: Array, weights: Array) -> _Rank
     """Return the metrics of a weighted ROC curve; None unless both positives and negatives have weight."""
     # Rows with equal scores share a rank, and so one point of the curve.
     _, ranks = np.unique(-scores, return_inverse=True)
+
+    # The weights of the true and false positives at each threshold, from the highest. They end at the classes' totals.
     tp = np.append(0.0, np.bincount(ranks, weights * is_positive).cumsum())
     fp = np.append(0.0, np.bincount(ranks, weights * ~is_positive).cumsum())
     if not tp[-1] or not fp[-1]:
@@ -113,8 +121,9 @@ def _measure_ranking(scores: Array, is_positive: Array, weights: Array) -> _Rank
 
     tpr = tp / tp[-1]
     fpr = fp / fp[-1]
+    selected_fraction = tp + fp  # the weights sum to 1
     return _RankingMetrics(
         roc_auc=float(np.trapezoid(tpr, fpr)),
         ks=float(np.abs(tpr - fpr).max()),
-        lift=float(np.interp(_LIFT_FRACTION, tp + fp, tpr) / _LIFT_FRACTION),
+        lift=float(np.interp(_LIFT_FRACTION, selected_fraction, tpr) / _LIFT_FRACTION),
     )

@@ -38,8 +38,10 @@ async def expect(
             sender, message = await me.recv(
                 (kind, Withdraw), within=expiry - me.now(), sender=parties, until=last_round
             )
+
+            # :func:`needed` reports a failure with round 0, which must not be dropped as a duplicate.
             is_duplicate = isinstance(message, Numbered) and message.round < (round or 0)
-            has_failed = isinstance(message, Withdraw) and message.round == 0  # as :func:`needed` reports it
+            has_failed = isinstance(message, Withdraw) and message.round == 0
             if has_failed or not is_duplicate:
                 break
     except DeadlineExpired:

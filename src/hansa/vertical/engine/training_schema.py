@@ -102,6 +102,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
     def _describe_table(cls, me: Party) -> TrainedOn:
         """Return the schema of all features of the party's current table."""
         names = me.data.features
+        # A feature's code describes its categorical encoding. The name's length marks where the code begins.
         codes = me.data.codes or ("",) * len(names)
         columns = [f"{len(name)} {name}{code}" for name, code in zip(names, codes, strict=True)]
         digests = [blake2b(column.encode(), digest_size=16).digest() for column in columns]
@@ -140,8 +141,9 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         current = TrainedOn.of(me)
         if self.names and current.names != self.names:
-            changed = ", ".join(sorted(set(current.names) ^ set(self.names))[:5]) or "their order"
-            reason = f"other columns ({changed})"
+            changed = sorted(set(current.names) ^ set(self.names))
+            listed = ", ".join(changed[:5]) or "their order"
+            reason = f"other columns ({listed})"
         elif self.classes and current.classes != self.classes:
             reason = f"other classes ({', '.join(current.classes[:5])}, not {', '.join(self.classes[:5])})"
         elif self.preprocessor is not None and current.columns != self.columns:
@@ -159,15 +161,17 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         Raises:
             DataError: a feature is missing or encoded differently.
         """
-        present = TrainedOn._describe_table(me).columns
+        table_columns = TrainedOn._describe_table(me).columns
         if not self.columns:  # non-tabular data, such as images
             return x
         if me.data.dataset is not None and me.data.dataset.raw.error:
             raise DataError(me.data.dataset.raw.error)
 
-        n_missing = len(set(self.columns) - set(present))
+        n_missing = len(set(self.columns) - set(table_columns))
         if n_missing:
-            differing = [name for name, column in zip(self.names, self.columns, strict=False) if column not in present]
+            differing = [
+                name for name, column in zip(self.names, self.columns, strict=False) if column not in table_columns
+            ]
             raise DataError(
                 f"the table of '{me.name}' lacks {n_missing} of the {len(self.columns)} columns that its part of the "
                 f"model was trained on, or encodes them differently ({', '.join(differing[:5])}); use the same column "
@@ -175,8 +179,8 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
                 "and give both tables the same codebook="
             )
 
-        if present != self.columns:
-            x = x[:, [present.index(column) for column in self.columns]]
+        if table_columns != self.columns:
+            x = x[:, [table_columns.index(column) for column in self.columns]]
         if self.weighted is not None:
             x = self.weighted.read(x)
         return x

@@ -247,7 +247,7 @@ class JointCorrelation(Protocol):
             x, weights = await _read_rows(self, me)
             return await run_host(self, me, x, weights)
 
-        weights = sent_by("guest", kinds=(RowWeights,)) if self.share_weights else {}
+        weight_messages = sent_by("guest", kinds=(RowWeights,)) if self.share_weights else {}
         return {
             "guest": Role(
                 guest,
@@ -258,7 +258,7 @@ class JointCorrelation(Protocol):
             ),
             "host": Role(
                 needed(host),
-                alignment_messages.HOST | HOST | weights,
+                alignment_messages.HOST | HOST | weight_messages,
                 starts=True,
                 multi_party=True,
                 owns_data=True,
@@ -291,10 +291,12 @@ async def _read_rows(protocol: JointCorrelation, me: Party) -> tuple[Array, Arra
     else:
         _, message = await expect(me, RowWeights, [guest], protocol.deadline)
         weights = message.values.array
-        if weights.shape != (len(rows),) or not (np.isfinite(weights).all() and weights.min() >= 0 and weights.any()):
+        is_valid = weights.shape == (len(rows),) and np.isfinite(weights).all() and weights.min() >= 0 and weights.any()
+        if not is_valid:
             raise MessageError(f"malformed row weights from '{guest}': expected {len(rows)} non-negative numbers")
 
-    return rows.x[weights > 0], weights[weights > 0]
+    has_weight = weights > 0
+    return rows.x[has_weight], weights[has_weight]
 
 
 async def run_guest(protocol: JointCorrelation, me: Party, x: Array, weights: Array | None = None) -> Correlations:
@@ -303,6 +305,7 @@ async def run_guest(protocol: JointCorrelation, me: Party, x: Array, weights: Ar
     hosts = me.roster["host"]
     decrypted = await _request_products(protocol, me, features, hosts)
 
+    # The guest's own pieces take the same form as a host's. It comes first, so it has masked no products.
     local_block = Tensor(features.T @ features / len(features))
     parts = {me.name: HostProducts(own=local_block, masks=[], opened=decrypted.products, key=decrypted.key)}
     for host in hosts:
@@ -330,7 +333,8 @@ async def run_host(protocol: JointCorrelation, me: Party, x: Array, weights: Arr
     masks, n_earlier = await _multiply_for_earlier(protocol, me, features, [guest, *hosts[:position]])
     decrypted = await _request_products(protocol, me, features, hosts[position + 1 :])
 
-    # The other parties may pool their features. They cannot read a product with this host's before the next message.
+    # The other parties may pool their features, so all count. The check is still in time: their products with this
+    # host's features stay masked until it sends the message below.
     n_other = n_earlier + decrypted.n_features
     if len(features) <= n_other + features.shape[1]:
         others = ", ".join(f"'{name}'" for name in (guest, *hosts) if name != me.name)
@@ -356,7 +360,7 @@ async def _multiply_for_earlier(
         n_features += encrypted.columns
         mask = me.secret("mask", i)
         masks.append(mask)
-        if not encrypted.columns:
+        if not encrypted.columns:  # a guest with labels only
             continue
 
         encryption = EncryptedInnerProducts(protocol.scheme, protocol.security_level, len(features), encrypted.columns)
@@ -405,6 +409,9 @@ async def _request_products(
 
 def _assemble_matrix(protocol: JointCorrelation, rows: int, parts: Sequence[HostProducts]) -> Array:
     """Unmask the parties' blocks and return the full correlation matrix.
+
+    ``parts`` holds one entry per party, the guest first. For parties i < j, party i has decrypted the masked block
+    (i, j), and party j has the seed of its mask.
 
     Raises:
         MessageError: a host's blocks are inconsistent with the others.

@@ -253,15 +253,12 @@ async def run_host(protocol: InformationValue, me: Party, x: Array) -> Evidence:
         raise MessageError(f"label count mismatch: got {len(labels.values.array)} for {len(x)} aligned rows")
 
     encryption = HistogramCipher(protocol.scheme, protocol.security_level, len(x), protocol.bins)
+    one_leaf = [np.arange(len(x))]  # SecureBoost builds one histogram per leaf; here a single one holds all rows
     counts, sums = await me.compute(
-        encryption.build_histograms,
-        labels.key,
-        labels.values.array,
-        bins.codes(x),
-        [np.arange(len(x))],
-        me.secret("sums"),
+        encryption.build_histograms, labels.key, labels.values.array, bins.codes(x), one_leaf, me.secret("sums")
     )
     await me.send(guest[0], LabelSums(Tensor(counts), Tensor(sums), Tensor(bins.is_categorical)))
+
     _, evidence = await expect(me, Evidence, guest, protocol.deadline)
     return evidence
 
@@ -272,15 +269,7 @@ async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> All
     secret = me.secret("evidence key")
     bins = protocol.bins_of(me, rows.x)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
-    if set(np.unique(rows.y).tolist()) != {0, 1}:
-        raise DataError("information value needs binary labels, with both 0 and 1 among the aligned rows")
-
-    weights = np.ones(len(rows)) if rows.own.weights is None else rows.own.weights[rows.rows]
-    if not (weights[rows.y == 0].any() and weights[rows.y == 1].any()):
-        raise DataError("information value needs a positive sample weight in both classes among the aligned rows")
-
-    # SecureBoost's histograms sum two values per row. Here those are the row's weights in class 1 and in class 0.
-    class_weights = quantize(np.stack([rows.y, 1 - rows.y], axis=1) * (weights / weights.mean())[:, None])
+    class_weights = _compute_class_weights(rows)
     step = quantization_step(class_weights)
 
     encryption = HistogramCipher(protocol.scheme, protocol.security_level, len(rows), protocol.bins)
@@ -291,6 +280,7 @@ async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> All
     (local_sums,) = build_histograms(bins.codes(rows.x), [np.arange(len(rows))], class_weights, protocol.bins)
     evidence = {me.name: protocol.evidence(local_sums, bins.is_categorical)}
 
+    # The weights of both classes and the row count, to which the bins of every host feature must add up.
     totals = np.append(class_weights.sum(axis=0), len(rows))[None]
     for host in hosts:
         _, sums = await expect(me, LabelSums, [host], protocol.deadline)
@@ -299,10 +289,30 @@ async def run_guest(protocol: InformationValue, me: Party, rows: Aligned) -> All
             encryption.decrypt_histograms, secret, sums.counts.array, sums.values.array, totals, step
         )
         evidence[host] = protocol.evidence(histograms[0], sums.categorical.array)
+
         woe = evidence[host].weights if protocol.woe_encode else Tensor(np.zeros((0, 0)))
         await me.send(host, Evidence(evidence[host].values, woe))
 
     return AllEvidence(dict(sorted(evidence.items())))
+
+
+def _compute_class_weights(rows: Aligned) -> Array:
+    """Return each row's quantized weight in class 1 and in class 0, shape (rows, 2).
+
+    SecureBoost's histograms sum two values per row, and these take the place of its gradient and Hessian.
+
+    Raises:
+        DataError: the labels are not binary, or a class has no weight.
+    """
+    if set(np.unique(rows.y).tolist()) != {0, 1}:
+        raise DataError("information value needs binary labels, with both 0 and 1 among the aligned rows")
+
+    weights = np.ones(len(rows)) if rows.own.weights is None else rows.own.weights[rows.rows]
+    if not (weights[rows.y == 0].any() and weights[rows.y == 1].any()):
+        raise DataError("information value needs a positive sample weight in both classes among the aligned rows")
+
+    one_hot = np.stack([rows.y, 1 - rows.y], axis=1)
+    return quantize(one_hot * (weights / weights.mean())[:, None])
 
 
 def _check_label_sums(sums: LabelSums, host: str, bins: int) -> None:

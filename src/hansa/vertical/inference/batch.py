@@ -3,6 +3,9 @@
 Each host sends one message per batch of rows, however deep the trees are. For trees it holds the direction of each row
 at every one of the host's splits, as in SecretFlow's SGB; for a regression, the host's partial scores; for split
 learning, its embeddings.
+
+Each party's ``part`` is its result of the training run, and its class tells the kind of model. The digest ``part.whole``
+identifies that training; it is empty in a checkpoint of a training that has not finished.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.masked_scores import aggregate_scores
 from hansa.vertical.engine.metrics import Targets, compute_metrics
 from hansa.vertical.engine.receive import expect, needed
+from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.inference.new_labels import Labels, read_labels
 from hansa.vertical.inference.new_rows import NewRows
 from hansa.vertical.linear.glm import inverse_link
@@ -123,6 +127,7 @@ class Predictions(Message, frozen=True):
                 ids = ids[:, 0]
             columns |= _to_columns("id", ids)
 
+        # A binary classifier has one output, the probability of its second class.
         values = self.values.array[order]
         outputs = np.atleast_2d(values.T)
         is_binary = len(self.classes) == 2 and len(outputs) == 1
@@ -149,6 +154,7 @@ def collect_predictions(table: NewRows, rows: Array, values: Array, classes: Seq
 
 
 def _to_columns(name: str, values: Array) -> dict[str, Array]:
+    """Return a vector as one table column, or a matrix as the columns ``name_0``, ``name_1``, ..."""
     if values.ndim == 1:
         return {name: values}
     return {f"{name}_{index}": column for index, column in enumerate(values.T)}
@@ -265,22 +271,19 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
     if not isinstance(part, GuestTrees | RegressionPart | NetworkPart) or not part.whole:
         raise missing_model_error(me)
 
-    trained_on = part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
+    trained_on = get_schema(part)
     table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees))
     rows = await table.align(protocol.align)
     x = table.encode(rows.rows)
     positions = table.positions[rows.rows]
     labels = None if isinstance(part, NetworkPart) else read_labels(me, trained_on, part.predicts, positions)
-
-    for host in trained_on.hosts:
-        _, host_part = await expect(me, ModelPart, [host], protocol.deadline)
-        if host_part.model != part.whole:
-            raise DataError(f"model mismatch between '{host}' and '{me.name}'; use the same run for all parties")
+    await check_same_model(me, part, protocol.deadline)
 
     batch_outputs = []
     for number, start in enumerate(range(0, len(x), BATCH), 1):
         batch_outputs.append(await _predict_batch(protocol, me, part, x[start : start + BATCH], number))
     outputs = np.concatenate(batch_outputs) if batch_outputs else np.zeros(0)
+
     metrics = {}
     if labels is not None and not isinstance(part, NetworkPart):
         metrics = await _evaluate(protocol, me, part.predicts, rows, labels, outputs)
@@ -302,6 +305,7 @@ async def _predict_batch(
         joined = await Side(me, part.network).join_embeddings(part, part.standardized(batch), number)
         return await me.compute(predict_top, part, joined)
 
+    # ``part.owners`` numbers the party that owns each split: 0 for the guest, and k for the k-th host.
     directions = [part.own.sides(batch)]
     for owner, host in enumerate(part.own.trained_on.hosts, 1):
         _, message = await expect(me, SplitSides, [host], protocol.deadline, number)
@@ -342,6 +346,23 @@ def unpack_directions(bits: Array, splits: int, rows: int, host: str) -> Array:
     if bits.dtype != np.uint8 or bits.shape != (math.ceil(splits * rows / 8),):
         raise MessageError(f"malformed split directions from '{host}': expected {rows} rows at {splits} splits")
     return np.unpackbits(bits, count=splits * rows).view(np.bool_).reshape(splits, rows)
+
+
+def get_schema(part: GuestTrees | OwnSplits | RegressionPart | NetworkPart) -> TrainedOn:
+    """Return the hosts and the features with which a party's part was trained."""
+    return part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
+
+
+async def check_same_model(me: Party, part: GuestTrees | RegressionPart | NetworkPart, seconds: float) -> None:
+    """At the guest, receive each host's :class:`ModelPart` and check that it names the same training as ``part``.
+
+    Raises:
+        DataError: it does not.
+    """
+    for host in get_schema(part).hosts:
+        _, host_part = await expect(me, ModelPart, [host], seconds)
+        if host_part.model != part.whole:
+            raise DataError(f"model mismatch between '{host}' and '{me.name}'; use the same run for all parties")
 
 
 def missing_model_error(me: Party) -> DataError:

@@ -39,6 +39,7 @@ from hansa.vertical.inference.batch import (
     BATCH,
     Predictions,
     collect_predictions,
+    get_schema,
     missing_model_error,
     predict_from_score,
     unpack_directions,
@@ -56,6 +57,8 @@ THREAT_MODEL: Final = ThreatModel(
     " fetch the number of rows predicted, so a query for one id tells a host that has it whether all other hosts do."
 )
 _DIGEST_BYTES: Final = 16
+_ROUND: Final = 1
+"""The number of the run's only exchange of messages."""
 
 
 class Question(Message, frozen=True):
@@ -165,7 +168,7 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
     # Agree on masks while the query is in flight.
     keys: Sequence[tuple[bytes, bool]] = ()
     if isinstance(part, RegressionPart):
-        keys = await masked_scores.agree_on_mask_keys(me, 1, protocol.deadline)
+        keys = await masked_scores.agree_on_mask_keys(me, _ROUND, protocol.deadline)
 
     _, query = await expect(me, Question, me.roster["guest"], protocol.deadline)
     if query.model != part.whole:
@@ -191,7 +194,7 @@ async def _run_host(protocol: OnlinePrediction, me: Party) -> None:
     else:
         values = np.packbits(part.sides(x) & present)
 
-    await me.send(me.roster["guest"][0], RowAnswers(1, known=Tensor(present), values=Tensor(values)))
+    await me.send(me.roster["guest"][0], RowAnswers(_ROUND, known=Tensor(present), values=Tensor(values)))
 
 
 def _mask_present_scores(me: Party, scores: Array, present: Array, keys: Sequence[tuple[bytes, bool]]) -> Array:
@@ -215,7 +218,7 @@ async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
     if not isinstance(part, GuestTrees | RegressionPart) or not part.whole:
         raise missing_model_error(me)
 
-    trained_on = part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
+    trained_on = get_schema(part)
     table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees))
     if len(table.ids) > BATCH:
         raise DataError(f"{len(table.ids)} rows are too many for online_prediction; use joint_prediction above {BATCH}")
@@ -226,11 +229,12 @@ async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
         raise DataError(f"duplicate id in the rows of '{me.name}'; remove the duplicates")
 
     await broadcast(me, hosts, Question(part.whole, Tensor(ids)))
-    responses = await expect_from_each(me, RowAnswers, hosts, protocol.deadline, 1)
+    responses = await expect_from_each(me, RowAnswers, hosts, protocol.deadline, _ROUND)
     for host, message in responses.items():
         if message.known.dtype != np.bool_ or message.known.shape != (len(table.ids),):
             raise MessageError(f"malformed response from '{host}': expected one flag for each of {len(table.ids)} rows")
 
+    # Only the rows that all hosts have get a prediction; the values of the others are meaningless.
     present = np.logical_and.reduce([response.known.array for response in responses.values()])
     values = combine_partials(part, x, {host: response.values.array for host, response in responses.items()})
     await me.send(OBSERVER, Progress(0, {"predicted": float(present.sum())}))
@@ -251,10 +255,11 @@ def combine_partials(part: GuestTrees | RegressionPart, x: Array, partials: Mapp
         MessageError: a partial result has the wrong dtype or shape.
     """
     if isinstance(part, RegressionPart):
-        guest_scores = masked_scores.mask_scores(part.scores(x), keys=())
+        guest_scores = masked_scores.mask_scores(part.scores(x), keys=())  # without keys, this only encodes them
         host_scores = [_validate_scores(values, guest_scores, host) for host, values in partials.items()]
         return predict_from_score(part, masked_scores.unmask_sum([guest_scores, *host_scores]))
 
+    # ``part.owners`` numbers the party that owns each split: 0 for the guest, and k for the k-th host.
     directions = [part.own.sides(x)]
     for owner, host in enumerate(part.own.trained_on.hosts, 1):
         n_splits = int((part.owners.array == owner).sum())
@@ -264,6 +269,7 @@ def combine_partials(part: GuestTrees | RegressionPart, x: Array, partials: Mapp
 
 
 def _validate_scores(values: Array, guest_scores: Array, host: str) -> Array:
+    """Return a host's masked scores, after checking that they have the dtype and shape of the guest's."""
     if values.dtype != np.uint64 or values.shape != guest_scores.shape:
         raise MessageError(
             f"malformed scores from '{host}': expected uint64 of shape {guest_scores.shape}, "
@@ -280,6 +286,8 @@ def look_up_rows(queried: Array, local_digests: Array) -> Array:
     """
     positions = {digest.tobytes(): position for position, digest in enumerate(queried)}
     rows = np.full(len(queried), -1)
+
+    # Slicing one bytes object is faster than converting each row of the array.
     raw = local_digests.tobytes()
     for row in range(len(local_digests)):
         start = _DIGEST_BYTES * row

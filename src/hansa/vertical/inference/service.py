@@ -40,9 +40,8 @@ from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DataError, DeadlineExpired, MessageError, QuorumNotReached
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.aligned_rows import Alignment
-from hansa.vertical.engine.receive import expect, expect_from_each, needed
-from hansa.vertical.engine.training_schema import TrainedOn
-from hansa.vertical.inference.batch import BATCH, ModelPart, missing_model_error
+from hansa.vertical.engine.receive import expect_from_each, needed
+from hansa.vertical.inference.batch import BATCH, ModelPart, check_same_model, get_schema, missing_model_error
 from hansa.vertical.inference.new_rows import NewRows
 from hansa.vertical.inference.online import combine_partials, predict_partial
 from hansa.vertical.linear.model import RegressionPart
@@ -234,7 +233,7 @@ async def _start_service(
     protocol: PredictionService, me: Party, part: GuestTrees | OwnSplits | RegressionPart
 ) -> _Start:
     """Align and encode the party's rows, or recover the alignment from its checkpoint."""
-    table = NewRows(me, _get_schema(part), accepts_nan=isinstance(part, GuestTrees | OwnSplits))
+    table = NewRows(me, get_schema(part), accepts_nan=isinstance(part, GuestTrees | OwnSplits))
 
     saved = me.saved if isinstance(me.saved, ServiceState) else None
     if saved is not None and saved.agreement == me.agreement:
@@ -247,11 +246,6 @@ async def _start_service(
         state = ServiceState(me.agreement, rows.alignment, round=0, served=served)
 
     return _Start(x=table.encode(rows.rows), ids=table.ids[rows.rows], state=state, is_new=state is not saved)
-
-
-def _get_schema(part: GuestTrees | OwnSplits | RegressionPart) -> TrainedOn:
-    """Return the hosts and the features with which a party's part was trained."""
-    return part.own.trained_on if isinstance(part, GuestTrees) else part.trained_on
 
 
 async def _run_host(protocol: PredictionService, me: Party) -> None:
@@ -351,7 +345,7 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
 
     x, ids, state, is_new = await _start_service(protocol, me, part)
     if is_new:
-        await _check_same_model(protocol, me, part)
+        await check_same_model(me, part, protocol.align.deadline)
         await me.save(state)
 
     key = protocol.align.key
@@ -384,18 +378,6 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
         await me.send(OWNER, answer)
         if state.round % _CHECKPOINT_INTERVAL == 0:
             await me.save(state)
-
-
-async def _check_same_model(protocol: PredictionService, me: Party, part: GuestTrees | RegressionPart) -> None:
-    """Check at the guest that each host's part comes from the same training as its own.
-
-    Raises:
-        DataError: it does not.
-    """
-    for host in _get_schema(part).hosts:
-        _, host_part = await expect(me, ModelPart, [host], protocol.align.deadline)
-        if host_part.model != part.whole:
-            raise DataError(f"model mismatch between '{host}' and '{me.name}'; use the same run for all parties")
 
 
 def _resolve_ids(

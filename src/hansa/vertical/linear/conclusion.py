@@ -1,7 +1,12 @@
 """The end of a vertical regression: calibration, the intercept in the data's units, and the report on convergence.
 
-host -> guest   sums over its weights and over its scores of the training rows
-guest -> host   the factors that convert its weights to coefficients, and the report
+After the last epoch, the guest and the hosts all call :func:`conclude`:
+
+    host -> guest   sums over its weights and over its scores of the training rows
+    guest -> host   the factors that convert its weights to coefficients, and the report
+
+A *score* is a party's term of the linear predictor. Logistic regression is trained on a Taylor approximation, so its
+joint score v is not yet a logit. Calibration (:mod:`hansa.vertical.linear.calibration`) fits ``slope * v + shift``.
 """
 
 from __future__ import annotations
@@ -141,7 +146,8 @@ async def evaluate(me: Party, part: RegressionPart, train: Aligned, test: Aligne
         return {}
 
     if part.family == "logistic":
-        # The score estimates the probability linearly; expand the logit around the class frequency.
+        # The model is not calibrated yet. Its score estimates linearly by how much the probability exceeds the class
+        # frequency p, so expand the logit around p to first order.
         response = Response.of(part, train)
         p = response.average(response.y)
         if part.basis is None:
@@ -154,6 +160,7 @@ async def evaluate(me: Party, part: RegressionPart, train: Aligned, test: Aligne
 
 
 def _measure(part: RegressionPart, test: Aligned, score: Array) -> dict[str, float]:
+    """Return the test metrics, given all parties' summed score of each test row."""
     center, scale = part.target
     predicted = inverse_link(part.family, score * scale + center)
     return compute_metrics(part.predicts, test.y, predicted, test.weights)
@@ -185,20 +192,18 @@ async def conclude(
     else:
         slope, shift = await me.compute(_calibrate, settings, part, train, test, score, outcome.moments, totals)
 
-    # The intercept is the prediction where all features are 0 in the data's units.
-    target_center, target_scale = part.target
-    score_at_zero = slope * (np.atleast_2d(part.weights.array)[:, -1] - totals.centering) + shift
-    intercept = score_at_zero * target_scale + target_center
-
+    # Convergence is judged by the weights' drift relative to their norm, or by the solver's own measure.
     norm = max(math.sqrt(totals.squared_norm.sum()), _MIN_NORM)
     change = max(outcome.change, math.sqrt(totals.squared_drift.sum()) / norm)
+
+    _, target_scale = part.target
     fit = Fit(
         converged=change <= _TOLERANCE,
         notes=_write_notes(settings, outcome, change, len(train), is_public=False),
         slope=slope.tolist(),
         shift=shift.tolist(),
         unit=target_scale,
-        intercept=intercept.tolist(),
+        intercept=_compute_intercept(part, totals, slope, shift).tolist(),
     )
 
     public_notes = _write_notes(settings, outcome, change, len(train), is_public=True)
@@ -207,6 +212,16 @@ async def conclude(
     metrics = {} if score is None else _measure(part, test, score * slope + shift)
     note = "; ".join(f"fit: {note}" for note in public_notes)
     return _finish_part(part, fit), Progress(part.epoch, metrics, note=note)
+
+
+def _compute_intercept(part: RegressionPart, totals: _WeightSums, slope: Array, shift: Array) -> Array:
+    """Return each model's intercept: its linear predictor where all features are 0 in the data's units."""
+    trained_intercept = np.atleast_2d(part.weights.array)[:, -1]
+    score_at_zero = slope * (trained_intercept - totals.centering) + shift
+
+    target_center, target_scale = part.target
+    intercept: Array = score_at_zero * target_scale + target_center
+    return intercept
 
 
 async def _request_fit(me: Party, sums: Array, seconds: float) -> Fit:
@@ -271,7 +286,11 @@ def _calibrate(
     moments: Array,
     totals: _WeightSums,
 ) -> Array:
-    """Return the slopes and the shifts of the one-vs-rest models, shape (2, models)."""
+    """Return the slopes and the shifts of the one-vs-rest models, shape (2, models).
+
+    ``u`` is the guest's score and ``h`` the hosts' summed score, each of shape (models, rows). The guest knows ``h`` only
+    for the test rows, where it is the joint ``score`` less ``u``; of the training rows it has only the ``moments``.
+    """
     response = Response.of(part, train)
     weights = np.ones(len(train)) if response.weights is None else response.weights
     u = np.atleast_2d(part.scores(train.x).T)

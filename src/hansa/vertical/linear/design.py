@@ -78,10 +78,11 @@ class Response:
         return np.asarray(np.average(values, axis=0, weights=self.weights))
 
     def count_effective_rows(self, batches: list[slice]) -> int:
-        """Return the smallest effective sample size of a batch, (sum c)^2 / sum c^2 (Kish, 1965)."""
+        """Return the smallest effective sample size of a batch, (sum c)^2 / sum c^2 for its row weights c (Kish, 1965)."""
         weights = np.ones(len(self.y)) if self.weights is None else self.weights
-        parts = [weights[batch] for batch in batches if weights[batch].any()]
-        return round(min(float(part.sum() ** 2 / (part @ part)) for part in parts))
+        batch_weights = [weights[batch] for batch in batches if weights[batch].any()]
+        sizes = [float(c.sum() ** 2 / (c @ c)) for c in batch_weights]
+        return round(min(sizes))
 
     def standardize_labels(self, labels: Array) -> Array:
         """Return the logistic targets t for which the Taylor residual v / 4 + 1 / 2 - t is (v - z) / 4.
@@ -145,13 +146,15 @@ def init_part(settings: Settings, me: Party, train: Aligned) -> RegressionPart:
         offset = _find_offset(settings, trained_on, scaling, n_features)
         offsets = np.zeros(len(train))
         if offset is not None:
-            offset.read(train.own.x[train.alignment.rows.array])  # an invalid test row must not fail after training
+            # Reading all aligned rows validates them, so that an invalid test row does not fail after the training.
+            offset.read(train.own.x[train.alignment.rows.array])
             offsets = offset.read(train.x)
 
         target, intercept = _init_target(settings, Response(train.y, row_weights, offsets))
         weights[..., -1] = intercept
-        if settings.label_epsilon is not None:
+        if settings.label_epsilon is not None:  # a resumed training must keep the same randomized labels
             labels = Tensor(train.y)
+
     return RegressionPart(
         family=settings.family,
         epoch=0,
@@ -203,31 +206,41 @@ def _find_offset(settings: Settings, trained_on: TrainedOn, scaling: Array | Non
     return Offset(column, is_exposure, center, scale)
 
 
-def _init_target(settings: Settings, response: Response) -> tuple[tuple[float, float], float]:
-    """Return the mean and standard deviation that standardize the targets, and the initial intercept."""
+def _check_targets(settings: Settings, response: Response) -> None:
+    """Check that the guest's targets suit the family. Rows of weight 0 do not count as occurrences.
+
+    Raises:
+        DataError: they do not.
+    """
     y = response.y
-    family = settings.family
-    classes = settings.classes
     if y.ndim != 1:
         raise DataError(f"vertical regression needs one target per row, got shape {y.shape[1:]}")
 
     counted = y if response.weights is None else y[response.weights > 0]
-    if TARGETS[family] == "classes":
+    if TARGETS[settings.family] == "classes":
+        classes = settings.classes
         distinct = np.unique(counted).tolist()
         if distinct != list(range(classes)):
             raise DataError(
                 f"with classes = {classes} the targets must be 0 to {classes - 1}, and each must occur in the aligned"
                 f" training rows, which have {len(distinct)} distinct targets; set classes, or family = 'linear' for real targets"
             )
-    if family == "poisson" and not ((y >= 0).all() and counted.any()):
+
+    if settings.family == "poisson" and not ((y >= 0).all() and counted.any()):
         raise DataError("Poisson regression needs counts as targets: non-negative and not all 0")
 
-    if family == "linear":
-        center, scale = compute_moments(y - response.offset, response.weights)
+
+def _init_target(settings: Settings, response: Response) -> tuple[tuple[float, float], float]:
+    """Return the mean and standard deviation that standardize the targets, and the initial intercept."""
+    _check_targets(settings, response)
+
+    # Only a linear model standardizes its targets, which makes its intercept 0.
+    if settings.family == "linear":
+        center, scale = compute_moments(response.y - response.offset, response.weights)
         return (float(center), float(scale)), 0.0
 
-    if family == "poisson":
-        log_mean_count = float(np.log(response.average(y.astype(np.float64))))
+    if settings.family == "poisson":
+        log_mean_count = float(np.log(response.average(response.y.astype(np.float64))))
         intercept = log_mean_count - response.log_mean_exposure()
     else:
         intercept = -float(response.average(response.offset))

@@ -177,20 +177,25 @@ class RegressionPart(Resumable, frozen=True):
         if self.fit is None:
             return table
 
-        _, source_scale = self.unscale_moments()
-        coefficients = weights * self.fit.unit / np.append(source_scale, np.ones(n_intercepts))
-        if n_intercepts:
-            coefficients[:, -1] = self.fit.intercept
-        if self.offset is not None:
-            coefficients[:, self.offset.column] = 1.0
-
         classes = self.trained_on.classes if len(self.trained_on.classes) == len(weights) else range(len(weights))
-        table |= _name_models("coefficient", coefficients, classes)
+        table |= _name_models("coefficient", self._convert_to_coefficients(weights, self.fit), classes)
 
         notes = ["; ".join(self.fit.notes)] + [""] * (len(labels) - 1)
         table["converged"] = np.full(len(labels), self.fit.converged)
         table["note"] = np.array(notes, object)
         return table
+
+    def _convert_to_coefficients(self, weights: Array, fit: Fit) -> Array:
+        """Convert calibrated weights of shape (models, weights) to the units of the source table and of the target."""
+        _, source_scale = self.unscale_moments()
+        n_intercepts = weights.shape[1] - len(source_scale)
+        coefficients: Array = weights * fit.unit / np.append(source_scale, np.ones(n_intercepts))
+
+        if n_intercepts:
+            coefficients[:, -1] = fit.intercept
+        if self.offset is not None:
+            coefficients[:, self.offset.column] = 1.0
+        return coefficients
 
     def unscale_moments(self) -> tuple[Array, Array]:
         """Return :attr:`center` and :attr:`scale` in the units of the source table."""
@@ -201,6 +206,7 @@ class RegressionPart(Resumable, frozen=True):
         """Return the weights times the calibration's slope, with its shift added to the intercept."""
         if self.fit is None:
             return self.weights.array
+
         weights = np.atleast_2d(self.weights.array) * np.array(self.fit.slope)[:, None]
         weights[:, self.center.array.size :] += np.array(self.fit.shift)[:, None]
         return weights.reshape(self.weights.shape)
