@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, final
+from typing import TYPE_CHECKING, Any, Final, final
 
 import msgspec
 from msgspec import UNSET
@@ -25,7 +25,11 @@ from hansa.deployment.wire.results import ResultList, RoleResult
 from hansa.deployment.wire.timeline import Timeline
 from hansa.deployment.wire.worker_messages import Described, Result
 
+if TYPE_CHECKING:
+    from hansa.monitoring.run_folder import RunFolder
+
 _STATUS: dict[str, Status] = {"completed": "completed", "stopped": "stopped", "failed": "failed"}
+"""The status in a run's folder, for each state in which a run has ended."""
 _WITHOUT_RESULT: Final = "without-result"
 """The subfolder that holds a run's files without its answer or table, if it has one."""
 
@@ -51,7 +55,7 @@ class Access:
         return Access(result=may_fetch, controls=may_resume)
 
     def covers(self, holds: str) -> bool:
-        """Return whether the member may fetch this kind of result."""
+        """Return whether the member may fetch the kind of result that a role ``holds``, such as a model or a table."""
         return self.result if holds in ("model", "answer") else self.controls
 
 
@@ -112,7 +116,6 @@ def write_run(
         shape: the parties' common data shape, if they have one.
     """
     # Imported lazily, or every hub and node would load the report code and all learners at startup.
-    from hansa.artifacts.classification import Classification, read_pooled, select_results
     from hansa.monitoring.run_folder import RunFolder
 
     shutil.rmtree(folder, ignore_errors=True)
@@ -120,20 +123,10 @@ def write_run(
     files = RunFolder(folder, spelling="canonical")  # the caller may run an older release
     result = _load_result(record, spool)
     if result.answer:
-        rounds = list(rounds)  # they are written twice
+        rounds = list(rounds)  # they are written again below, for the copy without the answer
+
     files.begin(_build_run_info(record, view, result, shape))
-
-    timeline = Timeline()
-    last_metrics = dict[str, float]()
-    for event in rounds:
-        round_record = timeline.add(event)
-        if round_record is not None:
-            files.round(round_record)
-            last_metrics = dict(round_record.metrics)
-
-    central = msgspec.json.decode(result.classification, type=Classification) if result.classification else None
-    pooled = None if timeline.counted is None else read_pooled(timeline.counted)
-    files.annotate(describe_deployment(record, view, timeline) | select_results(last_metrics, central, pooled))
+    timeline = _write_metrics(files, record, view, rounds, result)
 
     if result.params is not None:
         files.write_model(result.params, unshared=result.get_unshared())
@@ -166,6 +159,27 @@ def write_run(
         )
 
     return folder
+
+
+def _write_metrics(
+    files: RunFolder, record: Record, view: RunView, rounds: Iterable[Event], result: Result
+) -> Timeline:
+    """Write each round's metrics, and then the report's summary of the run. Return the timeline of the events."""
+    from hansa.artifacts.classification import Classification, read_pooled, select_results
+
+    timeline = Timeline()
+    last_metrics = dict[str, float]()
+    for event in rounds:
+        round_record = timeline.add(event)
+        if round_record is not None:
+            files.round(round_record)
+            last_metrics = dict(round_record.metrics)
+
+    # Classification results come from a central test set, or are pooled from the parties' counts.
+    central = msgspec.json.decode(result.classification, type=Classification) if result.classification else None
+    pooled = None if timeline.counted is None else read_pooled(timeline.counted)
+    files.annotate(describe_deployment(record, view, timeline) | select_results(last_metrics, central, pooled))
+    return timeline
 
 
 def _build_run_info(record: Record, view: RunView, result: Result, shape: DataShape | None) -> RunInfo:
@@ -220,8 +234,10 @@ def _describe_signature(plan: Described, shape: DataShape) -> dict[str, Any]:
     dtype = "int64" if shape.tokens else "float32"
     digest = digest_encoding(shape.names, shape.codes, shape.standardize)
 
-    features, classes, recipe = reconstruct(plan.codebook, shape.names, shape.codes, shape.classes) or ([], [], {})
-    withheld = ""
+    reconstruction = reconstruct(plan.codebook, shape.names, shape.codes, shape.classes)
+    features, classes, recipe = reconstruction or ([], [], {})
+
+    withheld = ""  # why the signature has no recipe
     if shape.standardize != "none":
         recipe = {}
         withheld = "the statistics of standardize stay with the parties"
@@ -245,6 +261,7 @@ def _traffic_by_class(plan: Described, traffic: Mapping[str, tuple[int, int]]) -
 
 
 def _load_result(record: Record, spool: Spool) -> Result:
+    """Return a run's stored result, which is in its record if it is small, and otherwise in the spool."""
     if record.result is None:
         return Result(None)
 

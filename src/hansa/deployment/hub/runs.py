@@ -11,6 +11,9 @@ This module handles the queue, user requests and termination. ``run_admission.py
 the two states that occupy machines. Every transition updates a row and adds an event in the same transaction as its
 cause, so after a crash a run resumes from its last event. Both states are bounded in time: ``joining`` by the join
 window, and ``running`` by the plan's deadlines, the hub's time limit and a timeout on required machines being offline.
+
+A run's *owner* is the pair (kind, name) of the member that submitted it. Each resumption begins a new *attempt*. A *seat*
+is an invited party with its machine's answer, and the *journal* stores the progress of the hub's own programs.
 """
 
 from __future__ import annotations
@@ -106,9 +109,13 @@ class Runs:
         self._metrics = metrics
         self._submitting: Counter[tuple[str, str]] = Counter()  # by owner, the submissions that are not runs yet
         self._submit_locks: dict[tuple[str, str], asyncio.Lock] = {}
-        self._announced_waits: dict[str, str] = {}
+        self._announced_waits: dict[str, str] = {}  # by run, the last text that said whom it waits for
+
+        # Hooks, which are set from outside. The hub's links forget a run's messages in `on_end`, after every attempt.
         self.on_end: Callable[[str], None] | None = None
-        self.on_finish: Callable[[str], None] = lambda _: None  # not for an attempt that the hub resumes by itself
+        # Notifications use these two: `on_finish` when a run ends, unless the hub resumes it by itself, and
+        # `on_pending`, with the run and the node, when a node has asked its owner for an approval.
+        self.on_finish: Callable[[str], None] = lambda _: None
         self.on_pending: Callable[[str, str], None] = lambda *_: None
 
     def reload(self, settings: HubSettings) -> None:
@@ -127,6 +134,7 @@ class Runs:
             NotAuthorized: the owner was revoked during the submission.
             LinkError: a file upload was incomplete.
         """
+        # While it waits for its plan and files, a submission already counts towards the owner's limit.
         self._require_capacity(owner)
         self._submitting[owner] += 1
 
@@ -148,6 +156,7 @@ class Runs:
         finally:
             self._submitting[owner] -= 1
 
+        # Nothing is awaited from here on, so the checks still hold when the run is stored.
         try:
             kind, name = owner
             member = self._members.get(name)
@@ -173,7 +182,7 @@ class Runs:
         """
         nodes = [member.name for member in self._members.all() if member.kind == "node" and member.revoked is None]
         placed = place(plan, request, nodes)
-        plan = replace(plan, cast=placed.roles, inputs=self._inputs(owner, plan))
+        plan = replace(plan, cast=placed.roles, inputs=self._resolve_inputs(owner, plan))
 
         parents = {}
         for run in plan.earlier.values():
@@ -223,8 +232,8 @@ class Runs:
         self._begin_next()
         return run
 
-    def _inputs(self, owner: tuple[str, str], plan: Described) -> dict[str, str]:
-        """Resolve a plan's inputs. Each run name refers to the owner's newest completed run of that name.
+    def _resolve_inputs(self, owner: tuple[str, str], plan: Described) -> dict[str, str]:
+        """Return a plan's inputs, with each earlier run as its ID. A name refers to the owner's newest completed run of that name.
 
         Raises:
             ConfigError: no completed run matches an input.
@@ -268,7 +277,7 @@ class Runs:
             raise ConfigError(f"run {run} is {record.status}; only a run that was stopped or failed can be resumed")
 
         self._require_capacity(record.owner)
-        if record.anew:
+        if record.anew:  # set by `node_lost_state`
             return self._restart(record, who)
 
         self.table.clear_answers(run)
@@ -351,6 +360,7 @@ class Runs:
         )
 
     def _view_seat(self, record: Record, seat: Seat) -> Participant:
+        """Return the API view of an invited party."""
         connected = seat.host == HUB or self._connected(seat.host)
         if record.ended and seat.answer == "accepted":  # whether it was on standby no longer matters
             return Participant(seat.party, seat.host, seat.answer, "", connected)
@@ -364,8 +374,9 @@ class Runs:
         """
         n_unfinished = self.table.count_unfinished(owner) + self._submitting[owner]
         if n_unfinished >= self._max_per_owner:
+            kind, name = owner
             raise ConfigError(
-                f"{owner[0]} '{owner[1]}' has {n_unfinished} unfinished runs, and the hub's limit is {self._max_per_owner}: "
+                f"{kind} '{name}' has {n_unfinished} unfinished runs, and the hub's limit is {self._max_per_owner}: "
                 "wait for one to end, stop one (hansa stop RUN), or ask the hub's operator to raise [limits] "
                 "max_runs_per_submitter"
             )
@@ -396,6 +407,7 @@ class Runs:
             self.running.receive(record, message)
 
     def _receive_answer(self, record: Record, node: str, answer: Answer) -> None:
+        """Apply a node's answer to an offer. If the run is still joining afterwards, announce what it waits for."""
         self.joining.receive(record, node, answer)
 
         record = self.run_events.get(record.run)  # the answer may have started or ended the run
@@ -410,7 +422,9 @@ class Runs:
         """Record whom a joining run waits for, once every connected node has answered and whenever that changes."""
         view = self.view(record)
         reasons = {wait.reason for wait in find_waits(view)}
-        if "checking" in reasons or reasons <= {"offline"}:  # offline nodes were announced with the offers
+        awaits_first_answer = "checking" in reasons
+        awaits_only_offline = reasons <= {"offline"}  # offline nodes were announced with the offers
+        if awaits_first_answer or awaits_only_offline:
             return
 
         text = describe_wait(view)
@@ -429,6 +443,7 @@ class Runs:
         self._reconsider(node)
 
     def _reconsider(self, node: str) -> None:
+        """Decide again on the joining runs that involve a node, and give any slot that this frees to a queued run."""
         self.joining.reconsider(node)
         self._begin_next()
 
@@ -440,7 +455,7 @@ class Runs:
             if record.status == "queued" and record.attempt == 1:
                 continue  # no party was asked yet
 
-            self.table.set(record.run, anew=1)
+            self.table.set(record.run, anew=1)  # `resume` must now restart the run from scratch
             if record.status == "queued":
                 remedy = f"restart it with: hansa resume {record.run}"
                 self._end(record.run, failed("state-lost", f"{cause}, so the run cannot resume", node, remedy))
@@ -506,12 +521,14 @@ class Runs:
         """
         self.stop_revoked()  # a hub's owner can revoke a member while the hub is down
 
+        # Restarting a run starts queued ones too, so all others are recovered first.
         restarts: dict[str, Ending] = {}
         for record in self.table.all(ACTIVE):
-            ending = _needs_restart(record, doubtful)
+            ending = _find_forced_ending(record, doubtful)
             if ending is not None:
                 restarts[record.run] = ending
                 continue
+
             self.run_events.log.info("run recovered", run=record.run, status=record.status)
             if record.status == "joining":
                 self.joining.recover(record)
@@ -520,14 +537,18 @@ class Runs:
 
         self.do_without_revoked()
         for run, ending in restarts.items():
-            self._end(run, ending, final=False)
-            try:
-                self.resume(run, "the hub")
-            except ConfigError as error:
-                self.table.set(run, remedy=f"automatic resume failed: {error}")
-                self.on_finish(run)
+            self._begin_new_attempt(run, ending)
 
         self._begin_next()
+
+    def _begin_new_attempt(self, run: str, ending: Ending) -> None:
+        """End a run's attempt and resume the run. If it cannot be resumed, that end is final."""
+        self._end(run, ending, final=False)
+        try:
+            self.resume(run, "the hub")
+        except ConfigError as error:
+            self.table.set(run, remedy=f"automatic resume failed: {error}")
+            self.on_finish(run)
 
     def close(self) -> None:
         """Cancel all timers and dry runs."""
@@ -582,15 +603,16 @@ class Runs:
         if final:
             self.on_finish(run)
 
+        # Discard the run's undelivered messages, and tell the nodes.
         self._mailbox.drop(run)
         if self.on_end is not None:
             self.on_end(run)
         self._mailbox.end_run(run)
         self._notify_nodes(record, ending)
 
+        # Hand on the run's slot. `record` has the status from before the end.
         if record.status == "running":
             self.joining.reconsider()
-
         self._begin_next()
 
     def _record_end(self, record: Record, ending: Ending) -> None:
@@ -615,7 +637,7 @@ class Runs:
                 self.run_events.send(machine, end)
 
 
-def _needs_restart(record: Record, doubtful: Sequence[str]) -> Ending | None:
+def _find_forced_ending(record: Record, doubtful: Sequence[str]) -> Ending | None:
     """Return the end of an attempt that cannot continue after the hub's restart, or None."""
     remedy = "it resumes automatically from its last checkpoint"
     if record.run in doubtful:

@@ -2,6 +2,10 @@
 
 The *caller* is the holder of the TLS certificate. The *actor* (``who``) is the identity whose rights apply: the caller
 itself, or the logged-in user for whom an operator's console calls.
+
+``Call`` carries every request that has a single response, and ``Service._answer`` dispatches on its class. ``Submit``
+uploads a plan with files, ``Watch`` and ``Fetch`` stream a run's events and files, and ``Link`` is a node's persistent
+connection. ``Call`` returns an error as a response, whereas the four streaming methods abort the RPC.
 """
 
 from __future__ import annotations
@@ -85,9 +89,11 @@ class Service:
         self._hub = hub
         self._connections = connections
         self._certificate_cache: dict[bytes, Certificate] = {}
-        self._writing = asyncio.Lock()
+        self._folder_lock = asyncio.Lock()  # held while a run's folder is written and its files are opened
         self._summaries = Summaries(hub.runs.table, hub.clock)
-        self._complete: dict[str, float] = {}  # end time of each run whose folder is final
+        self._final_folders: dict[str, float] = {}  # the end time of each run whose folder was written after its end
+
+        # Rate limits.
         limits = hub.settings.limits
         self._enrolments = Rates(limits.enrolments_per_minute, hub.clock)
         self._streams = Rates(limits.connections_per_minute, hub.clock)
@@ -127,9 +133,9 @@ class Service:
             self._hub.database.commit()
         except HansaError as error:
             self._record_refusal(caller, context, error)
-            kind, _, what = rpc.error_text(error).partition(": ")
+            kind, _, description = rpc.error_text(error).partition(": ")
             code = error.code if isinstance(error.code, Code) else None
-            answer = api.ProblemWithCode(kind, what, encode_code(code))
+            answer = api.ProblemWithCode(kind, description, encode_code(code))
         except Exception as error:
             self._hub.log.failed("internal error in RPC", error, peer=None if caller is None else caller.identity.name)
             answer = api.ProblemWithCode("LinkError", _INTERNAL_ERROR)
@@ -141,12 +147,14 @@ class Service:
         who = await self._authenticate_or_abort(context)
         read = rpc.reader(context.read)
         limits = self._hub.settings.limits
-        async with self._aborting(who, context), self._while_valid(who):
+        async with self._abort_on_error(who, context), self._while_valid(who):
             request = decode(await read() or b"", api.Submit, packets.MAX_PACKET)
             owner = f"{who.identity.kind} {who.identity.name}"
-            largest = (rpc.LARGEST, str(limits.max_message_size))
+
+            # The response's initial metadata, which states the size limit, is the signal to send the files.
+            size_limit = (rpc.LARGEST, str(limits.max_message_size))
             files = ModelUpload(
-                request_files=lambda: context.send_initial_metadata((largest,)),
+                request_files=lambda: context.send_initial_metadata((size_limit,)),
                 read=read,
                 spool=self._hub.spool,
                 mailbox=self._hub.mailbox,
@@ -164,6 +172,7 @@ class Service:
     async def _submit_run(
         self, who: Certificate, request: api.Submit, files: ModelUpload | None = None
     ) -> api.Submitted:
+        """Authorize a submission, queue its run, and record it in the audit log."""
         kind = who.identity.kind
         name = who.identity.name
         allow(kind, name, "submit", Resource("run", (kind, name)))
@@ -175,7 +184,7 @@ class Service:
 
     async def watch(self, frame: bytes, context: Context) -> AsyncIterator[bytes]:
         """Stream a run's events as they occur."""
-        async with self._reading(context) as (_, who):
+        async with self._authenticated_stream(context) as (_, who):
             request = decode(frame, api.ReadEvents, packets.MAX_PACKET)
             record = self._get_authorized_run(who, request.run, "watch")
 
@@ -200,7 +209,7 @@ class Service:
 
     async def fetch(self, frame: bytes, context: Context) -> AsyncIterator[bytes]:
         """Stream a run's files in sequence."""
-        async with self._reading(context) as (caller, who):
+        async with self._authenticated_stream(context) as (caller, who):
             with _naming_first_release(frame):
                 request = decode(frame, api.Fetch, packets.MAX_PACKET)
 
@@ -212,7 +221,7 @@ class Service:
 
             with contextlib.ExitStack() as stack:
                 # Every fetch of an active run rewrites its folder; files that are already open are unaffected.
-                async with self._writing:
+                async with self._folder_lock:
                     folder = await self._write_run_folder(record)
                     files = [
                         (path.name, stack.enter_context(path.open("rb")))
@@ -228,41 +237,50 @@ class Service:
         If the caller is cancelled, this still waits for the write to finish, so that two writes never overlap.
         """
         folder = self._hub.home / "runs" / record.run
-        if record.status in TERMINAL and self._complete.get(record.run) == record.ended and folder.is_dir():
+        is_final = record.status in TERMINAL and self._final_folders.get(record.run) == record.ended
+        if is_final and folder.is_dir():
             return folder
 
+        # The files are written on a thread. The database is read only on the event loop.
         rounds = self._stream_events(record.run, asyncio.get_running_loop())
         view = self._hub.runs.view(record)
         traffic = self._hub.runs.table.traffic(record.run)
         accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
         shape = shape_of(record.described, accepted)
-
         writing = asyncio.ensure_future(
             asyncio.to_thread(write_run, folder, record, view, rounds, traffic, self._hub.spool, shape)
         )
-        deleted = False
-        try:
-            await asyncio.shield(writing)
-        except (OSError, StoreError):
-            # If the run was deleted meanwhile, that is the cause, and it is reported below.
-            if self._hub.runs.table.get(record.run) is not None:
-                raise
-        finally:
-            await asyncio.wait([writing])
-            deleted = self._hub.runs.table.get(record.run) is None
-            if deleted:
-                shutil.rmtree(folder, ignore_errors=True)
-
-        if deleted:
-            raise ConfigError(f"run {record.run} was forgotten while its files were written")
+        await self._await_folder(writing, record.run, folder)
 
         bundle = self._hub.runs.run_events.bundles.read(record.run)
         if bundle:
             (folder / BUNDLE_FILE).write_bytes(bundle)
         if record.status in TERMINAL and record.ended is not None:
-            self._complete[record.run] = record.ended
+            self._final_folders[record.run] = record.ended
 
         return folder
+
+    async def _await_folder(self, writing: asyncio.Future[Path], run: str, folder: Path) -> None:
+        """Wait until a run's folder is written, even if the caller is cancelled.
+
+        Raises:
+            ConfigError: the run was deleted meanwhile. The folder is then removed again.
+        """
+        deleted = False
+        try:
+            await asyncio.shield(writing)
+        except (OSError, StoreError):
+            # If the run was deleted meanwhile, that is the cause, and it is reported below.
+            if self._hub.runs.table.get(run) is not None:
+                raise
+        finally:
+            await asyncio.wait([writing])
+            deleted = self._hub.runs.table.get(run) is None
+            if deleted:
+                shutil.rmtree(folder, ignore_errors=True)
+
+        if deleted:
+            raise ConfigError(f"run {run} was forgotten while its files were written")
 
     def _stream_events(self, run: str, loop: asyncio.AbstractEventLoop) -> Iterator[api.Event]:
         """Yield a run's events to a worker thread, loading one page at a time on the event loop."""
@@ -282,7 +300,7 @@ class Service:
         kind = node.identity.kind
         name = node.identity.name
 
-        async with self._aborting(node, context):
+        async with self._abort_on_error(node, context):
             allow(kind, name, "link", Resource("link", (kind, name)))
             if hub.draining:
                 raise LinkError("the hub is shutting down; retry later")
@@ -326,6 +344,7 @@ class Service:
     async def _answer_about_identity(
         self, caller: Certificate, who: Actor, request: api.Greet | api.Attest | api.Enrol | api.Renew, address: str
     ) -> Message:
+        """Answer a greeting, prove the hub's own identity by attestation, or issue the caller a certificate."""
         hub = self._hub
         kind = who.identity.kind
         name = who.identity.name
@@ -344,9 +363,10 @@ class Service:
             case api.Attest():
                 allow(kind, name, "link", Resource("link", (kind, name)))
                 self._attestations.count(name, "attestation requests")
-                digest = (
-                    self._get_authorized_run(who, request.run, "see").described.summary.digest if request.run else ""
-                )
+
+                digest = ""
+                if request.run:
+                    digest = self._get_authorized_run(who, request.run, "see").described.summary.digest
                 report_data = bound_data(request.nonce, hub.credentials.certificate.tls, digest)
                 return await evidence_from(hub.settings.attestation.program, report_data)
             case api.Enrol():
@@ -377,6 +397,7 @@ class Service:
     def _control_run(
         self, who: Actor, request: api.StopRun | api.ReleaseParty | api.ResumeRun | api.ForgetRun, through: str | None
     ) -> Message:
+        """Carry out a command on a run. ``through`` names the operator whose console sent it, for the audit log."""
         hub = self._hub
         member = f"{who.identity.kind} {who.identity.name}"
 
@@ -440,7 +461,9 @@ class Service:
     # Authentication and authorization.
 
     def _get_authorized_run(self, who: Actor, run: str, verb: str, thing: str = "run") -> Record:
-        """Return a run if the caller is authorized. A missing run raises the same error as a forbidden one.
+        """Return a run if ``who`` may ``verb`` its ``thing``: the run itself, or an output such as its metrics.
+
+        A missing run raises the same error as a forbidden one, so that the error does not reveal which runs exist.
 
         Raises:
             NotAuthorized: the run does not exist, or permission is denied.
@@ -489,27 +512,28 @@ class Service:
             NotAuthorized: the caller may not represent other members.
             IdentityError: the member's certificate is revoked, expired or malformed.
         """
-        stated = {
-            key: value.encode() if isinstance(value, str) else value
-            for key, value in context.invocation_metadata() or ()
-            if key in (rpc.MEMBER, rpc.USER)
-        }
-        if stated:
+        # A console names the identity for which it acts in the call's metadata.
+        represented = {}
+        for key, value in context.invocation_metadata() or ():
+            if key in (rpc.MEMBER, rpc.USER):
+                represented[key] = value.encode() if isinstance(value, str) else value
+
+        if represented:
             allow(caller.identity.kind, caller.identity.name, "represent", Resource("member"))
 
-        if rpc.USER in stated:
-            return membership.admit_user(self._hub.members, self._hub.settings.oidc, caller, stated[rpc.USER])
+        if rpc.USER in represented:
+            return membership.admit_user(self._hub.members, self._hub.settings.oidc, caller, represented[rpc.USER])
 
-        who = self._hub.verified(stated[rpc.MEMBER]) if stated else caller
+        who = self._hub.verified(represented[rpc.MEMBER]) if represented else caller
         membership.record_visit(self._hub.members, who, self._hub.clock())
         return who
 
     @contextlib.asynccontextmanager
-    async def _reading(self, context: Context) -> AsyncIterator[tuple[Certificate, Actor]]:
-        """Yield the caller of a streaming RPC and the member it reads for. Abort if either certificate becomes invalid."""
+    async def _authenticated_stream(self, context: Context) -> AsyncIterator[tuple[Certificate, Actor]]:
+        """Yield the caller of a streaming RPC and its actor. Abort on an error, or if either certificate becomes invalid."""
         caller = await self._authenticate_or_abort(context)
         async with contextlib.AsyncExitStack() as stack:
-            await stack.enter_async_context(self._aborting(caller, context))
+            await stack.enter_async_context(self._abort_on_error(caller, context))
             await stack.enter_async_context(self._while_valid(caller))
             who = self._find_actor(caller, context)
             if who is not caller:
@@ -526,7 +550,7 @@ class Service:
             raise
 
     @contextlib.asynccontextmanager
-    async def _aborting(self, who: Certificate, context: Context) -> AsyncIterator[None]:
+    async def _abort_on_error(self, who: Certificate, context: Context) -> AsyncIterator[None]:
         """Abort the RPC with the message of any error raised in the block."""
         try:
             yield
@@ -568,7 +592,7 @@ class Service:
             return
 
         # Every denial is answered, but audit writes are rate-limited so that they cannot stall other callers.
-        n_suppressed = self._audited_denials.take(peer or address)
+        n_suppressed = self._audited_denials.take(peer or address)  # None if this denial is over the limit
         if n_suppressed is not None:
             extra_fields = {"left_out": n_suppressed} if n_suppressed else {}
             self._hub.audit.append("refused", peer=peer or "", address=address, reason=str(error), **extra_fields)

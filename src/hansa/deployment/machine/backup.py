@@ -3,6 +3,9 @@
 The archive is a tar file. Its first member is the manifest, which lists the others in order with their sizes and
 SHA-256 digests: the identity, a hub's CA and operator identity, the settings, the audit log, a database snapshot and
 the results of finished runs. It contains private keys and is as sensitive as the home itself.
+
+:func:`take` first *stages* a copy of every file that may change, in an order that keeps the copies consistent with each
+other. It then hashes the files for the manifest, and writes the archive under a temporary name.
 """
 
 from __future__ import annotations
@@ -45,9 +48,12 @@ _CHUNK_BYTES: Final = 1 << 20
 
 _IDENTITY: Final = r"identity/(authority\.pem|tls\.pem|sealing\.pem|hub\.json|pins\.json)"
 _STATE: Final = r"audit\.head|audit\.v1\.log|audit\.log(\.torn-[0-9]{1,18})?|spool/[0-9a-f]{32}([0-9a-f]{8})?"
+"""The files that hubs and nodes both have: the audit log with its companions, and the results in the spool."""
+_HUB_FILES: Final = r"authority/authority\.key|hub\.toml|hub\.db|address|cosigned/[a-z0-9-]{1,63}(\.pem)?"
+_NODE_FILES: Final = r"node\.toml|node\.db|hub\.head(s|\.other|\.before)?"
 NAMES: Final = {
-    "hub": rf"{_IDENTITY}|operator/{_IDENTITY}|authority/authority\.key|hub\.toml|hub\.db|address|cosigned/[a-z0-9-]{{1,63}}(\.pem)?|{_STATE}",
-    "node": rf"{_IDENTITY}|node\.toml|node\.db|hub\.head(s|\.other|\.before)?|{_STATE}",
+    "hub": rf"{_IDENTITY}|operator/{_IDENTITY}|{_HUB_FILES}|{_STATE}",
+    "node": rf"{_IDENTITY}|{_NODE_FILES}|{_STATE}",
     **dict.fromkeys(("operator", "submitter", "observer"), _IDENTITY),
 }
 """For each kind of home, the pattern of the only file names that its backup may contain."""
@@ -131,7 +137,7 @@ def take(home: Path, file: Path, now: float) -> BackupResult:
             time=now,
             files=parts,
         )
-        _write(temp_path, manifest, sources, int(now))
+        _write_archive(temp_path, manifest, sources, int(now))
         os.link(temp_path, file)  # unlike a rename, this fails if the target exists
         sync(file.parent)
         size = file.stat().st_size
@@ -143,7 +149,8 @@ def take(home: Path, file: Path, now: float) -> BackupResult:
         temp_path.unlink(missing_ok=True)
         shutil.rmtree(staged, ignore_errors=True)
 
-    return BackupResult(manifest, size, sum(part.name.startswith("spool/") for part in parts))
+    num_results = sum(part.name.startswith("spool/") for part in parts)
+    return BackupResult(manifest, size, num_results)
 
 
 def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
@@ -160,14 +167,15 @@ def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
         sources[database] = staged / database
         blob_sizes = _stage_database(home, store, sources[database])
 
-    # Copy the cosigned and signed heads before the log, so that the copied log covers them even if it grows.
+    # Copy the cosigned and signed heads before the log, so that the copied log covers them even if it grows. The cosigned
+    # ones are sorted first, and audit.head precedes audit.log by its name.
     for name in sorted(_list_files(home, kind), key=lambda name: (not name.startswith(COSIGNED), name)):
         if name.startswith("spool/") or name in DATABASES.values():
             continue
         sources[name] = staged / name.replace("/", "~")
         _copy(home / name, sources[name], whole_lines=name == LOG_FILE, locked=name == HEAD_FILE)
 
-    # Results are read in place; `_write` fails if one changes meanwhile.
+    # Results are read in place; `_write_archive` fails if one changes meanwhile.
     for blob, size in blob_sizes.items():
         path = home / "spool" / blob
         if not path.is_file() or path.stat().st_size != size:
@@ -207,6 +215,7 @@ def _snapshot_postgresql(url: str, target: Path) -> None:
 
 
 def _list_files(home: Path, kind: str) -> Iterator[str]:
+    """Yield the names, relative to the home, of its files that belong in a backup. The spool is not searched."""
     for folder in ("", "identity", "authority", "operator/identity", "cosigned"):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             for path in (home / folder).iterdir():
@@ -245,7 +254,8 @@ def _size_and_digest(path: Path) -> tuple[int, str]:
         return file.tell(), digest
 
 
-def _write(path: Path, manifest: Manifest, sources: dict[str, Path], time: int) -> None:
+def _write_archive(path: Path, manifest: Manifest, sources: dict[str, Path], time: int) -> None:
+    """Write the tar file durably, and check that each source still has the digest that the manifest lists."""
     with _create_private(path) as file:
         with tarfile.open(fileobj=file, mode="w", format=tarfile.GNU_FORMAT) as archive:
             text = msgspec.json.format(msgspec.json.encode(manifest))
@@ -262,6 +272,7 @@ def _write(path: Path, manifest: Manifest, sources: dict[str, Path], time: int) 
 
 
 def _create_private(path: Path) -> BinaryIO:
+    """Create a file that only its owner can read, and fail if the path exists."""
     return os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600), "w+b")
 
 

@@ -1,4 +1,12 @@
-"""Checks of a run against a node's policy. A refusal cites the line of ``node.toml`` that applies."""
+"""Checks of a run against a node's policy. A refusal cites the line of ``node.toml`` that applies.
+
+:func:`check` applies everything that the plan and the request decide. The other public checks need more, so the node
+calls them once it has that: its own rows, the other machines' keys, its privacy spend, or its earlier queries.
+
+Each check reads a :class:`~hansa.deployment.wire.plan_summary.PlanSummary`, which documents its fields. Every refusal
+under a setting goes through ``_refuse``, which raises. Its reason continues a sentence that begins with the setting's
+name, which is why many reasons start with ``=`` and the setting's value.
+"""
 
 from __future__ import annotations
 
@@ -135,8 +143,11 @@ def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[
         remedy = "set record_level_dp in [protocol]" if releases_sums else "add a [privacy] table to the plan"
         _refuse(policy, "max_epsilon", f"= {limit:g} requires a privacy budget; {remedy}")
 
+    # The run is charged as if the party took part as often as the plan allows.
     run = (plan.expense, plan.expense.answers)
     relation = _require_relation(policy, spent, run)
+
+    # Without an RDP curve, as under example-level DP, the plan's delta must be converted to the budget's relation.
     if plan.expense.divergences:
         delta = plan.expense.delta
     else:
@@ -154,24 +165,37 @@ def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[
 
 
 def _require_relation(policy: Policy, spent: Sequence[tuple[Expense, int]], run: tuple[Expense, int]) -> Relation:
-    """Return the relation of a dataset's budget, after checking that the run has a guarantee under it."""
+    """Return the neighbouring relation of a dataset's budget, after checking that the run has a guarantee under it.
+
+    It is the first relation that the policy allows and under which all earlier runs have a guarantee. If none was
+    charged yet, this run decides.
+    """
     expense, _ = run
     charged = list_charges(spent)
     relation = find_relation(charged or [run], policy.relations)
     if relation is None or not count_steps(expense.relation, relation):
-        budget_relation = relation or policy.relations[-1]
-        common = find_relation([*charged, run]) or RELATIONS[-1]
-        if charged and relation is None:
-            cause = "earlier runs on this dataset have no such guarantee; the node's owner can"
-        else:
-            cause = (
-                f"the plan's guarantee ({expense.relation}) does not imply one; "
-                "change the plan, or ask the node's owner to"
-            )
-        remedy = f'set epsilon_unit = "{common.unit}" and epsilon_adjacency = "{common.adjacency}"'
-        _refuse(policy, "max_epsilon", f"is a budget for one relation ({budget_relation}), but {cause} {remedy}")
-
+        _refuse(policy, "max_epsilon", _explain_other_relation(policy, charged, run, relation))
     return relation
+
+
+def _explain_other_relation(
+    policy: Policy, charged: Sequence[tuple[Expense, int]], run: tuple[Expense, int], relation: Relation | None
+) -> str:
+    """Return why a run cannot be charged under the budget's ``relation``, which is None if no allowed one fits."""
+    expense, _ = run
+    if charged and relation is None:
+        cause = "earlier runs on this dataset have no such guarantee; the node's owner can"
+    else:
+        cause = (
+            f"the plan's guarantee ({expense.relation}) does not imply one; change the plan, or ask the node's owner to"
+        )
+
+    # The remedy suggests a relation under which the earlier runs and this one all have a guarantee.
+    common = find_relation([*charged, run]) or RELATIONS[-1]
+    remedy = f'set epsilon_unit = "{common.unit}" and epsilon_adjacency = "{common.adjacency}"'
+
+    budget_relation = relation or policy.relations[-1]
+    return f"is a budget for one relation ({budget_relation}), but {cause} {remedy}"
 
 
 def check_question(
@@ -211,30 +235,42 @@ def check_question(
     if max_queries is not None and len(other_runs) >= max_queries:
         _refuse(policy, "max_queries", f"= {max_queries} allows no more queries on this dataset")
 
-    min_parties = policy.min_parties
-    if min_parties < 2:
+    if policy.min_parties < 2:  # A single party's result may be revealed, so there is nothing to protect.
         return
 
+    _check_repeat(policy, plan, run, parties, answered)
+    overlapping = [query.parties for _, query in answered if query.overlaps(plan, target)]
+    if overlapping:
+        _check_differencing(policy, [parties, *overlapping])
+
+
+def _check_repeat(
+    policy: Policy, plan: PlanSummary, run: str, parties: Collection[str], answered: Sequence[tuple[str, Answered]]
+) -> None:
+    """Refuse to answer a query again unless the parties behind every answer, including the new one, are known."""
     repeats = []
     for query_run, query in answered:
         # Retrying this run with the same parties reveals the same sums, so it is not a repeat.
         is_retry = query_run == run and set(query.parties) == set(parties)
         if query.question == plan.question and not is_retry:
             repeats.append(query)
+    if not repeats:
+        return
 
-    if repeats and (plan.terms.quorum < 1 or not all(query.whole for query in repeats)):
+    tolerates_dropouts = plan.terms.quorum < 1
+    if tolerates_dropouts or not all(query.whole for query in repeats):
         _refuse(
             policy,
             "min_parties",
-            f"= {min_parties} does not allow repeating this query, because the parties in each answer are not all "
+            f"= {policy.min_parties} does not allow repeating this query, because the parties in each answer are not all "
             "known; only a query first run with quorum = 1 and secure_sum can be repeated",
         )
 
-    overlapping = [query.parties for _, query in answered if query.overlaps(plan, target)]
-    if not overlapping:
-        return
 
-    group_size = floors.min_isolated_group([parties, *overlapping])
+def _check_differencing(policy: Policy, party_sets: Sequence[Collection[str]]) -> None:
+    """Refuse a query if the answers over these sets of parties would isolate fewer than ``min_parties`` of them."""
+    min_parties = policy.min_parties
+    group_size = floors.min_isolated_group(party_sets)
     if group_size < min_parties:
         _refuse(
             policy,
@@ -303,19 +339,19 @@ def _check_stages(policy: Policy, plan: PlanSummary) -> None:
         if not plan.stages:
             _refuse(policy, "require_stages", f"requires the stage {required}, but {protocol} uses no aggregation")
 
-        reasons = [
-            _violated_bound(stage, requirement)
-            for stage, name in zip(plan.stages, names, strict=True)
-            if name == required
-        ]
-        if not reasons:
+        # A stage may occur several times, and one occurrence within the bounds is enough.
+        occurrences = [stage for stage, name in zip(plan.stages, names, strict=True) if name == required]
+        if not occurrences:
             _refuse(policy, "require_stages", f"requires the stage {required}, which the plan's aggregation lacks")
-        if all(reasons):
-            _refuse(policy, "require_stages", f"requires the stage {required} with {reasons[0]}")
+
+        violations = [_violated_bound(stage, requirement) for stage in occurrences]
+        if all(violations):
+            _refuse(policy, "require_stages", f"requires the stage {required} with {violations[0]}")
 
 
 def _violated_bound(stage: StageSummary, requirement: Required) -> str:
     """Describe the first bound that a stage's settings violate; "" if there is none."""
+    # The summary has the settings under their former names. The comparisons are negated so that NaN violates a bound.
     renames = find_component_renames("stages", stage.name)
     for name, bound in requirement.min.items():
         value = stage.numbers.get(renames.former(name))
@@ -423,5 +459,6 @@ def _require_listed(
 
 
 def _refuse(policy: Policy, setting: str, reason: str) -> NoReturn:
+    """Raise ``PolicyRefused`` for a setting, citing its line. ``reason`` follows the setting's name in the message."""
     location = policy.lines.place(f"policy.{setting}")
     raise PolicyRefused.from_code(PolicyViolation(location, setting, hide_url_secrets(reason)))

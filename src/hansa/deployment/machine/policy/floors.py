@@ -1,4 +1,10 @@
-"""The policy's floors: key strength, quorum, batch size, label DP, published constructions and named peers."""
+"""The policy's floors: key strength, quorum, batch size, label DP, published constructions and named peers.
+
+A *floor* is a minimum level of protection that a node's owner demands of every plan. The plan's own values are in its
+:class:`~hansa.deployment.wire.plan_summary.Safeguards`. The functions here raise nothing: they return or yield reasons,
+which :mod:`.checks` turns into refusals. A reason continues a sentence that begins with the setting's name, as in
+``min_quorum = 0.8 does not allow ...``.
+"""
 
 from __future__ import annotations
 
@@ -151,11 +157,13 @@ def find_data_violations(
     if safeguards is None or not train_rows or not plan.learner or minimum == 1:
         return
 
+    # One step may divide the rows among several batches, and each of them must reach the minimum.
     if train_rows // safeguards.disjoint_batches < minimum:
         yield "min_batch_size", f"= {minimum} does not allow training on this dataset, which has too few rows"
 
     for size in safeguards.ragged_sizes:
-        if 0 < train_rows % size < minimum:
+        last_batch_size = train_rows % size
+        if 0 < last_batch_size < minimum:
             remedy = "choose another batch_size, or set drop_last = true in a torch learner"
             yield "min_batch_size", f"= {minimum} does not allow an epoch's last batch at batch_size = {size}; {remedy}"
 
@@ -188,6 +196,7 @@ def find_lazy_violation(floors: Floors, plan: PlanSummary, smallest_batch: int |
 
 def find_trust_in_hub(floors: Floors, plan: PlanSummary, hub_serves: bool) -> str:
     """Describe how the epsilon of a budgeted plan depends on the hub's honesty; empty if it does not."""
+    # Under example-level DP, which has no RDP curve here, and under local DP, the party adds all of the noise itself.
     if plan.expense is None or not plan.expense.divergences or plan.expense.noise == "local":
         return ""
 
@@ -229,4 +238,5 @@ def min_isolated_group(party_sets: Sequence[Collection[str]]) -> int:
 
 
 def _normalize(fingerprint: str) -> str:
+    """Return a key fingerprint in lower case and without white space, for comparison."""
     return "".join(fingerprint.split()).lower()

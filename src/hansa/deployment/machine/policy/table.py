@@ -3,6 +3,10 @@
 The policy is the ``[policy]`` table of ``node.toml``. It is a default-deny allowlist: an empty or missing list allows
 nothing, and ``"*"`` allows everything. An empty policy therefore rejects every run, and a protocol added in a new
 Hansa release is rejected until it is listed.
+
+A policy may have *rules*, each of which grants datasets to submitters and overrides some settings for them. Applying a
+rule gives another :class:`Policy`, called a *variant*. :meth:`Policy.select` picks the one for a run, and
+:mod:`.checks` tests the run against it.
 """
 
 from __future__ import annotations
@@ -186,13 +190,14 @@ class Policy:
         earlier: list[Policy] = []
         for index in range(len(self.rules)):
             try:
-                variant = self._apply(index)
+                variant = self._make_variant(index)
             except ConfigError as error:
                 yield from (f"rules[{index}].{line}" for line in str(error).splitlines())
                 continue
 
+            # A run is a triple of a dataset, a submitter and a protocol.
             runs = list(product(variant.data, variant.submitters, variant.protocols))
-            if runs and all(any(other._covers(*run) for other in earlier) for run in runs):
+            if runs and all(_is_covered(run, earlier) for run in runs):
                 yield f"rules[{index}] never applies, because earlier rules match all of its runs; move it before them"
 
             earlier.append(variant)
@@ -203,7 +208,7 @@ class Policy:
         protocols = [registry.standard_name("protocols", name) for name in self.protocols]
         return is_listed(data, self.data) and is_listed(submitter, self.submitters) and is_listed(protocol, protocols)
 
-    def _apply(self, index: int) -> Policy:
+    def _make_variant(self, index: int) -> Policy:
         """Return the policy with a rule's settings, and with their lines, so that a refusal cites the rule."""
         overrides = self.rules[index].overrides
         line_numbers = dict(self.lines.numbers)
@@ -213,7 +218,7 @@ class Policy:
 
     def list_grants(self, data: str, submitter: str) -> list[Policy]:
         """Return the policies of the rules for a submitter and a dataset; without such a rule, only this policy."""
-        grants = [self._apply(index) for index, rule in enumerate(self.rules) if rule.matches(data, submitter)]
+        grants = [self._make_variant(index) for index, rule in enumerate(self.rules) if rule.matches(data, submitter)]
         return grants or [self]
 
     def select(self, data: str, submitter: str, protocol: str) -> Policy:
@@ -237,7 +242,7 @@ class Policy:
     @property
     def variants(self) -> list[Policy]:
         """The policy of each rule, followed by this one unless it leaves all grants to its rules."""
-        variants = [self._apply(index) for index in range(len(self.rules))]
+        variants = [self._make_variant(index) for index in range(len(self.rules))]
         if not self.rules or (self.submitters and self.data):
             variants.append(self)
         return variants
@@ -302,6 +307,11 @@ class HubPolicy:
                     f"{location}: [policy] {setting} does not allow {abbreviate(name)} at the hub: let a node "
                     "that allows it run the server (--server NODE), or ask the hub's operator to list it"
                 )
+
+
+def _is_covered(run: tuple[str, str, str], policies: Collection[Policy]) -> bool:
+    """Return whether one of the policies lists a run's dataset, submitter and protocol."""
+    return any(policy._covers(*run) for policy in policies)
 
 
 def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str]:
