@@ -10,7 +10,8 @@ import numpy as np
 
 from hansa.config import registry
 from hansa.core.examples import Examples
-from hansa.learners.metrics import Metric, direction, values
+from hansa.core.tensor import Array
+from hansa.learners.metrics import Better, Metric, direction, values
 
 _TOTAL_WEIGHT: Final = "examples:weight"
 """The key of a party's total sample weight. Like every sufficient statistic, it is not reported as a metric."""
@@ -24,6 +25,7 @@ def add_total_weight(metrics: Mapping[str, float], test: Examples) -> dict[str, 
 
 
 def _get_weight(scores: Mapping[str, float]) -> float:
+    """Return a party's weight in a mean: its total sample weight if that is valid, or else its number of examples."""
     weight = scores.get(_TOTAL_WEIGHT, 0.0)
     return weight if 0 < weight < math.inf else scores["examples"]
 
@@ -52,6 +54,7 @@ def distribution(
     names = dict.fromkeys(name for scores in parties.values() for name in values(scores) if name != "examples")
     for name in names:
         reports = [scores for scores in parties.values() if name in scores]
+        # A NaN loss means that training diverged, which must show. Any other NaN is a metric that is undefined there.
         defined = [scores for scores in reports if name == "loss" or not math.isnan(scores[name])]
         if not defined:
             continue
@@ -68,12 +71,17 @@ def distribution(
 
         better = direction(name, custom_metrics)
         if better is not None:
-            ordered = np.sort(party_values)
-            decile_size = max(1, len(party_values) // 10)
-            worst = ordered[-decile_size:] if better == "smaller" else ordered[:decile_size]
-            result[f"party_{name}_worst_decile"] = float(worst.mean())
+            result[f"party_{name}_worst_decile"] = _average_worst_decile(party_values, better)
 
     return result
+
+
+def _average_worst_decile(party_values: Array, better: Better) -> float:
+    """Return the mean of the worst tenth of the values, and of at least one."""
+    ordered = np.sort(party_values)
+    decile_size = max(1, len(party_values) // 10)
+    worst = ordered[-decile_size:] if better == "smaller" else ordered[:decile_size]
+    return float(worst.mean())
 
 
 def list_sums(name: str, scores: Mapping[str, float]) -> list[float]:
@@ -96,7 +104,8 @@ def _pool_metric(
         metric = registry.find("metrics", name)
 
     rows = [list_sums(name, scores) for scores in parties]
-    if metric is None or metric.sums is None or len({len(row) for row in rows}) > 1:
+    have_same_length = len({len(row) for row in rows}) == 1
+    if metric is None or metric.sums is None or not have_same_length:
         return None
 
     pooled = metric.value(np.sum(rows, axis=0))

@@ -158,7 +158,8 @@ def _is_multilabel(target: Array, score: Array) -> bool:
     return target.ndim == 2 and score.ndim == 2
 
 
-def _classes(target: Array, score: Array) -> int:
+def _count_classes(target: Array, score: Array) -> int:
+    """Return the number of classes, from class probabilities, binary probabilities or predicted classes."""
     if score.ndim == 2:
         return int(score.shape[1])
     if score.dtype.kind == "f":
@@ -167,7 +168,10 @@ def _classes(target: Array, score: Array) -> int:
 
 
 def _class_counts(target: Array, score: Array) -> Array:
-    """Count true positives, predicted positives and support per class; a binary label counts as two classes."""
+    """Count true positives, predicted positives and support per class, as a flattened array of shape (3, classes).
+
+    In a multilabel task, each label counts as two classes. The labels' positive classes come first.
+    """
     if _is_multilabel(target, score):
         actual = target > 0.5
         predicted = score > 0.5
@@ -177,7 +181,7 @@ def _class_counts(target: Array, score: Array) -> Array:
 
     target = target.astype(np.int64, copy=False)
     predicted = decided(score)
-    classes = _classes(target, score)
+    classes = _count_classes(target, score)
 
     correct = target[target == predicted]
     counts = [np.bincount(labels, minlength=classes) for labels in (correct, predicted, target)]
@@ -189,7 +193,9 @@ def _positive_counts(target: Array, score: Array) -> Array:
     counts = _class_counts(target, score).reshape(3, -1)
     if _is_multilabel(target, score):
         return counts[:, : target.shape[1]].ravel()
-    return counts[:, 1:].ravel() if counts.shape[1] == 2 else counts.ravel()
+
+    is_binary = counts.shape[1] == 2
+    return counts[:, 1:].ravel() if is_binary else counts.ravel()
 
 
 def _mean_ratio(numerators: Array, denominators: Array, defined: Array) -> float:
@@ -246,7 +252,7 @@ def f1(counts: Array) -> float:
 # Ranking metrics.
 
 
-def _columns(target: Array, score: Array) -> Iterator[tuple[Array, Array]]:
+def _one_vs_rest(target: Array, score: Array) -> Iterator[tuple[Array, Array]]:
     """Yield the one-vs-rest positive mask and scores of each class or label; only class 1 for a binary task."""
     if _is_multilabel(target, score):
         yield from zip((target > 0.5).T, score.T, strict=True)
@@ -261,11 +267,10 @@ def _columns(target: Array, score: Array) -> Iterator[tuple[Array, Array]]:
 
 def _macro_average(target: Array, score: Array, binary_metric: Callable[[Array, Array], float]) -> float:
     """Macro-average a binary metric over the classes or labels that have both positive and negative examples."""
-    per_class = [
-        binary_metric(positive, column)
-        for positive, column in _columns(target, score)
-        if 0 < positive.sum() < len(positive)
-    ]
+    per_class = []
+    for positive, column in _one_vs_rest(target, score):
+        if 0 < positive.sum() < len(positive):
+            per_class.append(binary_metric(positive, column))
     return float(np.mean(per_class)) if per_class else float("nan")
 
 
@@ -278,27 +283,35 @@ def roc_auc(target: Array, score: Array) -> float:
     """
 
     def binary_metric(positive: Array, column: Array) -> float:
+        # Equal scores share the mean of their ranks.
         _, inverse, counts = np.unique(column, return_inverse=True, return_counts=True)
         mid_ranks = np.cumsum(counts) - (counts - 1) / 2.0
-        count = int(positive.sum())
-        u_statistic = mid_ranks[inverse.ravel()][positive].sum() - count * (count + 1) / 2.0
-        return float(u_statistic / (count * (len(positive) - count)))
+        ranks = mid_ranks[inverse.ravel()]
+
+        n_positive = int(positive.sum())
+        n_negative = len(positive) - n_positive
+        u_statistic = ranks[positive].sum() - n_positive * (n_positive + 1) / 2.0
+        return float(u_statistic / (n_positive * n_negative))
 
     return _macro_average(target, score, binary_metric)
 
 
 @_metric("larger")
 def average_precision(target: Array, score: Array) -> float:
-    """Return the average precision ``sum_k (R_k - R_{k-1}) P_k`` over the score thresholds k."""
+    """Return the average precision ``sum_k (R_k - R_{k-1}) P_k``, with recall R and precision P at threshold k."""
 
     def binary_metric(positive: Array, column: Array) -> float:
         order = np.argsort(-column, kind="stable")
         cumulative_tp = np.cumsum(positive[order])
-        last = np.append(np.diff(column[order]) != 0, True)  # equal scores share one threshold
-        tp = cumulative_tp[last]
-        predicted = np.flatnonzero(last) + 1
+        n_positive = cumulative_tp[-1]
 
-        return float((np.diff(tp, prepend=0) * tp / predicted).sum() / cumulative_tp[-1])
+        # Equal scores share one threshold, which lies after the last of them.
+        is_threshold = np.append(np.diff(column[order]) != 0, True)
+        tp = cumulative_tp[is_threshold]
+        predicted = np.flatnonzero(is_threshold) + 1
+
+        added_tp = np.diff(tp, prepend=0)
+        return float((added_tp * tp / predicted).sum() / n_positive)
 
     return _macro_average(target, score, binary_metric)
 
@@ -327,7 +340,12 @@ def ks(target: Array, score: Array) -> float:
 @_metric("larger")
 def lift(target: Array, score: Array) -> float:
     """Return the top-decile lift: the positive rate among the highest-scoring 10%, divided by the overall rate."""
-    return _macro_average(target, score, lambda positive, column: float(gains(positive, column)["lift"][0]))
+
+    def binary_metric(positive: Array, column: Array) -> float:
+        lift_by_decile = gains(positive, column)["lift"]
+        return float(lift_by_decile[0])
+
+    return _macro_average(target, score, binary_metric)
 
 
 def gains(target: Array, score: Array, parts: int = 10) -> dict[str, Array]:
@@ -356,12 +374,12 @@ def log_loss(target: Array, score: Array) -> float:
     """Return the mean of ``-log p(true class)``, with probabilities clipped at 2.2e-16 as in scikit-learn."""
     score = score.astype(np.float64, copy=False)
     if score.ndim == 2 and target.ndim == 1:
-        true = score[np.arange(len(target)), target.astype(np.int64, copy=False)]
+        p_true = score[np.arange(len(target)), target.astype(np.int64, copy=False)]
     else:
-        true = np.where(target > 0.5, score, 1.0 - score)
+        p_true = np.where(target > 0.5, score, 1.0 - score)
 
     eps = np.finfo(np.float64).eps
-    return float(-np.log(np.clip(true, eps, 1.0 - eps)).mean())
+    return float(-np.log(np.clip(p_true, eps, 1.0 - eps)).mean())
 
 
 @_metric("smaller", "probabilities")
@@ -369,8 +387,8 @@ def brier(target: Array, score: Array) -> float:
     """Return the Brier score: the mean squared error of the probabilities, summed over classes if multiclass."""
     score = score.astype(np.float64, copy=False)
     if score.ndim == 2 and target.ndim == 1:
-        true = score[np.arange(len(target)), target.astype(np.int64, copy=False)]
-        return float((np.square(score).sum(axis=1) - 2.0 * true + 1.0).mean())
+        p_true = score[np.arange(len(target)), target.astype(np.int64, copy=False)]
+        return float((np.square(score).sum(axis=1) - 2.0 * p_true + 1.0).mean())
     return float(np.square(score - target).mean())
 
 
@@ -382,11 +400,11 @@ def _errors(target: Array, predicted: Array) -> Array:
 
 
 def _moments(target: Array, predicted: Array) -> Array:
-    """Return n, ``sum y``, ``sum y^2`` and the residual sum of squares for each output."""
-    squares = np.square(_errors(target, predicted)).reshape(len(target), -1).sum(axis=0)
-    values = target.reshape(len(target), -1).astype(np.float64)
-    count = np.full(len(squares), float(len(target)))
-    return np.concatenate([count, values.sum(axis=0), np.square(values).sum(axis=0), squares])
+    """Return n, ``sum y``, ``sum y^2`` and the residual sum of squares, as a flattened array of shape (4, outputs)."""
+    rss = np.square(_errors(target, predicted)).reshape(len(target), -1).sum(axis=0)
+    y = target.reshape(len(target), -1).astype(np.float64)
+    count = np.full(len(rss), float(len(target)))
+    return np.concatenate([count, y.sum(axis=0), np.square(y).sum(axis=0), rss])
 
 
 @_metric("smaller", "numbers")
@@ -411,8 +429,8 @@ def mean_absolute_percentage_error(target: Array, predicted: Array) -> float:
 @_metric("smaller", "numbers", sums=_moments)
 def root_mean_squared_error(moments: Array) -> float:
     """Return the root of the mean squared error."""
-    count, _, _, squares = moments.reshape(4, -1)
-    return float(np.sqrt(squares / count).mean())
+    count, _, _, rss = moments.reshape(4, -1)
+    return float(np.sqrt(rss / count).mean())
 
 
 @_metric("larger", "numbers", sums=_moments)
@@ -420,7 +438,7 @@ def r2(moments: Array) -> float:
     """Return the coefficient of determination, 1 - RSS / TSS; NaN for constant targets."""
     count, total, sum_squares, rss = moments.reshape(4, -1)
     tss = sum_squares - np.square(total) / count
-    varies = tss > 1e-12 * sum_squares
+    varies = tss > 1e-12 * sum_squares  # for a constant target, the subtraction leaves only rounding error
     if varies.any():
         return float((1.0 - rss[varies] / tss[varies]).mean())
 
@@ -481,6 +499,11 @@ def direction(name: str, known: Mapping[str, Metric] | None = None) -> Better | 
     if metric is not None and metric.better is not None:
         return metric.better
 
+    return _guess_direction(stem)
+
+
+def _guess_direction(stem: str) -> Better | None:
+    """Infer a metric's direction from the words of its name; None if none of them tells."""
     words = stem.lower().replace("c_index", "concordance").split("_")
     is_loss = any(part in stem.lower() for part in _SMALLER_PARTS) or any(map(_SMALLER.fullmatch, words))
     if not is_loss and not any(map(_LARGER.fullmatch, words)):
@@ -538,6 +561,7 @@ def _resolve_spec(setting: str, spec: MetricSpec) -> tuple[str, Metric]:
 
 
 def _check_task(setting: str, name: str, metric: Metric, is_regression: bool | None, has_probabilities: bool) -> None:
+    """Check that a metric applies to the learner's task, unless that is unknown (``is_regression`` is None)."""
     if is_regression is None or _is_applicable(metric, is_regression, has_probabilities):
         return
 
@@ -590,9 +614,8 @@ def measure(metrics: Mapping[str, Metric], target: Array, score: Array, *, numbe
     """
     results: dict[str, float] = {}
     for name, metric in metrics.items():
-        if numbers and metric.reads == "scores" and not ((target == 0) | (target == 1)).all():
-            invalid = target[(target != 0) & (target != 1)].flat[0]
-            raise DataError(f"metric {name!r} needs targets of 0 and 1, got {invalid:g}; for regression, use r2 or mae")
+        if numbers and metric.reads == "scores":
+            _require_binary_targets(name, target)
 
         metric_input = score
         if metric.reads == "predictions" and not numbers:
@@ -608,6 +631,14 @@ def measure(metrics: Mapping[str, Metric], target: Array, score: Array, *, numbe
             results |= {f"{name}:{index}": float(part) for index, part in enumerate(sums)}
 
     return results
+
+
+def _require_binary_targets(name: str, target: Array) -> None:
+    """Check that a regression's targets are 0 and 1, which makes its predictions usable as a classifier's scores."""
+    is_invalid = (target != 0) & (target != 1)
+    if is_invalid.any():
+        invalid = target[is_invalid].flat[0]
+        raise DataError(f"metric {name!r} needs targets of 0 and 1, got {invalid:g}; for regression, use r2 or mae")
 
 
 def values(found: Mapping[str, float]) -> dict[str, float]:

@@ -4,7 +4,12 @@ This file runs as a script in the app's environment, which may not have Hansa, a
 
     python probe.py EXCHANGE
 
-The folder ``EXCHANGE`` holds ``request.json``, and receives ``result.json`` and ``arrays.npz``.
+The folder ``EXCHANGE`` holds ``request.json``, and receives ``result.json`` and ``arrays.npz``. The result has the
+fields of :class:`hansa.learners.flower.strategies.Start`.
+
+The probe first patches every place where flwr would start a strategy, so that it raises :class:`Started` with its
+arguments. It then calls the app with a stand-in for the grid of nodes, and reads the strategy from that exception.
+Flower has two APIs: the Message API of ``flwr.serverapp``, and the older one of ``flwr.server``, called *legacy* here.
 """
 
 from __future__ import annotations
@@ -27,6 +32,10 @@ Arrays = dict[str, Any]
 _HARMLESS: Final = frozenset({"__init__", "__repr__", "summary"})
 """The methods that a subclass can override without changing its strategy."""
 _START_ARGUMENTS: Final = ("initial_arrays", "num_rounds", "timeout", "train_config", "evaluate_config", "evaluate_fn")
+_RUN_ID: Final = 1
+_SERVER_NODE: Final = 1
+_FIRST_CLIENT_NODE: Final = 2
+_UNLIMITED_TTL: Final = 1e9
 
 
 class Started(BaseException):
@@ -68,6 +77,7 @@ def read_roles(module: Any) -> dict[str, Any]:
 
 
 def _load(reference: str) -> Any:
+    """Import the object that ``"package.module:name"`` names."""
     module, _, attributes = reference.partition(":")
     return functools.reduce(getattr, attributes.split("."), importlib.import_module(module))
 
@@ -91,29 +101,38 @@ def _record_modules() -> list[Any]:
 
 
 def _declare_roles(arrays: Arrays, modules: list[Any], named: bool) -> tuple[Arrays, dict[str, str] | None]:
-    """Take the roles from the module that the arrays came from, and also its names if the arrays have none."""
+    """Find the torch module that the arrays came from, and return the arrays with their roles.
+
+    Args:
+        arrays: the app's initial arrays.
+        modules: the candidates, of which the latest one with equal values is taken. If there is none, the roles are None.
+        named: whether the app names its arrays. If it does not, they get the module's names.
+    """
     for module in reversed(modules):
+        # Named arrays may be a subset of the module's tensors. Any others correspond to all of them, in order.
         state = module.state_dict()
         has_all_names = set(arrays) <= set(state)
-        if len(state) != len(arrays) and not (named and has_all_names):
+        is_named_subset = named and has_all_names
+        if len(state) != len(arrays) and not is_named_subset:
             continue
 
-        names = list(arrays) if has_all_names else list(state)
-        module_arrays = read_arrays({name: state[name] for name in names})
+        module_names = list(arrays) if has_all_names else list(state)
+        module_arrays = read_arrays({name: state[name] for name in module_names})
         pairs = zip(module_arrays.values(), arrays.values(), strict=True)
         if not all(np.array_equal(from_module, from_app) for from_module, from_app in pairs):
             continue
 
         if not named:
             arrays = module_arrays
-        array_names = dict(zip(names, arrays, strict=True))
-        roles = {array_names[name]: role for name, role in read_roles(module).items() if name in array_names}
+        array_name_of = dict(zip(module_names, arrays, strict=True))
+        roles = {array_name_of[name]: role for name, role in read_roles(module).items() if name in array_name_of}
         return arrays, roles
 
     return arrays, None
 
 
 def _walk_subclasses(kind: type) -> Iterator[type]:
+    """Yield a class and all of its descendants."""
     yield kind
     subclass: type
     for subclass in kind.__subclasses__():
@@ -126,40 +145,49 @@ def _intercept_starts() -> None:
     from flwr.serverapp import ServerApp
     from flwr.serverapp.strategy import Strategy
 
-    def intercept(original: Any) -> Any:
-        def start(self: Any, *args: Any, **kwargs: Any) -> NoReturn:
-            bound = inspect.signature(original).bind(self, *args, **kwargs)
-            bound.apply_defaults()
-            arguments = kwargs | bound.arguments
-            raise Started(self, **{name: arguments.get(name) for name in _START_ARGUMENTS})
-
-        return start
-
     for kind in set(_walk_subclasses(Strategy)):
         if "start" in vars(kind):
-            kind.start = intercept(vars(kind)["start"])  # type: ignore[attr-defined]
+            kind.start = _make_intercepted_start(vars(kind)["start"])  # type: ignore[attr-defined]
 
-    def start_grid(*, server: Any, config: Any, strategy: Any, client_manager: Any, **_: Any) -> NoReturn:
-        from flwr.server import ClientManager, Server, ServerConfig, SimpleClientManager
-        from flwr.server.strategy import FedAvg
+    sys.modules[ServerApp.__module__].start_grid = _intercepted_start_grid  # type: ignore[attr-defined]
+    DefaultWorkflow.__call__ = _intercepted_workflow
 
-        parts = [part for part in (server, client_manager) if isinstance(part, Server | ClientManager)]
-        custom = [type(part).__name__ for part in parts if type(part) not in (Server, SimpleClientManager)]
-        if server is not None:
-            strategy = server.strategy
-        elif not strategy:
-            strategy = FedAvg()
-        raise Started(strategy, config=config or ServerConfig(), custom=custom)
 
-    def run_workflow(self: Any, grid: Any, context: Any) -> NoReturn:
-        workflows = [self.fit_workflow, self.evaluate_workflow]
-        kinds = [workflow if inspect.isfunction(workflow) else type(workflow) for workflow in workflows]
-        custom = [kind.__name__ for kind in kinds if not kind.__module__.startswith("flwr.")]
-        max_weight = getattr(self.fit_workflow, "max_weight", None)
-        raise Started(context.strategy, config=context.config, custom=custom, secagg_max_weight=max_weight)
+def _make_intercepted_start(original: Any) -> Any:
+    """Return the replacement for a strategy's ``start`` method in the Message API."""
 
-    sys.modules[ServerApp.__module__].start_grid = start_grid  # type: ignore[attr-defined]
-    DefaultWorkflow.__call__ = run_workflow
+    def start(self: Any, *args: Any, **kwargs: Any) -> NoReturn:
+        bound = inspect.signature(original).bind(self, *args, **kwargs)
+        bound.apply_defaults()
+        arguments = kwargs | bound.arguments
+        raise Started(self, **{name: arguments.get(name) for name in _START_ARGUMENTS})
+
+    return start
+
+
+def _intercepted_start_grid(*, server: Any, config: Any, strategy: Any, client_manager: Any, **_: Any) -> NoReturn:
+    """Replace ``start_grid``, with which a legacy ``ServerApp`` runs its server components."""
+    from flwr.server import ClientManager, Server, ServerConfig, SimpleClientManager
+    from flwr.server.strategy import FedAvg
+
+    components = [part for part in (server, client_manager) if isinstance(part, Server | ClientManager)]
+    custom = [type(part).__name__ for part in components if type(part) not in (Server, SimpleClientManager)]
+
+    if server is not None:
+        strategy = server.strategy
+    elif not strategy:
+        strategy = FedAvg()
+    raise Started(strategy, config=config or ServerConfig(), custom=custom)
+
+
+def _intercepted_workflow(self: Any, grid: Any, context: Any) -> NoReturn:
+    """Replace the call of a ``DefaultWorkflow``, with which a legacy app runs SecAgg or workflows of its own."""
+    workflows = [self.fit_workflow, self.evaluate_workflow]
+    definitions = [workflow if inspect.isfunction(workflow) else type(workflow) for workflow in workflows]
+    custom = [definition.__name__ for definition in definitions if not definition.__module__.startswith("flwr.")]
+
+    max_weight = getattr(self.fit_workflow, "max_weight", None)
+    raise Started(context.strategy, config=context.config, custom=custom, secagg_max_weight=max_weight)
 
 
 class _Grid:
@@ -169,7 +197,7 @@ class _Grid:
         self._parties = parties
 
     def get_node_ids(self) -> list[int]:
-        return list(range(2, 2 + self._parties))
+        return list(range(_FIRST_CLIENT_NODE, _FIRST_CLIENT_NODE + self._parties))
 
     def __getattr__(self, name: str) -> NoReturn:
         raise Started(None)
@@ -210,10 +238,21 @@ def _ask_client_for_parameters(app: Any, request: dict[str, Any]) -> Any:
     from flwr.app import ConfigRecord, Context, Message, Metadata, RecordDict
 
     content = RecordDict({"getparametersins.config": ConfigRecord()})
-    metadata = Metadata(1, "", 1, 2, "", "0", time.time(), 1e9, "get_parameters")
-    context = Context(1, 2, request["node_config"], RecordDict(), request["run_config"])
-    (record,) = app(Message(content=content, metadata=metadata), context).content.array_records.values()
+    metadata = Metadata(
+        run_id=_RUN_ID,
+        message_id="",
+        src_node_id=_SERVER_NODE,
+        dst_node_id=_FIRST_CLIENT_NODE,
+        reply_to_message_id="",
+        group_id="0",
+        created_at=time.time(),
+        ttl=_UNLIMITED_TTL,
+        message_type="get_parameters",
+    )
+    context = Context(_RUN_ID, _FIRST_CLIENT_NODE, request["node_config"], RecordDict(), request["run_config"])
 
+    reply = app(Message(content=content, metadata=metadata), context)
+    (record,) = reply.content.array_records.values()
     return [array.data for name, array in record.items() if name != "_empty"]
 
 
@@ -228,13 +267,15 @@ def _read_legacy_start(started: Started, client: Any, request: dict[str, Any]) -
     if model is None:
         model = Parameters(_ask_client_for_parameters(client, request), "numpy.ndarray")
 
+    # The config functions belong to the strategy inside any wrappers.
     while hasattr(strategy, "strategy"):
         strategy = strategy.strategy
 
     def list_configs(name: str) -> list[dict[str, Any]]:
-        # At least two rounds, to tell a key that holds the round from the constant 1.
-        function: Callable[[int], Mapping[str, Any]] = getattr(strategy, name, None) or (lambda _: {})
-        return [dict(function(round)) for round in range(1, max(2, config.num_rounds) + 1)]
+        """Return each round's config, from the strategy's function of this name."""
+        make_config: Callable[[int], Mapping[str, Any]] = getattr(strategy, name, None) or (lambda _: {})
+        rounds = max(2, config.num_rounds)  # it takes two to tell a key that holds the round from the constant 1
+        return [dict(make_config(round)) for round in range(1, rounds + 1)]
 
     return model, {
         "rounds": config.num_rounds,
@@ -262,32 +303,49 @@ def _reject_value(value: Any) -> NoReturn:
     raise TypeError(f"a train or evaluate config holds a {type(value).__name__} value, which a plan cannot store")
 
 
-def main(exchange: Path) -> None:
-    """Write the result. It has no ``strategy`` if the app starts none."""
-    request = json.loads((exchange / "request.json").read_text(encoding="utf-8"))
-    sys.path[0] = os.getcwd()
+def _run_until_start(server: Any, request: dict[str, Any]) -> Started | None:
+    """Call the ``ServerApp``, and return its start of a strategy; None if it ends or sends messages without one."""
     from flwr.app import Context, RecordDict
 
-    server = _load(request["serverapp"])
-    client = _load(request["clientapp"])
-    modules = _record_modules()
-    _intercept_starts()
-
-    started = Started(None)
     try:
-        server(_Grid(request["parties"]), Context(1, 1, {}, RecordDict(), dict(request["run_config"])))
-    except Started as caught:
-        started = caught
+        context = Context(_RUN_ID, _SERVER_NODE, {}, RecordDict(), dict(request["run_config"]))
+        server(_Grid(request["parties"]), context)
+    except Started as started:
+        if started.strategy is not None:
+            return started
     except RuntimeError as error:  # a new Message needs the identity that only Flower's runtime sets
         if "TaskIdentity" not in str(error):
             raise
+    return None
+
+
+def main(exchange: Path) -> None:
+    """Write the result, which is empty if the app starts no strategy."""
+    request = json.loads((exchange / "request.json").read_text(encoding="utf-8"))
+
+    # Modules are imported from the project's folder, and not from that of this script.
+    sys.path[0] = os.getcwd()
+    importlib.import_module("flwr.app")  # fail early if flwr is missing or too old
+    server = _load(request["serverapp"])
+    client = _load(request["clientapp"])
+
+    # The patches come after the app's imports, so that they find torch and the app's subclasses of strategies.
+    modules = _record_modules()
+    _intercept_starts()
+    started = _run_until_start(server, request)
 
     result: dict[str, Any] = {}
-    if started.strategy is not None:
+    if started is not None:
         legacy = "config" in started.arguments
-        model, result = _read_legacy_start(started, client, request) if legacy else _read_start(started)
-        arrays, roles = _declare_roles(read_arrays({} if model is None else model), modules, named=not legacy)
+        if legacy:
+            model, result = _read_legacy_start(started, client, request)
+        else:
+            model, result = _read_start(started)
+
+        arrays = {} if model is None else read_arrays(model)
+        arrays, roles = _declare_roles(arrays, modules, named=not legacy)
         np.savez(exchange / "arrays.npz", *arrays.values())
+
         mods = [getattr(mod, "__name__", type(mod).__name__) for mod in getattr(client, "_mods", ())]
         result |= {"legacy": legacy, "names": list(arrays), "roles": roles, "mods": mods}
         result["strategy"] = _describe_strategy(started.strategy)

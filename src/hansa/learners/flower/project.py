@@ -1,4 +1,8 @@
-"""Import a Flower project: its ``pyproject.toml`` and ``ServerApp`` become a plan and an initial model."""
+"""Import a Flower project: its ``pyproject.toml`` and ``ServerApp`` become a plan and an initial model.
+
+A ``ServerApp`` is code, so its strategy can only be learned by running it. :mod:`~hansa.learners.flower.probe` does
+that in a subprocess, and :mod:`~hansa.learners.flower.strategies` translates what it finds into the plan's tables.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,8 @@ from hansa.plan import Plan, parse, to_toml
 MODEL_FILE: Final = "initial.safetensors"
 PROGRAM: Final = "flower"
 _DEFAULT_PARTIES: Final = 2
+"""The number of nodes that the ``ServerApp`` sees if the project declares none."""
+_QUOTED_ERROR_LINES: Final = 8
 _log = logging.getLogger(__name__)
 
 
@@ -106,29 +112,26 @@ def import_project(
     components = _read_components(flwr, folder / "pyproject.toml")
     run_config = _read_run_config(flwr, overrides)
 
-    declared = _read_num_supernodes(flwr) if parties is None else parties
-    if declared is not None and (type(declared) is not int or declared < 1):
-        raise ConfigError(f"the number of parties (num-supernodes) must be a positive integer, not {declared!r}")
+    declared_parties = _read_num_supernodes(flwr) if parties is None else parties
+    if declared_parties is not None and (type(declared_parties) is not int or declared_parties < 1):
+        raise ConfigError(
+            f"the number of parties (num-supernodes) must be a positive integer, not {declared_parties!r}"
+        )
 
-    count = declared or _DEFAULT_PARTIES
+    count = declared_parties or _DEFAULT_PARTIES
     node_config = {"partition-id": 0, "num-partitions": count}
     request = {**components, "run_config": run_config, "parties": count, "node_config": node_config}
-
     start, arrays = _run_probe(folder, request, python or sys.executable)
+
     notes = []
-    if declared is None:
-        count = max(value for name, value in start.core.settings.items() if name.endswith(("_nodes", "_clients")))
+    if declared_parties is None:
+        count = _count_required_parties(start)
         notes.append(
             f"the project sets no num-supernodes, so the plan has the strategy's minimum of {count}; see --parties"
         )
 
     tables = map_strategy(start, count, ignore_overrides)
-    if start.roles is None:
-        notes.append(
-            "no torch module declares running statistics; if the model has any, declare them in [learner] roles"
-        )
-    if any(array.dtype.kind != "f" for array in arrays.values()):
-        notes.append("integer arrays, such as batch counters, stay with each party and are not averaged")
+    notes += _list_array_notes(start, arrays)
 
     client_app = components["clientapp"]
     learner: dict[str, Any] = {"name": "flower"}
@@ -157,6 +160,26 @@ def import_project(
     )
 
 
+def _count_required_parties(start: Start) -> int:
+    """Return the largest of the strategy's minimums, such as ``min_train_nodes`` and ``min_available_clients``."""
+    minimums: list[int] = [
+        value for name, value in start.core.settings.items() if name.endswith(("_nodes", "_clients"))
+    ]
+    return max(minimums)
+
+
+def _list_array_notes(start: Start, arrays: Mapping[str, Array]) -> list[str]:
+    """Return the notes on arrays that are not trainable weights."""
+    notes = []
+    if start.roles is None:
+        notes.append(
+            "no torch module declares running statistics; if the model has any, declare them in [learner] roles"
+        )
+    if any(array.dtype.kind != "f" for array in arrays.values()):
+        notes.append("integer arrays, such as batch counters, stay with each party and are not averaged")
+    return notes
+
+
 def _read_pyproject(path: Path) -> dict[str, Any]:
     text = ""
     try:
@@ -175,13 +198,15 @@ def _read_components(flwr: Mapping[str, Any], pyproject: Path) -> dict[str, str]
     components = {}
     for name in ("serverapp", "clientapp"):
         reference = _get_table(flwr, "app", "components").get(name)
-        if not (isinstance(reference, str) and all(reference.partition(":"))):
+        is_valid = isinstance(reference, str) and all(reference.partition(":"))  # no part of module:name is empty
+        if not is_valid:
             raise ConfigError(f'{pyproject} needs {name} = "package.module:app" in [tool.flwr.app.components]')
-        components[name] = reference
+        components[name] = str(reference)
     return components
 
 
 def _read_run_config(flwr: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the project's run config with the overrides, each of which must replace an existing key."""
     run_config = _flatten(_get_table(flwr, "app", "config"))
     for key, value in _flatten(overrides).items():
         if key not in run_config:
@@ -191,6 +216,7 @@ def _read_run_config(flwr: Mapping[str, Any], overrides: Mapping[str, Any]) -> d
 
 
 def _get_table(table: Mapping[str, Any], *keys: str) -> Mapping[str, Any]:
+    """Return the nested table at a path of keys; empty if the path does not lead to a table."""
     for key in keys:
         table = table[key] if isinstance(table.get(key), Mapping) else {}
     return table
@@ -217,6 +243,7 @@ def _flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def _read_num_supernodes(flwr: Mapping[str, Any]) -> Any:
+    """Return the unchecked ``num-supernodes`` of the project's default federation; None if it has none."""
     federations = _get_table(flwr, "federations")
     default = federations.get("default")
     names = [name for name in federations if name != "default"]
@@ -228,38 +255,17 @@ def _read_num_supernodes(flwr: Mapping[str, Any]) -> Any:
 
 def _run_probe(folder: Path, request: Mapping[str, Any], python: str) -> tuple[Start, dict[str, Array]]:
     """Run the ``ServerApp`` until it starts its strategy; return that start and the initial arrays."""
-    environment = {"FLWR_TELEMETRY_ENABLED": "0", **os.environ}
-
-    # Relative paths would break in the project's folder. Not resolve(), which follows a venv's link to its base.
-    python = os.path.abspath(python) if os.sep in python else python
-    paths = environment.get("PYTHONPATH")
-    if paths:
-        environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
-
     with tempfile.TemporaryDirectory(prefix="hansa-") as exchange:
         Path(exchange, "request.json").write_text(json.dumps(request), encoding="utf-8")
-        try:
-            process = subprocess.run(  # noqa: S603 - the user's own interpreter and project
-                [python, probe.__file__, exchange],
-                cwd=folder,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                check=False,
+        stderr = _run_probe_script(folder, exchange, python)
+
+        result_file = Path(exchange, "result.json")
+        if not result_file.exists():
+            raise ConfigError(
+                f"the ServerApp {request['serverapp']} failed before it started a strategy:\n{_summarize_error(stderr)}"
             )
-        except OSError as error:
-            raise ConfigError(f"{python} cannot be run: {error.strerror}") from None
 
-        if not Path(exchange, "result.json").exists():
-            error_lines = process.stderr.decode(errors="replace").strip().splitlines()
-            output = "\n".join(error_lines[-8:])
-            if "ModuleNotFoundError" in output:
-                output += (
-                    "\nInstall the app's dependencies and flwr 1.21 or later, or name its interpreter with --python"
-                )
-            raise ConfigError(f"the ServerApp {request['serverapp']} failed before it started a strategy:\n{output}")
-
-        result = json.loads(Path(exchange, "result.json").read_text(encoding="utf-8"))
+        result = json.loads(result_file.read_text(encoding="utf-8"))
         if not result:
             raise ConfigError(
                 f"the ServerApp {request['serverapp']} starts no strategy. The ClientApp can stay unchanged: write a"
@@ -271,3 +277,36 @@ def _run_probe(folder: Path, request: Mapping[str, Any], python: str) -> tuple[S
             arrays = {name: file[f"arr_{index}"] for index, name in enumerate(result["names"])}
 
     return msgspec.convert(result, Start), arrays
+
+
+def _run_probe_script(folder: Path, exchange: str, python: str) -> str:
+    """Run the probe in the project's folder, and return its standard error."""
+    environment = {"FLWR_TELEMETRY_ENABLED": "0", **os.environ}
+
+    # Relative paths would break in the project's folder. Path.resolve() would follow a venv's link to its base.
+    if os.sep in python:
+        python = os.path.abspath(python)
+    paths = environment.get("PYTHONPATH")
+    if paths:
+        environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
+
+    try:
+        process = subprocess.run(  # noqa: S603 - the user's own interpreter and project
+            [python, probe.__file__, exchange],
+            cwd=folder,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            check=False,
+        )
+    except OSError as error:
+        raise ConfigError(f"{python} cannot be run: {error.strerror}") from None
+    return process.stderr.decode(errors="replace")
+
+
+def _summarize_error(stderr: str) -> str:
+    """Return the end of the probe's traceback, with advice if a module is missing."""
+    summary = "\n".join(stderr.strip().splitlines()[-_QUOTED_ERROR_LINES:])
+    if "ModuleNotFoundError" in summary:
+        summary += "\nInstall the app's dependencies and flwr 1.21 or later, or name its interpreter with --python"
+    return summary

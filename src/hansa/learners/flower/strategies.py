@@ -2,6 +2,9 @@
 
 Both generations are covered: ``flwr.serverapp.strategy`` and the older ``flwr.server.strategy``. Every difference from
 Flower's result becomes a note.
+
+:func:`map_strategy` starts from the :class:`Tables` of FedAvg. The strategy's function in ``_MAPPERS`` then changes
+them in place, and so do those for a DP wrapper and for SecAgg, in this order.
 """
 
 from __future__ import annotations
@@ -18,6 +21,14 @@ from hansa.errors import ConfigError
 _DEFAULT_TIMEOUT: Final = 3600.0
 _SECAGG_CLIP_NORM: Final = 100.0
 _NO_CLIPPING: Final = 1e30
+"""A clipping norm that no update reaches."""
+_KEY_SETTINGS: Final = (
+    ("arrays_key", "arrayrecord_key", "arrays"),
+    ("config_key", "configrecord_key", "config"),
+    ("weight_key", "weighted_by_key", "num-examples"),
+    ("loss_key", "train_loss_key", "train_loss"),
+)
+"""The settings that name a key of Flower's messages: the learner's name for each, the strategy's, and the default."""
 
 _REPLACEMENTS: Final[Mapping[tuple[str, ...], str]] = {
     ("aggregate_train", "aggregate_fit"): (
@@ -29,6 +40,7 @@ _REPLACEMENTS: Final[Mapping[tuple[str, ...], str]] = {
     ("aggregate_evaluate", "evaluate"): "read the metrics from the run, or evaluate run.model() afterwards",
     ("start",): "set stop in [protocol] for early stopping; for another loop, write a protocol (docs/extend.md)",
 }
+"""What to write in Hansa in place of each method that a custom strategy overrides."""
 _CALLBACK_NOTES: Final[Mapping[str, str]] = {
     "evaluate_fn": "evaluate_fn does not run, because the hub runs no app code; apply it to run.model() afterwards",
     "accountant": "the accountant is not imported; for a budget, replace the stages by a [privacy] table",
@@ -43,10 +55,20 @@ _CALLBACK_NOTES: Final[Mapping[str, str]] = {
     ),
     **dict.fromkeys(("selection_rule", "first_aggregation_rule"), "Bulyan selects with Krum, not with the app's rule"),
 }
+"""The note for each attribute of a strategy that holds the user's code."""
 
 
 class Strategy(msgspec.Struct, frozen=True):
-    """A strategy object, as :mod:`~hansa.learners.flower.probe` describes it; ``inner`` is the one that it wraps."""
+    """A strategy object, as :mod:`~hansa.learners.flower.probe` describes it.
+
+    Args:
+        name: its class.
+        base: the nearest of Flower's own classes from which it derives.
+        overrides: the methods of ``base`` that the user's subclasses override.
+        settings: its attributes that are numbers or strings.
+        callbacks: the names of its attributes that hold the user's code.
+        inner: the strategy that it wraps, if any.
+    """
 
     name: str
     base: str
@@ -61,7 +83,19 @@ class Strategy(msgspec.Struct, frozen=True):
 
 
 class Start(msgspec.Struct, frozen=True):
-    """The arguments with which a ``ServerApp`` starts its strategy. ``custom`` names its own server components."""
+    """The arguments with which a ``ServerApp`` starts its strategy.
+
+    Args:
+        strategy: the outermost strategy, which may be a wrapper.
+        legacy: whether the app uses the older ``flwr.server`` API.
+        rounds, timeout: the number of rounds, and the seconds that each may take.
+        train_configs, evaluate_configs: the config of each round in the older API; otherwise a single one for all.
+        names, roles: the names of the model's arrays, and their roles if a torch module declares them.
+        mods: the names of the ``ClientApp``'s mods.
+        custom: the names of the app's own server components.
+        evaluates_centrally: whether the strategy is started with an ``evaluate_fn``.
+        secagg_max_weight: the ``max_weight`` of the app's SecAgg workflow; None without one.
+    """
 
     strategy: Strategy
     legacy: bool
@@ -84,6 +118,11 @@ class Start(msgspec.Struct, frozen=True):
             strategy = strategy.inner
         return strategy
 
+    @property
+    def has_statistics(self) -> bool:
+        """Whether any of the model's arrays is known to be a running statistic."""
+        return "statistic" in (self.roles or {}).values()
+
 
 @final
 @dataclass
@@ -94,6 +133,11 @@ class Tables:
     learner: dict[str, Any]
     stages: list[dict[str, Any]] = field(default_factory=lambda: [{"name": "mean"}])
     notes: list[str] = field(default_factory=list)
+
+    @property
+    def is_plain_mean(self) -> bool:
+        """Whether the aggregation is still the mean with which the tables start."""
+        return self.stages == [{"name": "mean"}]
 
     def add_train_config(self, key: str, value: float) -> None:
         """Add an entry that Flower's strategy puts into each train message."""
@@ -127,22 +171,28 @@ def map_strategy(start: Start, parties: int, ignore_overrides: bool) -> Tables:
         _map_dp(start, tables)
     if start.secagg_max_weight is not None:
         _map_secagg(start.secagg_max_weight, tables)
-    if start.evaluates_centrally:
-        notes.append(_CALLBACK_NOTES["evaluate_fn"])
 
-    notes += [
-        f"remove {mod} from the ClientApp: it expects Flower's SecAgg messages, and secure_sum replaces it"
-        for mod in start.mods
-        if mod.startswith("secagg")
-    ]
-    if "statistic" in (start.roles or {}).values() and strategy.base not in _IGNORES_ROLES:
-        notes.append(f"Flower's {strategy.base} treats running statistics as weights; Hansa aggregates them separately")
+    if start.evaluates_centrally:
+        tables.notes.append(_CALLBACK_NOTES["evaluate_fn"])
+    for mod in start.mods:
+        if mod.startswith("secagg"):
+            tables.notes.append(
+                f"remove {mod} from the ClientApp: it expects Flower's SecAgg messages, and secure_sum replaces it"
+            )
+    if start.has_statistics and strategy.base not in _IGNORES_ROLES:
+        tables.notes.append(
+            f"Flower's {strategy.base} treats running statistics as weights; Hansa aggregates them separately"
+        )
 
     return tables
 
 
 def _check_built_in(strategy: Strategy, ignore_overrides: bool) -> list[str]:
-    """Return notes on the user's code in a strategy, which does not run."""
+    """Return notes on the user's code in a strategy, which does not run.
+
+    Raises:
+        ConfigError: the strategy overrides methods, and cannot be imported without them or was not asked to be.
+    """
     notes = [_CALLBACK_NOTES[name] for name in strategy.callbacks if name in _CALLBACK_NOTES]
     has_equivalent = strategy.base in _MAPPERS or strategy.base in _WRAPPERS
     if not strategy.overrides:
@@ -175,6 +225,7 @@ def _make_unsupported_error(strategy: Strategy) -> ConfigError:
 
 
 def _map_rounds(start: Start, parties: int) -> dict[str, Any]:
+    """Return the ``[protocol]`` table of FedAvg, with the strategy's sampling, quorum and evaluation."""
     strategy = start.core
     train_fraction = strategy.get("fraction_train", "fraction_fit")
     evaluate_fraction = strategy.get("fraction_evaluate")
@@ -206,11 +257,12 @@ def _map_rounds(start: Start, parties: int) -> dict[str, Any]:
 
 
 def _map_configs(start: Start) -> dict[str, Any]:
-    """Split the config of each round into constants, keys that hold the round, and schedules."""
+    """Return the learner's settings: each config entry becomes a constant, a key that holds the round, or a schedule."""
     learner: dict[str, Any] = {}
     round_keys = [] if start.legacy else ["server-round"]
     for kind, configs in (("train", start.train_configs), ("evaluate", start.evaluate_configs)):
-        for key in dict.fromkeys(key for config in configs for key in config):
+        keys = dict.fromkeys(key for config in configs for key in config)
+        for key in keys:
             if any(key not in config for config in configs):
                 raise ConfigError(f"the {kind} config has {key!r} in only some rounds; give it a value in every round")
 
@@ -222,17 +274,13 @@ def _map_configs(start: Start) -> dict[str, Any]:
             else:
                 learner.setdefault(f"{kind}_schedule", {})[key] = values
 
+    # Settings that have the learner's defaults are left out of the plan.
     if round_keys != ["server-round"]:
         learner["round_keys"] = list(dict.fromkeys(round_keys))
-
-    for setting, flower_setting, default in (
-        ("arrays_key", "arrayrecord_key", "arrays"),
-        ("config_key", "configrecord_key", "config"),
-        ("weight_key", "weighted_by_key", "num-examples"),
-        ("loss_key", "train_loss_key", "train_loss"),
-    ):
-        if start.core.settings.get(flower_setting, default) != default:
-            learner[setting] = start.core.settings[flower_setting]
+    for setting, flower_setting, default in _KEY_SETTINGS:
+        value = start.core.settings.get(flower_setting, default)
+        if value != default:
+            learner[setting] = value
 
     return learner
 
@@ -281,8 +329,12 @@ def _map_median(start: Start, tables: Tables) -> None:
 
 
 def _map_trimmed_mean(start: Start, tables: Tables) -> None:
-    count = int(start.core.get("beta") * tables.protocol["cohort"])  # Flower rounds down, and Hansa's fractions up
-    tables.stages = [{"name": "trimmed_mean", "byzantine": count} if count else {"name": "mean", "weights": "uniform"}]
+    # Flower rounds the trimmed fraction down and Hansa rounds it up, so the plan states a count.
+    count = int(start.core.get("beta") * tables.protocol["cohort"])
+    if count:
+        tables.stages = [{"name": "trimmed_mean", "byzantine": count}]
+    else:
+        tables.stages = [{"name": "mean", "weights": "uniform"}]
 
 
 def _map_krum(start: Start, tables: Tables) -> None:
@@ -313,46 +365,66 @@ def _map_krum(start: Start, tables: Tables) -> None:
 
 
 def _map_dp(start: Start, tables: Tables) -> None:
+    """Replace the mean by the clipping, uniform mean and Gaussian noise of one of Flower's DP wrappers."""
     wrapper = start.strategy
     cohort = tables.protocol["cohort"]
-    if tables.stages != [{"name": "mean"}]:
+    if not tables.is_plain_mean:
         raise ConfigError(
             f"{wrapper.name} around {start.core.name} has no DP guarantee; wrap FedAvg or a FedOpt strategy"
         )
 
-    noise_multiplier = float(wrapper.get("noise_multiplier"))
-    clip_norm = float(wrapper.get("clipping_norm"))
-    clip: dict[str, Any] = {"name": "clip", "clip_norm": clip_norm}
-    if "Adaptive" in wrapper.base:
-        clip = {
-            "name": "adaptive_clip",
-            "initial_bound": clip_norm,
-            "quantile": wrapper.get("target_clipped_quantile"),
-            "learning_rate": wrapper.get("clip_norm_lr"),
-        }
-        if noise_multiplier:  # Flower stores z_delta; z^-2 = z_delta^-2 + (2 sigma_b)^-2 (Andrew et al., theorem 1)
-            sigma_b = wrapper.get("clipped_count_stddev")
-            noise_multiplier = round((noise_multiplier**-2 + (2 * sigma_b) ** -2) ** -0.5, 9)
-
-    if "ClientSide" in wrapper.base:  # the app's mod needs the key, but only Hansa's stage knows an adaptive norm
-        tables.add_train_config("clipping_norm", _NO_CLIPPING)
-
-    tables.stages = [clip, {"name": "mean", "weights": "uniform"}]
+    noise_multiplier = _get_total_noise_multiplier(wrapper)
+    tables.stages = [_make_clip_stage(wrapper), {"name": "mean", "weights": "uniform"}]
     if noise_multiplier:
         tables.stages.append({"name": "gaussian", "noise_multiplier": noise_multiplier})
+
+    # The app's clipping mod needs this key, but only Hansa's stage knows an adaptive norm, so that stage clips instead.
+    if "ClientSide" in wrapper.base:
+        tables.add_train_config("clipping_norm", _NO_CLIPPING)
+
     tables.notes.append(
         "under DP, parties are weighted uniformly: Flower's weights by examples break the sensitivity bound"
     )
     if wrapper.get("num_sampled_clients") != cohort:
         tables.notes.append(f"the noise is scaled to the cohort of {cohort}, not to num_sampled_clients")
 
-    if noise_multiplier and "statistic" in (start.roles or {}).values():
+    if noise_multiplier and start.has_statistics:
         tables.learner["buffers"] = "local"
         tables.notes.append("running statistics stay with each party, because noise could make a variance negative")
 
 
+def _make_clip_stage(wrapper: Strategy) -> dict[str, Any]:
+    """Return the table of the stage that clips as a DP wrapper does, to a fixed or an adaptive norm."""
+    clip_norm = float(wrapper.get("clipping_norm"))
+    if "Adaptive" not in wrapper.base:
+        return {"name": "clip", "clip_norm": clip_norm}
+    return {
+        "name": "adaptive_clip",
+        "initial_bound": clip_norm,
+        "quantile": wrapper.get("target_clipped_quantile"),
+        "learning_rate": wrapper.get("clip_norm_lr"),
+    }
+
+
+def _get_total_noise_multiplier(wrapper: Strategy) -> float:
+    """Return the noise multiplier z of a DP wrapper's whole release.
+
+    With adaptive clipping, Flower stores only the updates' multiplier z_delta. The count of clipped updates has noise
+    of deviation sigma_b, and z^-2 = z_delta^-2 + (2 sigma_b)^-2 (Andrew et al., "Differentially Private Learning with
+    Adaptive Clipping", NeurIPS 2021, theorem 1).
+    """
+    z_delta = float(wrapper.get("noise_multiplier"))
+    if "Adaptive" not in wrapper.base or not z_delta:
+        return z_delta
+
+    sigma_b = wrapper.get("clipped_count_stddev")
+    z: float = (z_delta**-2 + (2 * sigma_b) ** -2) ** -0.5
+    return round(z, 9)
+
+
 def _map_secagg(max_weight: float, tables: Tables) -> None:
-    if tables.stages != [{"name": "mean"}]:
+    """Replace the mean by the clipping and secure sum that correspond to Flower's SecAgg workflow."""
+    if not tables.is_plain_mean:
         raise ConfigError(
             "the app combines SecAgg with a robust strategy or a DP wrapper; import it with FedAvg, then add"
             " secure_groups or a [privacy] table"

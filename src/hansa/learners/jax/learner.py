@@ -34,7 +34,6 @@ from hansa.learners.jax.model import (
     features,
     infer_structure,
     init_params,
-    last_activation,
     resolve,
     to_jax_keys,
     unflatten_names,
@@ -301,7 +300,7 @@ class Jax:
             return "numbers" if loss.kind == "numbers" else "logits"
 
         x = features(x[:0], params.layout)
-        if last_activation(self.resolved_model, x.shape[1:], x.dtype):
+        if dataflow.last_activation(self.resolved_model, x.shape[1:], x.dtype):
             return "probabilities"
         return "logits"
 
@@ -377,7 +376,7 @@ class Jax:
         """Reject a model that ends in the softmax or sigmoid which the loss applies."""
         loss = self.resolved_loss
         applied = {"binary": "sigmoid", "classes": "softmax"}.get(loss.kind)
-        if applied is not None and last_activation(self.resolved_model, x.shape[1:], x.dtype) == applied:
+        if applied is not None and dataflow.last_activation(self.resolved_model, x.shape[1:], x.dtype) == applied:
             raise double_activation_error("Jax.loss", loss.name, applied)
 
     @property

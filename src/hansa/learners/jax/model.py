@@ -1,4 +1,9 @@
-"""Resolution of a user's JAX model into pure ``init`` and ``apply`` functions, and flattening of its parameters."""
+"""Resolution of a user's JAX model into pure ``init`` and ``apply`` functions, and flattening of its parameters.
+
+:func:`resolve` turns each accepted kind of model (Flax Linen, Keras, or a pair of functions) into a :class:`Model`.
+Such a model keeps its variables in a pytree, whereas Hansa exchanges one flat vector. :func:`infer_structure` finds the
+:class:`Form` that converts between the two, without computing any values.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias, final, runtime_checkable
+from typing import Any, Protocol, TypeAlias, final, runtime_checkable
 
 import jax
 import numpy as np
@@ -20,11 +25,6 @@ from hansa.errors import ConfigError, MissingExtra
 from hansa.learners.jax.keras import KerasAdapter, Stateless
 
 Function: TypeAlias = Callable[..., Any]
-
-_VIEW_PRIMITIVES: Final = frozenset(
-    {"reshape", "squeeze", "broadcast_in_dim", "transpose", "slice", "gather", "convert_element_type", "copy"}
-)
-"""JAX primitives that only move or cast values."""
 
 
 @runtime_checkable
@@ -126,31 +126,24 @@ def resolve(spec: ModelSpec) -> Model:
         if callable(init) and callable(apply):
             return Model(getattr(apply, "__qualname__", "apply"), init, apply)
 
-    if isinstance(candidate, Stateless) or (isinstance(candidate, Module) and not isinstance(spec, str | type)):
-        # A plan can store a factory's import path, but not an instance.
+    # A plan can store a factory's import path, but not an instance.
+    is_unnamed_instance = isinstance(candidate, Module) and not isinstance(spec, str | type)
+    if is_unnamed_instance or isinstance(candidate, Stateless):
         raise ConfigError(f"Jax.model is an instance of {type(candidate).__name__}; pass a factory function instead")
 
-    is_factory = callable(candidate) and (isinstance(candidate, type) or not isinstance(candidate, Module))
+    # A module's class has ``init`` and ``apply`` too, but it is a factory, whereas a callable instance is not.
+    is_factory = isinstance(candidate, type) or (callable(candidate) and not isinstance(candidate, Module))
     if is_factory:
-        make = candidate
+        factory = candidate
         try:
-            candidate = candidate()
+            candidate = factory()
         except TypeError as error:
             raise ConfigError(f"Jax.model {spec!r} must be callable with no arguments ({error})") from error
 
         if isinstance(candidate, tuple):
             return resolve(candidate)
-
         if isinstance(candidate, Stateless):
-            adapter = KerasAdapter(make)
-            return Model(
-                name=type(candidate).__name__,
-                init=adapter.init,
-                apply=adapter.apply,
-                restore=adapter.restore,
-                training=(("training", True),),
-                keras=adapter,
-            )
+            return _adapt_keras(type(candidate).__name__, factory)
 
     if not isinstance(candidate, Module):
         raise ConfigError(
@@ -159,6 +152,19 @@ def resolve(spec: ModelSpec) -> Model:
         )
 
     return Model(type(candidate).__name__, candidate.init, candidate.apply)
+
+
+def _adapt_keras(name: str, factory: Callable[[], Any]) -> Model:
+    """Return the Keras model that ``factory`` builds as pure functions."""
+    adapter = KerasAdapter(factory)
+    return Model(
+        name=name,
+        init=adapter.init,
+        apply=adapter.apply,
+        restore=adapter.restore,
+        training=(("training", True),),
+        keras=adapter,
+    )
 
 
 def _import_if_named(value: Any) -> Any:
@@ -190,11 +196,13 @@ def init_params(model: Model, rng: Key, x: Array) -> Params:
     """Return fresh parameters from ``rng``, for examples like those of ``x``."""
     structure = infer_structure(model, x.shape[1:], x.dtype)
     init = jax.jit(partial(model.init, to_jax_keys([rng])[0]))
-    leaves = jax.tree_util.tree_leaves(init(np.zeros((1, *x.shape[1:]), x.dtype)))
+    variables = init(np.zeros((1, *x.shape[1:]), x.dtype))
+
+    leaves = jax.tree_util.tree_leaves(variables)
     tensors = dict(zip(structure.leaves, map(np.asarray, leaves), strict=True))
     layout = structure.layout
-
-    return Params(Params.of(tensors, list(layout.buffers), layout.dtype).flat, layout)
+    flat = Params.of(tensors, list(layout.buffers), layout.dtype).flat
+    return Params(flat, layout)
 
 
 @lru_cache(maxsize=64)
@@ -213,47 +221,59 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
         )
 
     output = _eval_shape(model, shape, model.apply, variables, x)
-    if not isinstance(output, jax.ShapeDtypeStruct) or output.shape[:1] != (1,):
-        description = f"shape {output.shape}" if isinstance(output, jax.ShapeDtypeStruct) else type(output).__name__
-        raise ConfigError(
-            f"Jax.model {model.name} must return one array with one row per example, got {description} for a batch of 1;"
-            " return only the loss's input"
-        )
-
+    _check_output(model, output)
     leaves, tree = jax.tree_util.tree_flatten_with_path(variables)
-    dtypes = {str(leaf.dtype) for _, leaf in leaves}
-    if len(dtypes) != 1 or not dtypes <= {"float32", "float64"}:
-        raise ConfigError(
-            f"the parameters of Jax.model {model.name} are {' and '.join(sorted(dtypes)) or 'none'}; all must be float32, or all"
-            " float64"
-        )
+    params_dtype = _get_common_dtype(model, [leaf for _, leaf in leaves])
 
     names = tuple(_leaf_name(model, path) for path, _ in leaves)
     shapes = {name: leaf.shape for name, (_, leaf) in zip(names, leaves, strict=True)}
+
     adapter = model.keras
     if adapter is None:
         collections = _list_collections(variables)
         statistics = frozenset(name for name in names if name.partition(".")[0] in collections)
-        has_terms = False
+        has_constraints_or_losses = False
     else:
         statistics = adapter.list_statistics()
-        has_terms = adapter.has_constraints() or _has_auxiliary_losses(adapter, variables, x)
+        has_constraints_or_losses = adapter.has_constraints() or _has_auxiliary_losses(adapter, variables, x)
 
     ordered = tuple(sorted(names, key=lambda name: name in statistics))  # stable, with the statistics last
     layout = Layout(
         names=ordered,
-        shapes=tuple(map(shapes.__getitem__, ordered)),
-        dtype=dtypes.pop(),
+        shapes=tuple(shapes[name] for name in ordered),
+        dtype=params_dtype,
         buffers=statistics,
         frozen=adapter.fingerprint if adapter else b"",
     )
 
-    return Form(
-        tree=tree, layout=layout, output=output.shape[1:], leaves=names, is_batchwise=has_terms or bool(statistics)
+    is_batchwise = has_constraints_or_losses or bool(statistics)
+    return Form(tree=tree, layout=layout, output=output.shape[1:], leaves=names, is_batchwise=is_batchwise)
+
+
+def _check_output(model: Model, output: Any) -> None:
+    """Check that the model's abstract output for a batch of one example is a single array with one row."""
+    is_array = isinstance(output, jax.ShapeDtypeStruct)
+    if is_array and output.shape[:1] == (1,):
+        return
+
+    description = f"shape {output.shape}" if is_array else type(output).__name__
+    raise ConfigError(
+        f"Jax.model {model.name} must return one array with one row per example, got {description} for a batch of 1;"
+        " return only the loss's input"
     )
 
 
+def _get_common_dtype(model: Model, leaves: Sequence[Any]) -> str:
+    """Return the dtype of the model's variables, which one flat vector must hold."""
+    dtypes = {str(leaf.dtype) for leaf in leaves}
+    if len(dtypes) != 1 or not dtypes <= {"float32", "float64"}:
+        listed = " and ".join(sorted(dtypes)) or "none"
+        raise ConfigError(f"the parameters of Jax.model {model.name} are {listed}; all must be float32, or all float64")
+    return dtypes.pop()
+
+
 def _has_auxiliary_losses(adapter: KerasAdapter, variables: Any, x: Any) -> bool:
+    """Return whether a Keras model adds losses of its own in training, such as those of regularizers."""
     _, _, losses = jax.eval_shape(partial(adapter.call, training=True), variables, x)
     return bool(losses)
 
@@ -267,65 +287,15 @@ def _is_immutable(model: Model, variables: Any, x: Any) -> bool:
     return True
 
 
-def last_activation(model: Model, shape: tuple[int, ...], dtype: Any) -> str:
-    """Return ``"softmax"`` or ``"sigmoid"`` if the model's jaxpr ends in one, else an empty string."""
-    structure = infer_structure(model, shape, dtype)
-    x = jax.ShapeDtypeStruct((1, *shape), dtype)  # type: ignore[no-untyped-call]
-    flat = jax.ShapeDtypeStruct((structure.layout.size,), structure.layout.dtype)  # type: ignore[no-untyped-call]
-    traced = jax.make_jaxpr(lambda flat, x: model.apply(structure.variables(flat), x))(flat, x)
-    return _activation(traced.jaxpr, index=0)
-
-
-class _Source(NamedTuple):
-    """A jaxpr's value before any reshapes, and what produces it. An input has no primitive and no equation."""
-
-    value: Any
-    primitive: str
-    equation: Any
-
-
-def _activation(jaxpr: Any, index: int) -> str:
-    """Return the activation that produces output ``index`` of a jaxpr."""
-    producers = {id(value): equation for equation in jaxpr.eqns for value in equation.outvars}
-
-    def find_source(value: Any) -> _Source:
-        equation = producers.get(id(value))
-        while equation is not None and equation.primitive.name in _VIEW_PRIMITIVES:
-            value = equation.invars[0]
-            equation = producers.get(id(value))
-        return _Source(value, "" if equation is None else equation.primitive.name, equation)
-
-    output = find_source(jaxpr.outvars[index])
-    if output.equation is None:
-        return ""
-    if output.primitive == "logistic":
-        return "sigmoid"
-
-    if output.primitive == "div":  # a softmax is exp(z) / sum(exp(z)), with the same exp(z)
-        numerator, denominator = map(find_source, output.equation.invars)
-        if numerator.primitive != "exp" or denominator.primitive != "reduce_sum":
-            return ""
-        summand = find_source(denominator.equation.invars[0])
-        return "softmax" if summand.value is numerator.value else ""
-
-    # The output may come from a nested function, such as a jitted one.
-    inner = output.equation.params.get("jaxpr") or output.equation.params.get("call_jaxpr")
-    if inner is None:
-        return ""
-    inner_index = [id(variable) for variable in output.equation.outvars].index(id(output.value))
-    return _activation(getattr(inner, "jaxpr", inner), inner_index)
-
-
 def _eval_shape(model: Model, shape: tuple[int, ...], function: Function, *arguments: Any) -> Any:
-    """Return the shapes of a function's results."""
+    """Return the shapes of a function's results; report any failure as the model's rejection of this input shape."""
     try:
         return jax.eval_shape(function, *arguments)
     except ConfigError:
         raise
     except Exception as error:
-        raise ConfigError(
-            f"Jax.model {model.name} does not accept inputs of shape {shape} ({str(error).strip().splitlines()[0]})"
-        ) from error
+        reason = str(error).strip().splitlines()[0]
+        raise ConfigError(f"Jax.model {model.name} does not accept inputs of shape {shape} ({reason})") from error
 
 
 def _leaf_name(model: Model, path: tuple[Any, ...]) -> str:
@@ -350,6 +320,7 @@ def unflatten_names(tensors: Mapping[str, Array]) -> Any:
     >>> unflatten_names({"scale": 2, "layers[0].w": 3, "layers[1].w": 4})
     {'scale': 2, 'layers': [{'w': 3}, {'w': 4}]}
     """
+    # Group the names by their first component, which is an index such as "[0]" or a key.
     groups: dict[str, dict[str, Any]] = {}
     for name, value in tensors.items():
         first, rest = re.fullmatch(r"(\[\d+\]|[^.\[]*)\.?(.*)", name).groups()  # type: ignore[union-attr]
@@ -366,6 +337,7 @@ def unflatten_names(tensors: Mapping[str, Array]) -> Any:
 
 def to_jax_keys(rngs: Sequence[Key]) -> jax.Array:
     """Return a JAX PRNG key for each of ``rngs``."""
+    # A threefry key is two 32-bit words, which are taken from the start of each digest.
     data = np.frombuffer(b"".join([rng.digest[:8] for rng in rngs]), np.uint32).reshape(-1, 2)
     return jax.random.wrap_key_data(jax.numpy.asarray(data), impl="threefry2x32")
 

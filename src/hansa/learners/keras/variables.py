@@ -41,13 +41,15 @@ def list_variables(model: Any) -> list[Entry]:
     trainable = {id(variable) for variable in model.trainable_variables}
     entries = dict[int, Entry]()
     for prefix, layer, is_frozen in _walk(model, prefix="", is_frozen=False):
-        of_children = {id(variable) for child in _get_children(layer) for variable in child.variables}
-        variables = [variable for variable in layer.variables if id(variable) not in of_children]
+        # A layer's ``variables`` include those of its children, which are named when the walk reaches them.
+        child_variable_ids = {id(variable) for child in _get_children(layer) for variable in child.variables}
+        variables = [variable for variable in layer.variables if id(variable) not in child_variable_ids]
+
         names = _renumber([(variable.name, "variable") for variable in variables])
         for name, variable in zip(names, variables, strict=True):
             role = "trainable" if id(variable) in trainable else _get_role(variable, layer, is_frozen)
             spec = TensorSpec(prefix + name, tuple(variable.shape), str(variable.dtype), role)
-            entries.setdefault(id(variable), Entry(variable, layer, spec))
+            entries.setdefault(id(variable), Entry(variable, layer, spec))  # a shared variable keeps its first name
 
     return list(entries.values())
 
@@ -63,6 +65,7 @@ def _get_role(variable: Any, layer: Any, is_frozen: bool) -> TensorRole:
         is_moving = variable is layer.moving_mean or variable is layer.moving_variance
         return "statistic" if is_moving and layer.trainable else "frozen"
 
+    # A custom layer may update any of its variables in training, so they count as running statistics.
     is_built_in = type(layer).__module__.startswith("keras.")
     is_updated = not is_built_in or isinstance(layer, keras.layers.SpectralNormalization)
     return "statistic" if is_updated and not is_frozen else "frozen"
@@ -111,12 +114,8 @@ def find_variables(model: Any, entries: Sequence[Entry], group: LayerGroup) -> l
     if group == "batch_norm":
         return [entry.variable for entry in entries if isinstance(entry.layer, keras.layers.BatchNormalization)]
 
-    kernels = [
-        entry.variable
-        for entry in entries
-        if isinstance(entry.layer, keras.layers.Dense) and entry.spec.role == "trainable" and len(entry.spec.shape) == 2
-    ]
-    if group == "transposed":
+    kernels = [entry.variable for entry in entries if _is_dense_kernel(entry)]
+    if group == "transposed":  # Keras stores every kernel as (inputs, outputs)
         return kernels
     if group == "first_dense":  # a functional model lists its layers in topological order
         return kernels[:1] if _has_graph(model) else None
@@ -127,7 +126,13 @@ def find_variables(model: Any, entries: Sequence[Entry], group: LayerGroup) -> l
     return [variable for layer in head for variable in layer.weights]
 
 
+def _is_dense_kernel(entry: Entry) -> bool:
+    is_trainable_matrix = entry.spec.role == "trainable" and len(entry.spec.shape) == 2
+    return is_trainable_matrix and isinstance(entry.layer, keras.layers.Dense)
+
+
 def _has_graph(layer: Any) -> bool:
+    """Return whether a layer is a functional or built sequential model, which records how its layers connect."""
     return isinstance(layer, keras.Model) and bool(getattr(layer, "outputs", None))
 
 
@@ -155,13 +160,16 @@ def _list_last_layers(model: Any) -> list[Any]:
     followed_by_matrix: set[int] = set()
     visited: set[tuple[int, int, bool]] = set()
 
+    # Each tensor comes with whether a trainable matrix follows it on the path by which it was reached. A layer can be
+    # called several times, and ``node_index`` says which call produced the tensor.
     pending = [(tensor, False) for tensor in model.outputs]
     while pending:
         tensor, is_followed = pending.pop()
         operation, node_index, _ = tensor._keras_history
-        if (id(operation), node_index, is_followed) in visited:
+        visit = (id(operation), node_index, is_followed)
+        if visit in visited:
             continue
-        visited.add((id(operation), node_index, is_followed))
+        visited.add(visit)
 
         if is_followed:
             followed_by_matrix.add(id(operation))
@@ -184,8 +192,13 @@ def read_value(variable: Any) -> Array:
 def fingerprint_frozen(seed: int, variables: Sequence[Any]) -> bytes:
     """Return the model's seed and a count sketch of its frozen values; empty if there are none.
 
-    The sketch detects accidental differences between the parties, such as another file of pretrained weights.
+    The sketch detects accidental differences between the parties, such as another file of pretrained weights. It gives
+    each value a random sign, and adds value i to bin i modulo the number of bins. Unlike a hash, it changes only a
+    little when the values differ by rounding.
     """
+    if not variables:
+        return b""
+
     rng = Key.root(0).child("frozen").generator()
     sums = np.zeros(_SKETCH_BINS)
     for variable in variables:
@@ -195,9 +208,7 @@ def fingerprint_frozen(seed: int, variables: Sequence[Any]) -> bytes:
         padded = np.pad(signed, (0, -signed.size % _SKETCH_BINS))
         sums += padded.reshape(-1, _SKETCH_BINS).sum(0, dtype=np.float64)
 
-    if variables:
-        return seed.to_bytes(SEED_BYTES, "little") + sums.astype("<f8").tobytes()
-    return b""
+    return seed.to_bytes(SEED_BYTES, "little") + sums.astype("<f8").tobytes()
 
 
 def is_same_frozen(left: bytes, right: bytes) -> bool:

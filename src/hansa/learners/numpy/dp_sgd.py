@@ -49,6 +49,8 @@ def fit(
 ) -> list[Update]:
     """Train each party with DP-SGD from ``flat``: shared, shape (size,), or per party, shape (parties, size).
 
+    ``name`` identifies the learner in errors. ``datas``, ``works`` and ``rngs`` have an entry for each party.
+
     The updates omit the training loss, which the DP guarantee would not cover. An invalid example has a zero gradient.
 
     Raises:
@@ -61,22 +63,14 @@ def fit(
         key = training_key(name, starts[index], data, work, rng)
         private_steps = _plan_steps(privacy, len(data), config.batch_size, config.epochs)
         pool = _pool_valid_examples(name, config.network, data)
-        loss_weights = None if pool.weights is None else pool.weights[0]
         with np.errstate(over="ignore", invalid="ignore"):
             deltas[index] = _train_party(
-                config,
-                private_steps,
-                start=starts[index],
-                pool=pool,
-                rows=pool.rows[0],
-                loss_weights=loss_weights,
-                work=work,
-                key=key,
-                clip_and_sum=clip_and_sum,
+                config, private_steps, start=starts[index], pool=pool, work=work, key=key, clip_and_sum=clip_and_sum
             )
 
         scalars.append({"steps": float(private_steps.steps)})
 
+    # Each update is a view of its row of the one matrix.
     dense = Dense(deltas)
     return [
         Update(Tensor(None, dense, index), float(len(data)), party_scalars)
@@ -88,8 +82,9 @@ def _pool_valid_examples(name: str, network: Network, data: Examples) -> Pool:
     """Pool one party's examples; those with a non-finite value or an invalid label become zeros of loss weight 0."""
     x = data.x
     y = data.y
-    if x.dtype.kind not in "biuf" or y.dtype.kind not in "biuf":
-        return inputs.pool(name, network, [data])  # raises, whatever the values
+    is_numeric = x.dtype.kind in "biuf" and y.dtype.kind in "biuf"
+    if not is_numeric:
+        return inputs.pool(name, network, [data])  # this raises an error that depends only on the dtypes
 
     if network.loss == "mse":
         valid_targets = np.isfinite(y)
@@ -109,11 +104,14 @@ def _pool_valid_examples(name: str, network: Network, data: Examples) -> Pool:
     y[~valid] = 0
 
     pool = inputs.pool(name, network, [Examples(x, y)])
-    loss_weights = valid * (1.0 if pool.weights is None else pool.weights[0])
+    loss_weights = valid.astype(np.float64)
+    if pool.weights is not None:
+        loss_weights *= pool.weights[0]
     return Pool(pool.x, pool.y, pool.rows, [loss_weights])
 
 
 def _plan_steps(privacy: DPSGDConfig, examples: int, batch_size: int, epochs: int) -> PrivateSteps:
+    """Return the schedule of one local training, which has as many steps as ``epochs`` ordinary epochs."""
     return PrivateSteps(privacy, examples, batch_size, epochs * math.ceil(examples / batch_size))
 
 
@@ -122,13 +120,15 @@ def _train_party(
     private_steps: PrivateSteps,
     start: Array,
     pool: Pool,
-    rows: Array,
-    loss_weights: Array | None,
     work: LocalWork,
     key: bytes,
     clip_and_sum: ClipAndSum,
 ) -> Array:
-    """Run DP-SGD for one party and return its parameter delta."""
+    """Run DP-SGD for the one party in ``pool``, and return its parameter delta. ``key`` draws the batches and noise."""
+    (rows,) = pool.rows
+    loss_weights = None if pool.weights is None else pool.weights[0]
+
+    # ``layers`` are views of ``flat``, which each step changes in place.
     flat = start.copy()
     state = optimizer_step.start(config.optimizer, flat[None])
     layers = config.network.layers(flat[None])
@@ -140,13 +140,13 @@ def _train_party(
         x = pool.x[rows[batch]].astype(flat.dtype, copy=False)
         y = pool.y[rows[batch]]
         batch_weights = None if loss_weights is None else loss_weights[batch]
+
         total = clip_and_sum(config.network, flat, x, y, batch_weights, clip_norm)
-        gradient = private_steps.mean(total, key, step)
+        gradient = private_steps.mean(total, key, step)  # this adds the noise
 
-        # These terms do not depend on the batch, so they need no noise.
-        for layer, part in zip(layers, config.network.layers(gradient[None]), strict=True):
-            part.weight[...] += config.network.l2 * layer.weight
-
+        # The L2 penalty, the proximal term and the correction do not depend on the batch, so they need no noise.
+        for layer, layer_grad in zip(layers, config.network.layers(gradient[None]), strict=True):
+            layer_grad.weight[...] += config.network.l2 * layer.weight
         gradient += work.proximal * (flat - start)
         if work.gradient_correction is not None:
             gradient += work.gradient_correction
@@ -161,6 +161,12 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
     """Return the sum of the per-sample gradients, each clipped to L2 norm ``bound``: shape (size,).
 
     Examples with a non-finite gradient norm are dropped, because no scaling can bound them.
+
+    Args:
+        network, flat: the architecture, and its parameters of shape (size,).
+        x, y: the batch's features, shape (n, features), and targets.
+        factors: each example's loss weight, shape (n,), which applies before clipping; None for 1.
+        bound: the clip norm.
     """
     # The network's functions work on a stack of parties, hence the leading axis of length 1.
     layers = network.layers(flat[None])
@@ -172,11 +178,11 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
         grad = grad * factors.astype(flat.dtype)[:, None]
 
     # Backpropagate each layer's output gradient, and add up the squared norms of the per-sample gradients.
-    grads = [grad]
+    output_grads = [grad]
     squared_norms = np.zeros(len(x))
     for index in reversed(range(len(layers))):
         activation = activations[index]
-        grad = grads[0]
+        grad = output_grads[0]
 
         # The 1 is the bias input. Use float64: a tiny gradient's square would underflow against a huge input.
         grad_squares = np.einsum("ni,ni->n", grad, grad, dtype=np.float64)
@@ -184,19 +190,19 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
         squared_norms += grad_squares * (1.0 + input_squares)
         if index:
             derivative = (activation > 0) if network.activation == "relu" else 1.0 - np.square(activation)
-            grads.insert(0, (grad @ layers[index].weight[0]) * derivative)
+            output_grads.insert(0, (grad @ layers[index].weight[0]) * derivative)
 
     finite = np.isfinite(squared_norms.astype(flat.dtype))
     if not finite.all():
-        rest = None if factors is None else factors[finite]
-        return clipped_sum(network, flat, x=x[finite], y=y[finite], factors=rest, bound=bound)
+        finite_factors = None if factors is None else factors[finite]
+        return clipped_sum(network, flat, x=x[finite], y=y[finite], factors=finite_factors, bound=bound)
 
     # Scaling an example's output gradients scales its whole gradient.
     total = np.zeros_like(flat)
     scale = (bound / np.maximum(np.sqrt(squared_norms), bound)).astype(flat.dtype)[:, None]
-    for part, grad, activation in zip(network.layers(total[None]), grads, activations, strict=True):
+    for layer_sum, grad, activation in zip(network.layers(total[None]), output_grads, activations, strict=True):
         grad *= scale
-        part.weight[0] = grad.T @ activation
-        part.bias[0] = grad.sum(axis=0)
+        layer_sum.weight[0] = grad.T @ activation
+        layer_sum.bias[0] = grad.sum(axis=0)
 
     return total

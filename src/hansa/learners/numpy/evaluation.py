@@ -1,4 +1,9 @@
-"""Evaluation, inference and partial backpropagation for a fixed dense network."""
+"""Evaluation, inference and partial backpropagation for a fixed dense network.
+
+The functions of :mod:`~hansa.learners.numpy.network` work on a stack of parties' models. Here there is a single model,
+so ``[None]`` adds that leading axis to the arguments, and ``[0]`` removes it from the results. In every function,
+``name`` identifies the learner in errors.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.learners.metrics import Metric, measure, probabilities
 from hansa.learners.numpy import inputs
-from hansa.learners.numpy.network import Layer, Network, backward, forward, loss_and_grad
+from hansa.learners.numpy.network import Network, backward, forward, loss_and_grad
 from hansa.learners.numpy.training import Pool
 
 _EVAL_BATCH_SIZE = 8192
@@ -24,7 +29,7 @@ _EVAL_BATCH_SIZE = 8192
 def evaluate_parties(
     name: str, network: Network, params: Params, datas: Sequence[Examples], metrics: Mapping[str, Metric] | None = None
 ) -> list[Metrics]:
-    """Return each party's loss and metrics on its local examples. ``name`` identifies the learner in errors.
+    """Return each party's loss and metrics on its local examples.
 
     ``metrics`` defaults to accuracy for classification, and to MSE and MAE for regression.
     """
@@ -35,17 +40,8 @@ def evaluate_parties(
     if not all(len(rows) for rows in pool.rows):
         raise DataError(f"{name} has no examples to evaluate on; exclude parties with an empty test set")
 
-    layers = network.layers(params.flat[None])
-    all_rows = np.concatenate(pool.rows)
-    scores: list[Array] | None = [] if metrics else None
-    batches = []
-    with np.errstate(over="ignore", invalid="ignore"):
-        for start in range(0, len(all_rows), _EVAL_BATCH_SIZE):
-            batch_rows = all_rows[start : start + _EVAL_BATCH_SIZE]
-            batches.append(_measure(name, network, layers, pool, batch_rows, params.flat.dtype, scores))
-
-    # The first row holds each example's loss, and the second its default metric.
-    per_example = np.concatenate(batches, axis=1)
+    # All parties' examples are evaluated together, one party after another, and the results are then split by party.
+    per_example, scores = _evaluate_examples(name, network, params, pool, keep_scores=bool(metrics))
     if pool.weights is not None:
         # Class weights apply only to the loss, whereas sample weights apply to both rows.
         per_example *= np.stack([np.concatenate(pool.weights), _concatenate_sample_weights(datas)])
@@ -75,6 +71,37 @@ def evaluate_parties(
     return results
 
 
+def _evaluate_examples(
+    name: str, network: Network, params: Params, pool: Pool, keep_scores: bool
+) -> tuple[Array, list[Array]]:
+    """Evaluate every example of a pool, in batches.
+
+    Returns:
+        A float64 array of shape (2, examples), with each example's loss and its default metric (the absolute error, or
+        1 for a correct class); and the scores of each batch, as the metrics read them, or none without ``keep_scores``.
+    """
+    layers = network.layers(params.flat[None])
+    all_rows = np.concatenate(pool.rows)
+    is_regression = network.loss == "mse"
+
+    batches = []
+    scores = []
+    with np.errstate(over="ignore", invalid="ignore"):
+        for start in range(0, len(all_rows), _EVAL_BATCH_SIZE):
+            rows = all_rows[start : start + _EVAL_BATCH_SIZE]
+            x = pool.x[rows].astype(params.flat.dtype, copy=False)
+            if not np.isfinite(x).all():
+                inputs.check_finite(name, pool)
+
+            # The scores come first, because computing the loss overwrites the output.
+            output = forward(network, layers, x[None])[-1]
+            if keep_scores:
+                scores.append(output[0].astype(np.float64) if is_regression else probabilities(output[0]))
+            batches.append(_measure(network, output, pool.y[rows]))
+
+    return np.concatenate(batches, axis=1), scores
+
+
 def _concatenate_sample_weights(datas: Sequence[Examples]) -> Array:
     """Return the normalized sample weights of all parties' examples; a party without weights has ones."""
     parts = []
@@ -88,38 +115,20 @@ def _concatenate_sample_weights(datas: Sequence[Examples]) -> Array:
 def _compute_metrics(
     metrics: Mapping[str, Metric], target: Array, score: Array, is_regression: bool
 ) -> dict[str, float]:
+    """Return one party's configured metrics. They read a single regression output as a vector."""
     if is_regression and target.shape[1] == 1:
         target = target[:, 0]
         score = score[:, 0]
     return measure(metrics, target, score, numbers=is_regression)
 
 
-def _measure(
-    name: str,
-    network: Network,
-    layers: Sequence[Layer],
-    pool: Pool,
-    rows: Array,
-    dtype: np.dtype[np.generic],
-    scores: list[Array] | None,
-) -> Array:
-    """Return per-example losses and default metrics, float64 of shape (2, rows), and append the scores to ``scores``."""
-    x = pool.x[rows].astype(dtype, copy=False)
-    if not np.isfinite(x).all():
-        inputs.check_finite(name, pool)
-
-    output = forward(network, layers, x[None])[-1]
-    target = pool.y[rows]
-    is_regression = network.loss == "mse"
-    if scores is not None:
-        scores.append(output[0].astype(np.float64) if is_regression else probabilities(output[0]))
-
-    if is_regression:
+def _measure(network: Network, output: Array, target: Array) -> Array:
+    """Return a batch's losses and default metrics, shape (2, n), and overwrite ``output``, of shape (1, n, outputs)."""
+    if network.loss == "mse":
         default_metric = np.abs(output[0] - target).mean(axis=1)
     else:
         default_metric = output[0].argmax(axis=1) == target
 
-    # The loss comes last, because computing it overwrites the output.
     losses, _ = loss_and_grad(network.loss, output, target[None])
     return np.stack([losses[0].astype(np.float64), default_metric.astype(np.float64)])
 

@@ -1,4 +1,7 @@
-"""Validation of a party's examples and their conversion to the arrays that the NumPy engines read."""
+"""Validation of a party's examples and their conversion to the arrays that the NumPy engines read.
+
+In every function, ``name`` identifies the learner in errors.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,7 @@ def pool(name: str, network: Network, datas: Sequence[Examples]) -> Pool:
     Raises:
         DataError: the number of features or outputs is wrong, or a label is not a valid class index.
     """
+    # Simulated parties usually hold different rows of the same two arrays, which then need no copy.
     x, y = datas[0].base
     if all(data.base[0] is x and data.base[1] is y for data in datas):
         rows = [np.arange(len(y)) if data.rows is None else np.asarray(data.rows, np.int64) for data in datas]
@@ -72,7 +76,10 @@ def class_factors(network: Network, labels: Array) -> Array:
 
 
 def targets(name: str, network: Network, y: Array, used: Array | None) -> Array:
-    """Return integer class indices, or regression targets of shape (n, outputs); validate rows ``used`` (None: all)."""
+    """Return integer class indices, or regression targets of shape (n, outputs).
+
+    ``used`` lists the rows of ``y`` that the parties hold, and None stands for all. Only their labels are validated.
+    """
     if network.loss == "mse":
         return values(name, network.widths[-1], y)
 

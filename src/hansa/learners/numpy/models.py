@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import final
-
-import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
@@ -69,11 +68,11 @@ class Linear(NetworkLearner):
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
         validation.not_negative("Linear.l2", self.l2)
-        self._metrics()
+        self._metrics()  # resolving the metrics validates them
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros, for the features and outputs of ``example``."""
-        return self._init_params(rng, example, _outputs(example))
+        return self._init_params(rng, example, _count_outputs(example))
 
     def shaped(self, features: int, last: int) -> Network:
         """Return the network for this many features and outputs."""
@@ -129,14 +128,14 @@ class Softmax(NetworkLearner):
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
         validation.not_negative("Softmax.l2", self.l2)
-        self._metrics()
+        self._metrics()  # resolving the metrics validates them
         _check_class_weights("Softmax", self.class_weights, self.dp_sgd)
         if self.classes is not None:
             validation.count("Softmax.classes", self.classes, least=2)
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros, for the features of ``example`` and the classes."""
-        return self._init_params(rng, example, _classes("Softmax", self.classes, example))
+        return self._init_params(rng, example, _count_classes("Softmax", self.classes, example))
 
     def shaped(self, features: int, last: int) -> Network:
         """Return the network for this many features and classes."""
@@ -210,7 +209,7 @@ class MLP(NetworkLearner):
 
         validation.choice("MLP.activation", self.activation, ("relu", "tanh"))
         validation.choice("MLP.loss", self.loss, ("cross_entropy", "mse"))
-        self._metrics()
+        self._metrics()  # resolving the metrics validates them
         _check_class_weights("MLP", self.class_weights, self.dp_sgd)
         if self.classes is not None:
             validation.count("MLP.classes", self.classes, least=2)
@@ -221,7 +220,7 @@ class MLP(NetworkLearner):
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return random weights from ``rng``, for the features of ``example`` and its outputs or classes."""
-        num_outputs = _outputs(example) if self.loss == "mse" else _classes("MLP", self.classes, example)
+        num_outputs = _count_outputs(example) if self.loss == "mse" else _count_classes("MLP", self.classes, example)
         return self._init_params(rng, example, num_outputs)
 
     def shaped(self, features: int, last: int) -> Network:
@@ -239,30 +238,36 @@ class MLP(NetworkLearner):
         return backpropagate_features("MLP", self.network(params), params, x, cotangent)
 
 
-def _check_class_weights(name: str, class_weights: ClassWeights, private: DPSGDConfig | None) -> None:
-    if isinstance(class_weights, str):
-        validation.choice(f"{name}.class_weights", class_weights, ("balanced",))
-        if private is not None:
-            raise ConfigError(
-                f"{name}.class_weights 'balanced' leaks the party's label distribution, which voids the DP guarantee of {name}.dp_sgd; give explicit weights"
-            )
+def _check_class_weights(name: str, class_weights: ClassWeights, dp_sgd: DPSGDConfig | None) -> None:
+    """Check that the class weights are non-negative numbers, or else ``"balanced"`` without DP-SGD."""
+    if not isinstance(class_weights, str):
+        for index, weight in enumerate(class_weights or ()):
+            validation.not_negative(f"{name}.class_weights[{index}]", weight)
         return
-    for index, weight in enumerate(class_weights or ()):
-        validation.not_negative(f"{name}.class_weights[{index}]", weight)
+
+    validation.choice(f"{name}.class_weights", class_weights, ("balanced",))
+    if dp_sgd is not None:
+        raise ConfigError(
+            f"{name}.class_weights 'balanced' leaks the party's label distribution, which voids the DP guarantee of"
+            f" {name}.dp_sgd; give explicit weights"
+        )
 
 
-def _outputs(example: Examples) -> int:
+def _count_outputs(example: Examples) -> int:
     """Return the number of targets of an example; 1 where another party has the targets."""
-    if example.labelled:
-        return max(int(np.prod(example.base[1].shape[1:], dtype=np.int64)), 1)
-    return 1
+    if not example.labelled:
+        return 1
+    _, targets = example.base
+    return max(math.prod(targets.shape[1:]), 1)
 
 
-def _classes(name: str, classes: int | None, example: Examples) -> int:
+def _count_classes(name: str, classes: int | None, example: Examples) -> int:
+    """Return ``classes`` if it is set, or else infer it from the labels."""
     if classes is not None:
         return classes
 
-    labels = example.base[1]
-    labels = labels[:, 0] if labels.ndim == 2 and labels.shape[1] == 1 else labels
+    _, labels = example.base
+    if labels.ndim == 2 and labels.shape[1] == 1:
+        labels = labels[:, 0]
     inputs.check_labels(name, labels, None)
     return infer_class_count(name, labels, "use Linear, or MLP with loss = 'mse'")

@@ -13,7 +13,7 @@ from hansa.core.tensor import Array
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 
 State: TypeAlias = tuple[Array, ...]
-"""The optimizer's state: matrices of the shape of the weights."""
+"""The optimizer's state, as matrices of the weights' shape: SGD's momentum buffer, if any, or Adam's two moments."""
 
 
 def start(optimizer: Optimizer, weights: Array) -> State:
@@ -44,6 +44,7 @@ def step(optimizer: Optimizer, weights: Array, gradient: Array, state: State, ra
         rate: the learning rate, or one for each party with shape (parties, 1).
         index: the step in this local training, from 0.
     """
+    # AdamW shrinks the weights directly, whereas the other optimizers treat weight decay as an L2 penalty.
     if optimizer.weight_decay and isinstance(optimizer, AdamW):
         weights -= rate * optimizer.weight_decay * weights
     elif optimizer.weight_decay:
