@@ -38,7 +38,7 @@ def install_command(extras: Sequence[str]) -> str:
         target = f".[{','.join(extras)}]"
         return f"{join_command(['pip', 'install', target])}, in a clone of Hansa"
 
-    requirements = _requirements(distribution.requires or (), extras)
+    requirements = _list_requirements(distribution.requires or (), extras)
     if _paths_hidden:
         return join_command(["pip", "install", *requirements])
 
@@ -53,19 +53,21 @@ def install_command(extras: Sequence[str]) -> str:
     # uv rebuilds a tool's environment from the command alone, so the earlier extras are named again.
     earlier_extras = _uv_tool_extras(prefix)
     if earlier_extras is not None:
-        source = _source(origin, [*earlier_extras, *extras], uv=True)
+        source = _make_source_arguments(origin, [*earlier_extras, *extras], uv=True)
         if source:
             return join_command(["uv", "tool", "install", *source])
 
+    # An ordinary environment uses its own pip. One without pip uses uv if it can, and otherwise gets pip first.
     has_pip = importlib.util.find_spec("pip") is not None
     if not has_pip and (installer == "uv" or shutil.which("uv")):
-        arguments = _source(origin, extras, uv=True) or requirements
+        arguments = _make_source_arguments(origin, extras, uv=True) or requirements
         return join_command(["uv", "pip", "install", "--python", sys.executable, *arguments])
 
-    arguments = _source(origin, extras) or requirements
+    arguments = _make_source_arguments(origin, extras) or requirements
     command = join_command([sys.executable, "-m", "pip", "install", *arguments])
     if has_pip:
         return command
+
     install_pip = join_command([sys.executable, "-m", "ensurepip"])
     return f"{install_pip} && {command}"
 
@@ -77,8 +79,16 @@ def join_command(words: Iterable[str]) -> str:
     return shlex.join(words)
 
 
-def _source(origin: dict[str, Any], extras: Sequence[str], uv: bool = False) -> list[str]:
-    """Return the installer's arguments for Hansa with ``extras`` from where it came; none if that is unknown or gone."""
+def _make_source_arguments(origin: dict[str, Any], extras: Sequence[str], uv: bool = False) -> list[str]:
+    """Return the installer's arguments for Hansa with ``extras`` from its original source.
+
+    The list is empty if that source is unknown or was deleted.
+
+    Args:
+        origin: the content of ``direct_url.json``.
+        extras: the extras to install.
+        uv: whether the installer is uv rather than pip.
+    """
     if "url" not in origin:
         return []
 
@@ -86,6 +96,8 @@ def _source(origin: dict[str, Any], extras: Sequence[str], uv: bool = False) -> 
     suffix = f"[{','.join(dict.fromkeys(extras))}]"
     subdirectory = origin.get("subdirectory", "")
     vcs = origin.get("vcs_info")
+
+    # A plain local folder or file is named by its path, and every other source by its URL.
     if url.startswith("file:"):
         path = Path(url2pathname(urlsplit(url).path))
         if not path.exists():
@@ -103,7 +115,7 @@ def _source(origin: dict[str, Any], extras: Sequence[str], uv: bool = False) -> 
     return [f"hansa{suffix} @ {url}"]
 
 
-def _requirements(declared: Sequence[str], extras: Sequence[str]) -> list[str]:
+def _list_requirements(declared: Sequence[str], extras: Sequence[str]) -> list[str]:
     """Return the requirements of ``extras`` among the ``Requires-Dist`` lines, without references to Hansa itself."""
     requirements: list[str] = []
     for line in declared:
@@ -114,7 +126,7 @@ def _requirements(declared: Sequence[str], extras: Sequence[str]) -> list[str]:
         requirement = _EXTRA_MARKER.sub("", line).rstrip("; ")
         self_reference = re.fullmatch(r"hansa\[(?P<extras>.*)\]", requirement)
         if self_reference:
-            requirements += _requirements(declared, re.split(r", *", self_reference["extras"]))
+            requirements += _list_requirements(declared, re.split(r", *", self_reference["extras"]))
         else:
             requirements.append(requirement)
 

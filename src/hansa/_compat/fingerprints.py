@@ -1,7 +1,11 @@
 """The fingerprints in checkpoints of 0.1.0 and 0.2.0.
 
-Both have the form ``PLAN/PARTIES/EXAMPLES/repr(faults)/repr(devices)``; 0.2.0 appends the public data's source and
-``/repr(attacks)``. A ``repr`` lists every field that its release had, so it is parsed and compared by value.
+A fingerprint identifies the simulation that a checkpoint belongs to, so that no other one resumes from it. Both
+releases wrote ``PLAN/PARTIES/EXAMPLES/repr(faults)/repr(devices)``; 0.2.0 appends the public data's source and
+``/repr(attacks)``.
+
+Today's release cannot simply compute that text again. ``PLAN`` is a digest, which depends on how the plan was spelled,
+so several spellings are tried. A ``repr`` lists every field that its release had, so it is parsed and compared by value.
 """
 
 from __future__ import annotations
@@ -44,35 +48,43 @@ def matches(stored: str, stored_plan: str, plan: plans.Plan, data: FederatedData
 
 
 def _plan_matches(digest: str, stored_plan: str, plan: plans.Plan) -> bool:
-    table = former_table(plans.plain(plan))
-    full = former_table(plans.plain(plan, defaults=True))
-    tables = [plans.plain(plan), table]
+    """Return whether ``digest`` is that of ``plan``, in any form in which an earlier release may have hashed it."""
+    minimal_table = former_table(plans.plain(plan))
+    full_table = former_table(plans.plain(plan, defaults=True))
+    candidates = [plans.plain(plan), minimal_table]
 
-    # The stored text has the order of settings and the spelling of numbers (30 or 30.0) that were digested.
+    # The stored text has the order of settings and the spelling of numbers (30 or 30.0) that were digested. It is a
+    # candidate only if it means this plan: it has all of the plan's explicit settings, and otherwise only defaults.
     with contextlib.suppress(ConfigError, KeyError, AttributeError):
-        written = tables_of(stored_plan)
-        settings = without_stopping(former_table(written))
-        if _names_estimator_instance(written, table):
-            settings["learner"] = {**written["learner"], **_estimator_of(table)}
-        if _is_subset(without_stopping(table), settings) and _is_subset(settings, without_stopping(full)):
-            tables.append(written)
+        stored_table = tables_of(stored_plan)
+        stored_settings = without_stopping(former_table(stored_table))
+        if _names_estimator_instance(stored_table, minimal_table):
+            stored_settings["learner"] = {**stored_table["learner"], **_get_estimator_settings(minimal_table)}
 
-    return any(
-        digest in (digest_table(one), sha256(repr(without_stopping(one)).encode()).hexdigest()) for one in tables
-    )
+        has_explicit_settings = _is_subset(without_stopping(minimal_table), stored_settings)
+        if has_explicit_settings and _is_subset(stored_settings, without_stopping(full_table)):
+            candidates.append(stored_table)
+
+    return any(digest in _compute_former_digests(table) for table in candidates)
+
+
+def _compute_former_digests(table: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the two digests that earlier releases took of a plan: of all its settings, and without the stopping ones."""
+    return digest_table(table), sha256(repr(without_stopping(table)).encode()).hexdigest()
 
 
 def _names_estimator_instance(written: Mapping[str, Any], table: Mapping[str, Any]) -> bool:
     """Return whether 0.1.0 wrote this plan's scikit-learn estimator from an instance: by its private module, without settings."""
     module, _, name = str(written.get("learner", {}).get("estimator")).partition(":")
-    return "._" in module and str(_estimator_of(table).get("estimator")).endswith(f":{name}")
+    return "._" in module and str(_get_estimator_settings(table).get("estimator")).endswith(f":{name}")
 
 
-def _estimator_of(table: Mapping[str, Any]) -> dict[str, Any]:
+def _get_estimator_settings(table: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in table.get("learner", {}).items() if key in ("estimator", "params")}
 
 
 def _is_subset(part: Any, whole: Any) -> bool:
+    """Return whether ``part`` equals ``whole``, except that its nested tables may lack keys."""
     if isinstance(part, Mapping) and isinstance(whole, Mapping):
         return all(key in whole and _is_subset(value, whole[key]) for key, value in part.items())
     if isinstance(part, list) and isinstance(whole, list):
@@ -81,6 +93,7 @@ def _is_subset(part: Any, whole: Any) -> bool:
 
 
 def _settings_match(text: str, settings: Simulation) -> bool:
+    """Return whether ``text``, the rest of a fingerprint from ``repr(faults)`` on, describes ``settings``."""
     values: list[object] = [settings.faults, settings.devices]
     if settings.attacks:
         attacks = f"/{settings.attacks!r}"
@@ -89,9 +102,10 @@ def _settings_match(text: str, settings: Simulation) -> bool:
         else:
             values.append(settings.attacks)
 
+    # The public data's source directly follows the closing parenthesis of repr(devices), and is no expression.
     if settings.public:
-        before, found, after = text.rpartition(f"){settings.public}")
-        if not found:
+        before, separator, after = text.rpartition(f"){settings.public}")
+        if not separator:
             return False
         text = f"{before}){after}"
 
@@ -112,20 +126,23 @@ def _describes(node: ast.expr, value: Any) -> bool:
     """Return whether a parsed ``repr`` equals a value; fields that it lacks must have their defaults."""
     match node:
         case ast.Call(func=ast.Name(id=name), args=[], keywords=keywords) if dataclasses.is_dataclass(value):
-            given = {str(keyword.arg): keyword.value for keyword in keywords}
-            shown = {field.name for field in dataclasses.fields(value) if field.repr}
-            return (
-                name == get_former_class_name(type(value))
-                and shown & schema.write(value).keys() <= given.keys() <= shown
-                and all(_describes(item, getattr(value, key)) for key, item in given.items())
-            )
+            stored_fields = {str(keyword.arg): keyword.value for keyword in keywords}
+            repr_fields = {field.name for field in dataclasses.fields(value) if field.repr}
+            if name != get_former_class_name(type(value)):
+                return False
+
+            non_default_fields = repr_fields & schema.write(value).keys()
+            if not non_default_fields <= stored_fields.keys() <= repr_fields:
+                return False
+            return all(_describes(item, getattr(value, key)) for key, item in stored_fields.items())
         case ast.Call(func=ast.Attribute(value=ast.Name(id="np")), args=[number]):  # np.float64(0.5)
             return _describes(number, value)
         case ast.Tuple(elts=items) | ast.List(elts=items) if isinstance(value, tuple | list):
             return len(items) == len(value) and all(map(_describes, items, value))
         case ast.Dict(keys=keys, values=items) if isinstance(value, Mapping):
-            names = [key and ast.literal_eval(key) for key in keys]
+            names = [None if key is None else ast.literal_eval(key) for key in keys]
             return set(names) == set(value) and all(map(_describes, items, (value[name] for name in names)))
         case ast.Name(id="inf"):
             return bool(value == math.inf)
+
     return bool(ast.literal_eval(node) == value)

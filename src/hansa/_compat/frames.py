@@ -1,4 +1,12 @@
-"""Conversion of the frames that release 0.1.0 stored into the canonical frames of today's message classes."""
+"""Conversion of the frames that release 0.1.0 stored into the canonical frames of today's message classes.
+
+A *frame* is an encoded message, and it is *canonical* if today's class would encode it to the same bytes.
+:func:`upgrade_frame` opens a frame as a plain dict of fields, repairs these, and encodes them with today's class. Most
+classes need nothing but that round trip. Beyond it:
+
+- A model's buffers move behind its trainable parameters, in every model-sized vector (:class:`BufferOrder`).
+- The tags in :data:`_CONVERSIONS` have fields that changed, or that hold other frames.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +86,7 @@ class BufferOrder:
 
 def buffer_order(data: Frame) -> BufferOrder | None:
     """Return the permutation of the model in a frame of 0.1.0; None if the frame has no model with buffers."""
-    return _order_of(message.fields_of(data).get("params"))
+    return _find_buffer_order(message.fields_of(data).get("params"))
 
 
 def upgrade_frame(data: bytes, *, order: BufferOrder | None = None) -> bytes:
@@ -106,7 +114,7 @@ def upgrade_frame(data: bytes, *, order: BufferOrder | None = None) -> bytes:
 
     try:
         fields = message.open_fields(data)
-        order = _order_of(fields.get("params")) or order
+        order = _find_buffer_order(fields.get("params")) or order
         if order is not None:
             _reorder(fields, order)
         _mark_best_lost(fields)
@@ -125,7 +133,8 @@ def _is_canonical(data: bytes, kind: type[Message]) -> bool:
     return True
 
 
-def _order_of(params: Mapping[str, Any] | None) -> BufferOrder | None:
+def _find_buffer_order(params: Mapping[str, Any] | None) -> BufferOrder | None:
+    """Return the permutation for the fields of a stored model; None if there is no model, or it has no buffers."""
     if not params or not params["buffers"]:
         return None
 
@@ -141,7 +150,9 @@ def _reorder(fields: Fields, order: BufferOrder) -> None:
     """Permute the model and all model-sized vectors of a message in place."""
     params = fields.get("params")
     if params:
-        tensors = sorted(zip(params["names"], params["shapes"], strict=True), key=lambda t: t[0] in params["buffers"])
+        # The sort is stable, as is the one that gave `order`.
+        tensors = list(zip(params["names"], params["shapes"], strict=True))
+        tensors.sort(key=lambda name_and_shape: name_and_shape[0] in params["buffers"])
         params["names"] = [name for name, _ in tensors]
         params["shapes"] = [shape for _, shape in tensors]
 
@@ -156,11 +167,15 @@ def _reorder(fields: Fields, order: BufferOrder) -> None:
 def _mark_best_lost(fields: Fields) -> None:
     """Record that 0.1.0 kept no best model; otherwise the current model would be written as that of the best round."""
     best = fields.get("best")
-    if best and "rounds_since" in best and "model" not in best and best["round"] != fields["round"]:
+    if not best or "rounds_since" not in best:
+        return  # The message does not track the best round.
+
+    if "model" not in best and best["round"] != fields["round"]:
         best["model"] = Params.of({})
 
 
 def _convert_computed(fields: Fields, order: BufferOrder | None) -> Fields:
+    """Convert a stored result of local work. 0.1.0 had one flat form for both an update and evaluation metrics."""
     if "scalars" not in fields:
         return fields
     if fields["delta"] is None:
@@ -169,6 +184,7 @@ def _convert_computed(fields: Fields, order: BufferOrder | None) -> Fields:
 
 
 def _convert_peer_state(fields: Fields, order: BufferOrder | None) -> Fields:
+    """Store each model that a neighbour sent ahead of its round as the frame of its message, as is done today."""
     from hansa.decentralized.d_psgd import PeerModel
 
     for early in fields["ahead"]:
@@ -179,6 +195,7 @@ def _convert_peer_state(fields: Fields, order: BufferOrder | None) -> Fields:
 
 
 def _convert_progress(fields: Fields, order: BufferOrder | None) -> Fields:
+    """Convert the progress frame inside an event or a report."""
     progress = fields["progress"]
     if progress:
         progress = upgrade_frame(progress)
@@ -186,6 +203,7 @@ def _convert_progress(fields: Fields, order: BufferOrder | None) -> Fields:
 
 
 def _convert_sending(fields: Fields, order: BufferOrder | None) -> Fields:
+    """Convert the frame that a packet carries, if it is inline and not encrypted."""
     if fields["sealed"] or fields["inline"] is None:
         return fields
     inline = upgrade_frame(fields["inline"], order=order)
@@ -193,6 +211,7 @@ def _convert_sending(fields: Fields, order: BufferOrder | None) -> Fields:
 
 
 def _convert_kept_list(fields: Fields, order: BufferOrder | None) -> Fields:
+    """Convert the inline frames in a node's list of stored results."""
     for result in fields["results"]:
         body = result["body"]
         if body["inline"] is not None:
@@ -202,6 +221,7 @@ def _convert_kept_list(fields: Fields, order: BufferOrder | None) -> Fields:
 
 
 def _convert_snapshot(fields: Fields, order: BufferOrder | None) -> Fields:
+    """Convert every frame in a simulator snapshot's table of messages, which 0.1.0 called ``letters``."""
     frames = fields["letters"]
 
     # Any frame with a model gives the order for those without one.

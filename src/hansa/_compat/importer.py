@@ -24,7 +24,8 @@ def warn_deprecated(old: str, new: str) -> None:
     level = 1
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_USER:
         # warnings.warn does not count the frames of the import machinery.
-        level += "importlib._bootstrap" not in frame.f_code.co_filename
+        if "importlib._bootstrap" not in frame.f_code.co_filename:
+            level += 1
         frame = frame.f_back
 
     warnings.warn(f"{old} is deprecated; use {new}", DeprecationWarning, stacklevel=level)
@@ -48,8 +49,13 @@ class Finder:
         if name not in self._patches:
             return None
 
+        # Another finder locates the module as usual, and its loader is wrapped.
         for finder in sys.meta_path:
-            if not isinstance(finder, Finder) and (spec := finder.find_spec(name, path, target)) is not None:
+            if isinstance(finder, Finder):
+                continue
+
+            spec = finder.find_spec(name, path, target)
+            if spec is not None:
                 spec.loader = _PatchingLoader(spec.loader, self._patches[name])  # type: ignore[assignment]
                 return spec
 
@@ -58,6 +64,8 @@ class Finder:
 
 @final
 class _AliasLoader:
+    """Imports a former module path as the module that replaced it. Only a path that was never public warns."""
+
     def create_module(self, spec: ModuleSpec) -> None:
         return None
 
@@ -71,6 +79,8 @@ class _AliasLoader:
 
 @final
 class _PatchingLoader:
+    """Wraps a module's real loader, and applies the patches once that has executed the module."""
+
     def __init__(self, loader: Any, patches: Sequence[Callable[[ModuleType], None]]) -> None:
         self._loader = loader
         self._patches = patches
@@ -79,8 +89,10 @@ class _PatchingLoader:
         return getattr(self._loader, name)
 
     def exec_module(self, module: ModuleType) -> None:
+        # The module gets its real loader back, so that tools that inspect it never see this wrapper.
         assert module.__spec__ is not None
-        module.__loader__ = module.__spec__.loader = self._loader
+        module.__loader__ = self._loader
+        module.__spec__.loader = self._loader
         self._loader.exec_module(module)
         for patch in self._patches:
             patch(module)

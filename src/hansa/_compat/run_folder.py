@@ -1,4 +1,9 @@
-"""What a run folder of 0.1.0 lacks, recovered from its other files: the model's layout and ``features.json``."""
+"""What a run folder of 0.1.0 lacks, recovered from its other files: the model's layout and ``features.json``.
+
+The layout is the order of the model's tensors, and which of them are buffers. :func:`assemble` reads it from the
+checkpoint or guesses it from the tensors' names, and :func:`order_for` corrects it once the learner is known.
+:func:`recover_features` describes the model's input from the plan's data, or else from the tensors' shapes.
+"""
 
 from __future__ import annotations
 
@@ -31,16 +36,19 @@ BEGUN_BY: Final = "begun_by"
 """The key in the settings of ``status.json`` under which a resumed run names the earlier release that began it."""
 _SNAPSHOT_START: Final = 40
 """The offset of the snapshot in a checkpoint of version 1."""
+_TAG_OFFSET: Final = 20
+"""The offset of the tag in the snapshot's frame."""
 _SNAPSHOT_TAG: Final = b"hansa.snapshot/1"
-_BUFFERS: Final = ("running_mean", "running_var")
-_FIRST: Final = ("weight", "coef")
+_BUFFER_SUFFIXES: Final = ("running_mean", "running_var")
+_WEIGHT_PREFIXES: Final = ("weight", "coef")
 _TOLERANCE: Final = 1e-3
-"""For a metric that is computed again, perhaps on another processor."""
+"""The tolerance for a metric that is computed again, perhaps on another processor."""
 
 
 def is_version_1(checkpoint: bytes | memoryview) -> bool:
     """Return whether the content of a checkpoint file is that of 0.1.0."""
-    return checkpoint[_SNAPSHOT_START + 20 :][: len(_SNAPSHOT_TAG)] == _SNAPSHOT_TAG
+    tag_start = _SNAPSHOT_START + _TAG_OFFSET
+    return checkpoint[tag_start : tag_start + len(_SNAPSHOT_TAG)] == _SNAPSHOT_TAG
 
 
 def find_origin(folder: Path) -> str:
@@ -50,6 +58,8 @@ def find_origin(folder: Path) -> str:
             start = file.read(128)
         if not start.startswith(MAGIC):
             return "0.1.0" if is_version_1(start) else "0.2.0"
+
+        # A later release wrote the checkpoint. If it resumed an earlier release's run, it recorded that.
         return str(json.loads((folder / "status.json").read_bytes())["settings"][BEGUN_BY])
     return ""
 
@@ -67,10 +77,10 @@ def assemble(tensors: Mapping[str, Array], folder: Path) -> Params:
     Their order is that in the folder's checkpoint. Without one it is by layer, with weights before biases and batch
     normalization statistics last, which is right for the NumPy learners and for ``nn.Sequential``.
     """
-    names, buffers = _order_in_checkpoint(folder / "checkpoint.bin")
+    names, buffers = _read_order_from_checkpoint(folder / "checkpoint.bin")
     if set(names) != set(tensors):
-        names = sorted(tensors, key=_by_layer)
-        buffers = [name for name in tensors if name.endswith(_BUFFERS)]
+        names = sorted(tensors, key=_layer_sort_key)
+        buffers = [name for name in tensors if name.endswith(_BUFFER_SUFFIXES)]
     return _arrange(tensors, names, buffers)
 
 
@@ -80,17 +90,17 @@ def order_for(learner: Learner, params: Params) -> Params:
     if type(learner).__module__.startswith("hansa.learners.torch") and isinstance(learner, SupportsNativeModel):
         # A torch learner needs the true input shape for init, but its module has the order.
         module = with_standard_names(learner).to_native(params)
-        trained = [name for name, one in module.named_parameters() if one.requires_grad]
-        frozen = [name for name, one in module.named_parameters() if not one.requires_grad]
+        trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
+        frozen = [name for name, parameter in module.named_parameters() if not parameter.requires_grad]
         buffers = frozen + [name for name, _ in module.named_buffers() if name in tensors]
         if {*trained, *buffers} == set(tensors):
             return _arrange(tensors, trained + buffers, buffers)
         return params
 
-    layout = next((one for _, one in _probe(learner, params) if set(one.names) == set(tensors)), None)
-    if layout is None:
-        return params
-    return _arrange(tensors, list(layout.names), list(layout.buffers))
+    for _, layout in _probe_layouts(learner, params):
+        if set(layout.names) == set(tensors):
+            return _arrange(tensors, list(layout.names), list(layout.buffers))
+    return params
 
 
 def recover_features(
@@ -111,10 +121,7 @@ def recover_features(
     try:
         data = load_data(plan)
     except ConfigError:
-        shapes = dict(zip(params.layout.names, params.layout.shapes, strict=True))
-        probes = _probe(plan.learner, params)
-        widths = {width for width, one in probes if dict(zip(one.names, one.shapes, strict=True)) == shapes}
-        return {"shape": list(widths)} if len(widths) == 1 else {}
+        return _infer_input_shape(plan.learner, params)
 
     if parties != len(data) or not _reproduces_metrics(metrics, plan.learner, params, data):
         raise ConfigError(
@@ -125,39 +132,68 @@ def recover_features(
     return described(data)
 
 
+def _infer_input_shape(learner: Learner, params: Params) -> dict[str, Any]:
+    """Return the ``shape`` entry of ``features.json`` if exactly one input width gives these tensors; else nothing."""
+    shapes = dict(zip(params.layout.names, params.layout.shapes, strict=True))
+
+    widths = set()
+    for width, layout in _probe_layouts(learner, params):
+        if dict(zip(layout.names, layout.shapes, strict=True)) == shapes:
+            widths.add(width)
+
+    return {"shape": list(widths)} if len(widths) == 1 else {}
+
+
 def _reproduces_metrics(recorded: Mapping[str, float], learner: Learner, params: Params, data: FederatedData) -> bool:
+    """Return whether the model still has its recorded test metrics on ``data``."""
     if not len(data.central_test):
         return True
-    metrics = learner.evaluate(params, data.central_test)
-    pairs = [(value, recorded.get(f"test_{name}", math.nan)) for name, value in metrics.items()]
-    return not any(abs(now - then) > _TOLERANCE * max(1.0, abs(then)) for now, then in pairs)
+
+    for name, value in learner.evaluate(params, data.central_test).items():
+        # A metric that was not recorded passes, because every comparison with NaN is false.
+        recorded_value = recorded.get(f"test_{name}", math.nan)
+        if abs(value - recorded_value) > _TOLERANCE * max(1.0, abs(recorded_value)):
+            return False
+    return True
 
 
-def _probe(learner: Learner, params: Params) -> Iterator[tuple[int, Layout]]:
-    """Yield the layouts that a learner makes for each input width and target that the tensors' dimensions suggest."""
+def _probe_layouts(learner: Learner, params: Params) -> Iterator[tuple[int, Layout]]:
+    """Initialize the learner on dummy data of every plausible shape, and yield each input width with its layout.
+
+    Any dimension of any tensor may be the input width or the number of classes. The last target is for regression.
+    """
     sizes = sorted({size for shape in params.layout.shapes for size in shape})
     targets = [np.arange(max(size, 2)) for size in sizes] + [np.array([0.5, 1.5], np.float32)]
     for width in sizes:
         for y in targets:
             with contextlib.suppress(Exception):  # a learner may reject a wrong guess in any way
-                yield width, learner.init(Key.root(0), Examples(np.ones((len(y), width), np.float32), y)).layout
+                examples = Examples(np.ones((len(y), width), np.float32), y)
+                yield width, learner.init(Key.root(0), examples).layout
 
 
-def _order_in_checkpoint(path: Path) -> tuple[list[str], list[str]]:
+def _read_order_from_checkpoint(path: Path) -> tuple[list[str], list[str]]:
+    """Return the names of the model's tensors and of its buffers in a checkpoint of 0.1.0; empty without one."""
     with contextlib.suppress(OSError, MessageError, LookupError, TypeError):
         content = memoryview(path.read_bytes())
         if is_version_1(content):
+            # The model is in the state of the party that saved the checkpoint, one of the snapshot's messages.
             snapshot = fields_of(content[_SNAPSHOT_START:])
-            params = fields_of(snapshot["letters"][snapshot["states"][snapshot["starter"]]])["params"]
+            state_index = snapshot["states"][snapshot["starter"]]
+            params = fields_of(snapshot["letters"][state_index])["params"]
             return params["names"], params["buffers"]
     return [], []
 
 
-def _by_layer(name: str) -> tuple[list[str], bool, str]:
-    *layer, last = name.split(".")
-    return [re.sub(r"\d+", lambda n: n[0].zfill(9), part) for part in layer], not last.startswith(_FIRST), last
+def _layer_sort_key(name: str) -> tuple[list[str], bool, str]:
+    """Return a key that sorts tensor names by layer, with layer 2 before layer 10, and a layer's weights first."""
+    *layer_path, tensor_name = name.split(".")
+    padded_path = [re.sub(r"\d+", lambda digits: digits[0].zfill(9), part) for part in layer_path]
+    is_weight = tensor_name.startswith(_WEIGHT_PREFIXES)
+    return padded_path, not is_weight, tensor_name
 
 
 def _arrange(tensors: Mapping[str, Array], names: list[str], buffers: list[str]) -> Params:
-    exact = any(tensor.dtype == np.float64 for tensor in tensors.values())
-    return Params.of({name: tensors[name] for name in names}, buffers, "float64" if exact else "float32")
+    """Return the tensors as parameters in the order of ``names``."""
+    has_float64 = any(tensor.dtype == np.float64 for tensor in tensors.values())
+    dtype = "float64" if has_float64 else "float32"
+    return Params.of({name: tensors[name] for name in names}, buffers, dtype)

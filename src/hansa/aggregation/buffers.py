@@ -1,6 +1,10 @@
 """The model's buffers under stages that need every coordinate of an update bounded: DP noise, proofs and secure groups.
 
-Clipping does not cover buffers, so these stages accept only buffers that are constant or stay with the clients.
+Buffers are the model's tensors that no gradient trains, such as BatchNorm's running statistics. Clipping does not cover
+them, so these stages accept only buffers that are constant or stay with the clients.
+
+That is enforced twice. Before the run, :func:`require_constant_buffers` asks the learner which buffers change, which
+it may find out by a *trial* on example data. After training, :func:`zero_buffers` catches what the trial missed.
 """
 
 from __future__ import annotations
@@ -35,11 +39,12 @@ def require_constant_buffers(me: Party, learner: Learner, params: Params, local:
         ConfigError: it does, or the learner cannot tell.
     """
     example = me.data.train if len(me.data.train) else me.data.test
-    changing_buffers = params.layout.buffers
+    changing_buffers = params.layout.buffers  # If the learner cannot tell, all of them may change.
     if isinstance(learner, SupportsConstantBuffers):
         if not len(example):
             # An aggregator without examples leaves the check to its clients if it does not know the shape of the
-            # features, or must not build the base. A learner that runs the user's own code needs no trial input.
+            # features, or must not build the frozen base model. A learner that runs the user's own code needs no trial
+            # input.
             can_run_trial = uses_site(learner) or (example.shape and all(example.shape))
             if not can_run_trial or params.layout.omits_base:
                 return
@@ -79,6 +84,7 @@ def zero_buffers(update: Update, layout: Layout, aggregation: Aggregation[Any, A
 
 
 def _make_error(names: list[str]) -> ConfigError:
+    """Return the error for the buffers ``names``, which training changes."""
     listed = ", ".join(map(repr, names[:3]))
     if len(names) > 3:
         listed += f" and {len(names) - 3} more"

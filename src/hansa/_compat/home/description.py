@@ -1,6 +1,8 @@
 """Conversion of the plan descriptions that 0.1.0 stored with each run.
 
-The fields are converted, and the plan is not described anew, because that would import the plan's learner and the
+A description is what a hub or node knows of a plan without loading it: its roles, terms and message classes.
+
+The fields are converted, and the plan is not described again, because that would import the plan's learner and the
 user's code into the hub or node process. Neither has to be installed any more for a finished run.
 """
 
@@ -29,7 +31,7 @@ def upgrade_description(frame: bytes, parties: Iterable[str]) -> Described:
     """
     old = fields_of(frame)
     roles: dict[str, dict[str, bool]] = old["roles"]
-    owners = [name for name, role in roles.items() if role["many"]]
+    multi_party_roles = [name for name, role in roles.items() if role["many"]]
 
     role_summaries = {}
     for name, role in roles.items():
@@ -41,20 +43,21 @@ def upgrade_description(frame: bytes, parties: Iterable[str]) -> Described:
 
     party_roles = {}
     for party in parties:
-        is_named_after_role = party in roles and party not in owners
-        party_roles[party] = party if is_named_after_role else owners[0]
+        is_named_after_role = party in roles and party not in multi_party_roles
+        party_roles[party] = party if is_named_after_role else multi_party_roles[0]
 
     return Described(
         plan=old["plan"],
         name=old["name"],
-        summary=_summary(old),
+        summary=_upgrade_summary(old),
         roles=role_summaries,
         classes={_NEW_TAGS.get(tag, tag): disclosure for tag, disclosure in old["classes"].items()},
         cast=party_roles,
     )
 
 
-def _summary(described: dict[str, Any]) -> PlanSummary:
+def _upgrade_summary(described: dict[str, Any]) -> PlanSummary:
+    """Return the plan's summary, by which a node's policy judges it, from the fields of a description of 0.1.0."""
     old = described["terms"]
     named = None if old["named"] is None else tuple(old["named"])
     terms = Terms(
@@ -72,7 +75,7 @@ def _summary(described: dict[str, Any]) -> PlanSummary:
         digest=old["digest"],
         protocol=old["protocol"],
         learner=old["learner"],
-        stages=msgspec.convert(old["stages"], tuple[StageSummary, ...]) if old["gathers"] else (),
+        stages=msgspec.convert(old["stages"], tuple[StageSummary, ...]) if old["gathers"] else (),  # if it aggregates
         served=old["served"],
         terms=terms,
         code=tuple(old["code"]),

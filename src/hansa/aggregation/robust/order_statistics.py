@@ -1,5 +1,8 @@
 """Coordinate-wise order statistics with a pruned sorting network.
 
+The updates form a matrix with one row per client, which is processed in blocks of columns. A value's *rank* is its
+index in its sorted column.
+
 Each comparator takes the element-wise minimum and maximum of two whole rows, which vectorizes well. The network is
 Batcher's odd-even merge sort, without the comparators that cannot affect the requested ranks.
 
@@ -52,7 +55,10 @@ def compute_mean_around_median(vectors: Vectors, n_keep: int) -> Array:
     for start, block in vectors.blocks():
         rows = _sort_columns(block, 0, count, ordered=True)
         median = (rows[(count - 1) // 2] + rows[count // 2]) / 2
-        # The closest values form a window in sorted order. Slide it, as a ring buffer, while that brings it closer.
+
+        # The closest values form a window in sorted order, which starts as the first `n_keep` rows. In each column,
+        # the next value replaces the window's smallest if it is closer to the median. These rows act as a ring buffer,
+        # so the smallest is in row `rank % n_keep`. Once a column rejects a value, it rejects all later ones.
         for rank in range(n_keep, count):
             smallest = rows[rank % n_keep]
             candidate = rows[rank]
@@ -63,7 +69,11 @@ def compute_mean_around_median(vectors: Vectors, n_keep: int) -> Array:
 
 
 def _sort_columns(block: Array, first: int, last: int, *, ordered: bool = False) -> list[Array]:
-    """Return the block's rows with ranks ``first:last`` in place (see :func:`build_network`). Overwrites the block."""
+    """Return the block's rows, of which rows ``first:last`` hold each column's values of those ranks.
+
+    These rows are sorted among themselves only if ``ordered`` is set, and the others are arbitrary. The block may be
+    overwritten.
+    """
     if len(block) > MAX_NETWORK_ROWS:
         return list(np.ascontiguousarray(np.sort(block.T, axis=1).T))
     rows = list(block)
@@ -72,6 +82,7 @@ def _sort_columns(block: Array, first: int, last: int, *, ordered: bool = False)
 
 
 def _mean(rows: Sequence[Array]) -> Array:
+    """Return the element-wise mean of the rows, in their dtype and without stacking them."""
     total = rows[0].copy()
     for row in rows[1:]:
         total += row
@@ -90,6 +101,7 @@ def apply_network(rows: list[Array], network: Sequence[Comparator]) -> None:
         elif not low_read:
             np.maximum(low_row, high_row, out=high_row)
         else:
+            # Both results are needed, so the minimum goes to the spare buffer, which then trades places with the row.
             np.minimum(low_row, high_row, out=spare)
             np.maximum(low_row, high_row, out=high_row)
             rows[low] = spare

@@ -38,29 +38,31 @@ def describe_rounding(bits: int, parties: int | None, max_weight: float | None, 
     if any(isinstance(stage, Codec) for stage in before):
         return ""
 
-    bound: float | None = None
+    clip_norm: float | None = None
     for stage in before:
-        bound = stage.bound_after(bound)
+        clip_norm = stage.bound_after(clip_norm)
 
+    # Start from 1 / s, the error for a clip norm of 1.
     if parties:
-        step = 1 / FixedPoint(bits, parties).steps
+        max_error = 1 / FixedPoint(bits, parties).steps
     else:
         # For n parties 1 / s < n / 2^(bits - 1) * 257 / 256, because s >= 256.
-        step = 257 / 256 / 2 ** (bits - 1)
+        max_error = 257 / 256 / 2 ** (bits - 1)
 
     # The bound is a number times the quantities that are not known before the run.
     unknown_factors = []
-    if bound is None or any(isinstance(stage, Adaptive) for stage in before):
+    if clip_norm is None or any(isinstance(stage, Adaptive) for stage in before):
         unknown_factors.append("the round's clip norm")
     else:
-        step *= bound
+        max_error *= clip_norm
     if not parties:
         unknown_factors.append("the number of parties")
     if max_weight is not None:
         unknown_factors.append(f"{max_weight:g} / the mean of their capped example counts")
 
-    error = Context(prec=2, rounding=ROUND_CEILING).create_decimal(step)
-    factors = [f"{float(error):g}", *unknown_factors]
+    # The two digits that are shown are rounded up, so that they remain an upper bound.
+    shown_error = Context(prec=2, rounding=ROUND_CEILING).create_decimal(max_error)
+    factors = [f"{float(shown_error):g}", *unknown_factors]
 
     is_compressed = any(isinstance(stage, Projection) for stage in before)
     mean = "a compressed mean" if is_compressed else "a mean"
@@ -87,7 +89,7 @@ def note_coarse_rounding(
         params: the round's model.
         std: the bound on the standard deviation of the rounding error.
         bits, bound: the bit width and the clip norm.
-        mean_weight: W / m.
+        mean_weight: the clients' mean weight W / m, at most 1. A small one wastes most of the fixed-point range.
     """
     # Coordinates that no client trains are encoded exactly, and must not dilute the signal.
     signal = _rms(delta, int(np.count_nonzero(delta)))
@@ -107,4 +109,5 @@ def note_coarse_rounding(
 
 
 def _rms(values: Array, count: int) -> float:
+    """Return the root mean square of ``values``, averaged over ``count`` elements."""
     return math.sqrt(float(np.einsum("i,i", values, values, dtype=np.float64)) / max(count, 1))

@@ -9,6 +9,9 @@
 
 No other party ever holds a key that decrypts an individual update or a second sum.
 
+A plaintext is a vector of words of ``plain_bits`` bits. It starts with the client's 64-bit metadata (count, weight and
+side values), each split into four *limbs*. The update follows, with as many coordinates (*slots*) per word as fit.
+
 Sources: Karthikeyan and Polychroniadou, "OPA: One-shot Private Aggregation with Single Client Interaction", CRYPTO
 2025, for steps 2 and 4; Bonawitz et al., "Practical Secure Aggregation for Privacy-Preserving Machine Learning", CCS
 2017, for step 3. :mod:`hansa.crypto.he.rlwe` cites the sources of the cipher.
@@ -33,6 +36,7 @@ import numpy as np
 from hansa.aggregation.secure.fixed_point import pack, pack_slots, unpack, unpack_slots
 from hansa.aggregation.secure.messages import Witnessed, Witnesses
 from hansa.aggregation.secure.secure_sum_base import (
+    COUNT_WORD,
     ClientInbox,
     EncodedInput,
     S,
@@ -75,8 +79,15 @@ THREAT_MODEL: Final = ThreatModel(
 
 MAX_COHORT: Final = 100
 """The maximum number of clients in one sum: the server relays one key share per client and key holder."""
-_PHASE_ENDS: Final = (0.7, 0.85, 0.92, 1.0)
-"""Each phase's deadline as a fraction of the round; the first phase includes local training."""
+
+# Each step's deadline as a fraction of the round. The first step includes local training.
+_KEYS_END: Final = 0.7
+_CIPHERTEXTS_END: Final = 0.85
+_CONSISTENCY_END: Final = 0.92
+_KEY_SUMS_END: Final = 1.0
+
+_ERROR_BITS: Final = 16
+"""The number of bits by which a ciphertext word is wider than a plaintext word. They hold the RLWE error."""
 _LIMBS: Final = 4
 """The number of 16-bit limbs per 64-bit metadata word. Each limb is encrypted separately, so its sum cannot overflow."""
 _KEYS_LABEL = "encrypted-sum/keys/2"
@@ -252,11 +263,12 @@ class EncryptedSum(SecureSumBase[S]):
         round = context.round
         to = answers.aggregator
 
+        # Step 3. The shares are keyed by their senders, so their keys are the survivor list.
         key_shares: dict[str, bytes] = (await answers.next(KeyShares)).shares
         min_size = max(self.fewest(holders), context.quorum)
         check_group(me.name, list(key_shares), holders.parties, min_size, "survivors")
         try:
-            total = await me.compute(holders.add, me.name, secrets.sealing, key_shares, self.dimension)
+            key_sum = await me.compute(holders.add, me.name, secrets.sealing, key_shares, self.dimension)
         except SealError as error:
             await me.send(to, Withdraw(round, str(error)))
             raise
@@ -264,6 +276,7 @@ class EncryptedSum(SecureSumBase[S]):
         statement = holders.binding + blake2b(repr(sorted(key_shares)).encode(), digest_size=32).digest()
         await me.send(to, Witnessed(round, await me.sign(_SURVIVORS_LABEL, statement)))
 
+        # Step 4. The sums for two different lists would reveal their difference, so enough holders must agree on one.
         signatures = (await answers.next(Witnesses)).signatures
         check_consistency(
             me,
@@ -274,7 +287,7 @@ class EncryptedSum(SecureSumBase[S]):
             signers=holders.names,
             threshold=holders.witnesses,
         )
-        await me.send(to, KeySum(round, Tensor(total)))
+        await me.send(to, KeySum(round, Tensor(key_sum)))
 
     def fewest(self, holders: KeyHolders) -> int:
         """Return the minimum number of survivors, such that the sum includes more than half of the honest clients."""
@@ -324,14 +337,16 @@ def encrypt_input(
 ) -> tuple[Tensor, dict[str, bytes]]:
     """Encode and encrypt a client's input; return the ciphertext and an encrypted key share for each key holder."""
     bits = stage.plain_bits
-    size = stage.dimension
-    words, codes = stage.numbers(value, len(holders.parties), scalars, secrets.rounding, layout)
-    limbs = _split_words(words, bits, len(holders.parties), subkey(secrets.rounding, "word carries"))
-    plaintext = np.concatenate([limbs, pack_slots(codes, stage.bits)]) & np.uint64(2**bits - 1)
-    ciphertext = encrypt(plaintext, bits, secrets.key, holders.binding, size)
-    shares = holders.deal(me, secrets.sealing, draw_key(secrets.key, size), secrets.coins)
+    dimension = stage.dimension
+    n_clients = len(holders.parties)
 
-    return Tensor(pack(ciphertext, bits + 16)), shares
+    words, codes = stage.numbers(value, n_clients, scalars, secrets.rounding, layout)
+    limbs = _split_words(words, bits, n_clients, subkey(secrets.rounding, "word carries"))
+    plaintext = np.concatenate([limbs, pack_slots(codes, stage.bits)]) & np.uint64(2**bits - 1)
+
+    ciphertext = encrypt(plaintext, bits, secrets.key, holders.binding, dimension)
+    shares = holders.deal(me, secrets.sealing, draw_key(secrets.key, dimension), secrets.coins)
+    return Tensor(pack(ciphertext, bits + _ERROR_BITS)), shares
 
 
 def _split_words(words: Array, bits: int, parties: int, seed: bytes) -> Array:
@@ -435,7 +450,20 @@ def encrypted_sum(
 
 @final
 class _Server:
-    """The server's side of one round."""
+    """The server's side of one round.
+
+    Each ``_accept_*`` method handles one client's message of a step. It records the message in the attribute of that
+    step, or returns the reason for rejecting it.
+
+    Attributes:
+        keys: each client's public key (step 1).
+        holders: the key committee, which exists from the end of step 1 on. ``holders.witnesses`` of them must sign
+            the survivor list, and the key sums of ``holders.threshold`` of them decrypt.
+        ciphertext_sum: the running sum of the ciphertexts (step 2).
+        shares: the encrypted key shares, by survivor and then by key holder (step 2).
+        signatures: each holder's signature on the survivor list (step 3).
+        key_sums: each holder's share of the aggregate key (step 4).
+    """
 
     holders: KeyHolders
 
@@ -443,11 +471,11 @@ class _Server:
         self.stage = stage
         self.steps = steps
         self.keys: dict[str, SealingKey] = {}
+        n_words = _LIMBS * steps.n_words + stage.words_of(steps.request.size)
+        self.ciphertext_sum: Array = np.zeros(n_words, np.uint64)
         self.shares: dict[str, dict[str, bytes]] = {}
         self.signatures: dict[str, bytes] = {}
-        self.sums: dict[str, Array] = {}
-        words = _LIMBS * steps.n_words + stage.words_of(steps.request.size)
-        self.total: Array = np.zeros(words, np.uint64)
+        self.key_sums: dict[str, Array] = {}
 
     async def run(self) -> Collected[Mean[Any]]:
         """Run all phases and return the mean.
@@ -470,7 +498,7 @@ class _Server:
         invited = list(steps.request.invited)
         enough = steps.request.enough
         roster = await steps.run_phase(
-            _PHASE_ENDS[0], SealingKey, invited, self._accept_key, lambda: len(self.keys) >= enough
+            _KEYS_END, SealingKey, invited, self._accept_key, enough=lambda: len(self.keys) >= enough
         )
 
         messages = [self.keys[name] for name in roster]
@@ -497,7 +525,7 @@ class _Server:
             return len(names) >= min_survivors and n_holders >= holders.witnesses
 
         survivors = await self.steps.run_phase(
-            _PHASE_ENDS[1], Encrypted, roster, self._accept_ciphertext, has_threshold=has_threshold
+            _CIPHERTEXTS_END, Encrypted, roster, self._accept_ciphertext, has_threshold=has_threshold
         )
         self.steps.require(survivors, min_survivors)
         return survivors
@@ -518,11 +546,11 @@ class _Server:
             return len(self.signatures) >= holders.witnesses
 
         def can_decrypt() -> bool:
-            return len(self.sums) >= holders.threshold
+            return len(self.key_sums) >= holders.threshold
 
-        await steps.confirm(_PHASE_ENDS[2], Witnessed, live_holders, self._accept_signature, is_consistent)
+        await steps.confirm(_CONSISTENCY_END, Witnessed, live_holders, self._accept_signature, is_consistent)
         await broadcast(steps.me, live_holders, Witnesses(steps.round, self.signatures))
-        await steps.confirm(_PHASE_ENDS[3], KeySum, live_holders, self._accept_key_sum, can_decrypt)
+        await steps.confirm(_KEY_SUMS_END, KeySum, live_holders, self._accept_key_sum, can_decrypt)
         return live_holders
 
     async def _recover_sum(self, count: int, live_holders: Sequence[str]) -> EncodedInput:
@@ -534,26 +562,28 @@ class _Server:
         steps = self.steps
         holders = self.holders
 
-        async def decrypt_with(sums: Mapping[str, Array]) -> EncodedInput:
+        async def decrypt_with(key_sums: Mapping[str, Array]) -> EncodedInput:
             size = steps.request.size
-            return await steps.me.compute(decrypt_sum, self.stage, holders, sums, self.total, size)
+            return await steps.me.compute(decrypt_sum, self.stage, holders, key_sums, self.ciphertext_sum, size)
 
-        total = await decrypt_with(self.sums)
-        used = list(self.sums)
-        if total.words[0] == count:
+        total = await decrypt_with(self.key_sums)
+        if total.words[COUNT_WORD] == count:
             return total
 
+        # One of the holders so far may have sent a wrong sum. Replacing it needs the sums of the slower holders too.
+        suspects = list(self.key_sums)
         with suppress(QuorumNotReached):  # some holders may have dropped out
-            late = [name for name in live_holders if name not in self.sums]
-            await steps.confirm(_PHASE_ENDS[3], KeySum, late, self._accept_key_sum, lambda: False)
+            late = [name for name in live_holders if name not in self.key_sums]
+            await steps.confirm(_KEY_SUMS_END, KeySum, late, self._accept_key_sum, enough=lambda: False)
 
-        for name in used:
-            others = {other: share for other, share in self.sums.items() if other != name}
+        for suspect in suspects:
+            others = {name: key_sum for name, key_sum in self.key_sums.items() if name != suspect}
             if len(others) < holders.threshold:
                 break
+
             total = await decrypt_with(others)
-            if total.words[0] == count:
-                steps.refused[name] = "a wrong sum of key shares"
+            if total.words[COUNT_WORD] == count:
+                steps.refused[suspect] = "a wrong sum of key shares"
                 return total
 
         raise steps.abort("a client shared a key other than its encryption key, or key holders sent wrong sums")
@@ -567,15 +597,15 @@ class _Server:
 
     def _accept_ciphertext(self, sender: str, message: Encrypted) -> str | None:
         vector = message.vector
-        bits = self.stage.plain_bits + 16
-        packed_dtype = pack(self.total[:0], bits).dtype
-        packed_size = self.total.size * bits // 8 // packed_dtype.itemsize
+        bits = self.stage.plain_bits + _ERROR_BITS
+        packed_dtype = pack(self.ciphertext_sum[:0], bits).dtype
+        packed_size = self.ciphertext_sum.size * bits // 8 // packed_dtype.itemsize
         if vector.dtype != packed_dtype or vector.shape != (packed_size,):
             return f"an encrypted vector of dtype {vector.dtype} and shape {vector.shape}"
         if message.shares.keys() != frozenset(self.holders.names):
             return "key share recipients do not match the key holders"
 
-        self.total += unpack(vector.array, bits, 8)
+        self.ciphertext_sum += unpack(vector.array, bits, width=8)
         self.shares[sender] = message.shares
         return None
 
@@ -587,5 +617,5 @@ class _Server:
         share = message.share
         if share.dtype != np.uint32 or share.shape != (self.stage.dimension,):
             return f"a sum of key shares of dtype {share.dtype} and shape {share.shape}"
-        self.sums[sender] = share.array
+        self.key_sums[sender] = share.array
         return None

@@ -102,6 +102,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
     @property
     def _secagg(self) -> SecureSum[Bounded]:
+        """The secure sum that each group runs."""
         return SecureSum(self.max_colluding_fraction, self.bits)
 
     @property
@@ -134,7 +135,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         return self._secagg.min_protocol
 
     def honest(self, contributions: int) -> int:
-        """Return the minimum number of honest clients among ``contributions``."""
+        """Return the minimum number of honest clients in a sum. The server sees each group's, so the smallest counts."""
         return self._secagg.honest(self.min_group_size)
 
     def count_honest(self, context: RoundContext) -> int:
@@ -146,6 +147,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         return self.min_group_size
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
+        """Check that the clip norm is fixed, and that the plan's cohort fills all groups."""
         if any(isinstance(stage, Adaptive) for stage in before):
             raise ConfigError("secure_groups cannot follow adaptive clipping; use clip with a fixed bound")
 
@@ -180,21 +182,19 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     async def contribute(
         self, me: Party, to: str, context: RoundContext, value: Bounded, state: StageState
     ) -> StageState:
+        """Run a client's side of SecAgg, with the other clients of its fixed group."""
         local_group = next(group for group in split_role(me, me.name, self.groups) if me.name in group)
         with suppress(ExcusedFromRound):
-            await self._secagg.join(
-                me,
-                ClientInbox(me, to, context),
-                per_group(context, self.groups),
-                value,
-                self.min_group_size,
-                local_group,
-            )
+            inbox = ClientInbox(me, to, context)
+            group_context = per_group(context, self.groups)
+            await self._secagg.join(me, inbox, group_context, value, least=self.min_group_size, group=local_group)
 
         return NOTHING
 
     async def collect(self, me: Party, request: CollectRequest, state: StageState) -> Collected[Mean[Update]]:
-        if request.statistics and request.occasion is not None and not request.occasion.still:
+        """Run the server's side of one round."""
+        has_changing_statistics = request.statistics > 0 and request.occasion is not None and not request.occasion.still
+        if has_changing_statistics:
             raise ConfigError("secure_groups: clipping does not bound the model's running statistics; keep them local")
         return await self._secagg.collected(me, request, self._aggregate_groups, grouped=True)
 
@@ -216,13 +216,16 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
         members = [name for names in means for name in names]
         steps.require(members, request.quorum)
+
+        # Record what the server has learnt: each group's mean, weighted by its size.
         if request.seen is not None:
             for names, mean in means.items():
                 request.seen[names] = (mean.delta, float(len(names)))
 
         # The rule sees each group as one party, named by its index. A group's verdict applies to all its clients.
         group_names = [str(index) for index in range(len(means))]
-        rule_context = RuleContext(group_names, byzantine, Key.of_secret(me.secret("robust", steps.round)), NOTHING)
+        key = Key.of_secret(me.secret("robust", steps.round))
+        rule_context = RuleContext(parties=group_names, n_byzantine=byzantine, key=key, memory=NOTHING)
         vectors = Vectors([mean.delta for mean in means.values()])
         combined, verdicts = await me.compute(self.rule.judged, vectors, rule_context, ())
         client_verdicts = {name: verdict for names, verdict in zip(means, verdicts, strict=True) for name in names}
@@ -238,7 +241,9 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
         means = {}
         for names, total, max_summands in sums:
-            if int(total.words[WEIGHT_WORD]) != len(names) * encode_weight(1.0, max_summands):
+            # The groups weight their clients uniformly, so every honest client sends the weight 1.
+            expected_weight = len(names) * encode_weight(1.0, max_summands)
+            if int(total.words[WEIGHT_WORD]) != expected_weight:
                 steps.refused |= dict.fromkeys(names, "a client in its group sent a wrong weight")
                 continue
 

@@ -9,6 +9,8 @@ X25519 key agreement with the second server, so only the first share is sent. Al
     second -> first    R = sum_i r_i
     first              sum_i y_i - R  =  sum_i x_i
 
+The first server is the protocol's own aggregator (:class:`_FirstServer`). The second is an extra role, which
+:meth:`TwoServerSum.roles` adds and which runs :meth:`TwoServerSum.add_masks` once per round.
 Source: Corrigan-Gibbs and Boneh, "Prio: Private, Robust, and Scalable Computation of Aggregate Statistics", NSDI 2017
 (additive shares for non-colluding servers, with one share compressed to a PRG seed). Prio's proofs that an input is
 well formed (SNIPs) are not implemented.
@@ -145,7 +147,12 @@ class MaskSum(Numbered, frozen=True):
 
 
 class Answered(Message, frozen=True):
-    """The second server's state: the last round for which it issued a key, and the attempt at the run."""
+    """The second server's state, by which it issues only one key per round.
+
+    Args:
+        round: the last round for which it issued a key.
+        agreement: identifies the attempt at the run in which it did so; a later attempt may repeat rounds.
+    """
 
     tag = "hansa.two-server-sum.answered/1"
     discloses = "nothing: it stays with the second server"
@@ -186,6 +193,7 @@ class TwoServerSum(SecureSumBase[S]):
         return min_size - count_corrupt(max(min_size, context.cohort), self.max_colluding_fraction)
 
     def roles(self, protocol: Mapping[str, Role], contributor: str, collector: str) -> Mapping[str, Role]:
+        """Add the second server's role to a protocol's roles; ``contributor`` and ``collector`` name two of them."""
         senders = (contributor, SECOND)
         server_receives: dict[type[Message], tuple[str, ...]] = {
             MaskingKey: senders,
@@ -195,18 +203,19 @@ class TwoServerSum(SecureSumBase[S]):
 
         server: Role = protocol[collector]
         client: Role = protocol[contributor]
+        second_server = Role(
+            program=partial(self.add_masks, contributor),
+            receives=dict.fromkeys((Opening, MaskQuery, Excused), (collector,)),
+            invitations=(Opening,),
+            verifies_signatures_of=(contributor,),
+            separate_from=(collector,),
+            saves=Answered,
+        )
         return {
             **protocol,
             collector: replace(server, receives={**server.receives, **server_receives}),
             contributor: replace(client, verifies_signatures_of=(*client.verifies_signatures_of, SECOND)),
-            SECOND: Role(
-                partial(self.add_masks, contributor),
-                dict.fromkeys((Opening, MaskQuery, Excused), (collector,)),
-                invitations=(Opening,),
-                verifies_signatures_of=(contributor,),
-                separate_from=(collector,),
-                saves=Answered,
-            ),
+            SECOND: second_server,
         }
 
     async def take_part(
@@ -217,15 +226,18 @@ class TwoServerSum(SecureSumBase[S]):
         server = answers.aggregator
         binding = occasion.binding()
 
+        # Advertise an ephemeral key.
         secret = me.secret("masking", round)
         local_key = public_key(secret)
         signature = await me.sign(_KEYS_LABEL, _client_statement(binding, self.min_summands(occasion), local_key))
         await me.send(server, MaskingKey(round, local_key, signature))
 
+        # Agree on the mask with the second server. Its signature stops the first server from substituting its own key.
         second = await answers.next(SecondKey)
         me.verify(SECOND, _SECOND_KEY_LABEL, _server_statement(round, second.masking), second.signature)
         key = _derive_mask_key(secret, second.masking, binding, me.name, second.parties)
 
+        # Send the masked input.
         rounding = me.secret("rounding", round)
         layout = get_summed_layout(occasion)
         vector, words = await me.compute(
@@ -244,18 +256,22 @@ class TwoServerSum(SecureSumBase[S]):
             RunError: the first server requested a sum that would reveal too much.
         """
         first, opening = await me.recv(Opening, within=None)
-        if isinstance(me.saved, Answered) and me.saved.agreement == me.agreement and opening.round <= me.saved.round:
-            return  # a repeated announcement: a second key would not match the clients' masks
+        saved = me.saved
+        is_repeated = isinstance(saved, Answered) and saved.agreement == me.agreement and opening.round <= saved.round
+        if is_repeated:
+            return  # A second key would not match the clients' masks.
 
         round = opening.round
         secret = me.secret("masking", round)
         deadline = me.now() + opening.seconds
         await me.save(Answered(round, me.agreement))
 
+        # Issue the round's key, which the first server forwards to the clients.
         local_key = public_key(secret)
         signature = await me.sign(_SECOND_KEY_LABEL, _server_statement(round, local_key))
         await me.send(first, MaskingKey(round, local_key, signature))
 
+        # Answer a single query. The difference of two answers could be one client's mask.
         while True:
             _, query = await me.recv((MaskQuery, Excused), within=deadline - me.now(), sender=first)
             if query.round >= round:  # otherwise delayed or duplicated
@@ -289,6 +305,7 @@ def _client_statement(binding: bytes, quorum: int, key: bytes) -> bytes:
 
 
 def _server_statement(round: int, key: bytes) -> bytes:
+    """Return the bytes that the second server signs."""
     return round.to_bytes(8, "little") + key
 
 
@@ -393,7 +410,13 @@ def two_server_sum(
 
 @final
 class _FirstServer:
-    """The first server's side of one round."""
+    """The first server's side of one round.
+
+    Attributes:
+        keys: each client's signed public key, which :meth:`_accept_key` records.
+        codes, words: the running sum of the masked inputs (see :class:`EncodedInput`), to which :meth:`_accept_share`
+            adds each one.
+    """
 
     def __init__(self, stage: TwoServerSum[Any], steps: ServerRound) -> None:
         self.stage = stage

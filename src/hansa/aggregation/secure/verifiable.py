@@ -9,6 +9,8 @@
    verifies the proofs and adds the masked vectors.
 4. The server publishes the sum. Each client verifies it against the commitments and acknowledges it.
 
+A commitment is an elliptic-curve point, so the code calls it ``point``. Unlike SecAgg, the protocol cannot recover from
+a dropout after step 1.
 :mod:`hansa.crypto.zk.committed_sum` and :mod:`hansa.crypto.zk.norm_proof` give the exact statements and their sources.
 The masks in step 3 depend on the digests, so they cancel only if the server sent the same digests to all clients.
 """
@@ -160,6 +162,11 @@ class Session:
         roster: the clients' public keys.
         size: the dimension of an update.
         largest: the L-infinity bound as a fraction of the clip norm, or None.
+
+    Attributes:
+        binding: a digest of the round context and the roster, to which all later signatures, keys and proofs are bound.
+        committed: the commitment scheme of this sum.
+        bound: the proof system for the norm bounds.
     """
 
     def __init__(self, occasion: RoundContext, roster: KeyRoster, size: int, largest: float | None = None) -> None:
@@ -190,17 +197,25 @@ class Session:
         encoded = self._encode_input(stage, secrets, value)
         mask_binding = blake2b(self.binding + repr(sorted(digests.items())).encode(), digest_size=32).digest()
         keys = self._derive_pairwise_keys(me, secrets.masking, self.roster.masking, mask_binding, "proven-sum/mask")
+
+        # One client of each pair adds their mask and the other subtracts it, so that it cancels in the sum.
         for peer, key in keys.items():
             add_keystream(encoded, key, subtract=me > peer)
 
         return Tensor(encoded.codes), encoded.words.tobytes()
 
     def _encode_input(self, stage: SecureSumBase[Bounded], secrets: Secrets, value: Bounded) -> EncodedInput:
+        """Encode a client's input, and clamp it to the L-infinity bound if there is one.
+
+        The rounding is seeded by ``secrets``, so the commitment and the masked input get the same vector.
+        """
         encoded = stage.numbers(value, len(self.roster.names), self.scalars, secrets.rounding)
-        largest = self.bound.largest
-        if largest is None:
+        linf_bound = self.bound.largest
+        if linf_bound is None:
             return encoded
-        return encoded._replace(codes=encoded.codes.view(np.int32).clip(-largest, largest).view(np.uint32))
+
+        clamped = encoded.codes.view(np.int32).clip(-linf_bound, linf_bound)
+        return encoded._replace(codes=clamped.view(np.uint32))
 
     def _derive_pairwise_keys(
         self, me: str, secret: bytes, public: Sequence[bytes], binding: bytes, label: str
@@ -245,6 +260,7 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
         is_commitment(b"")  # a missing library should fail at plan time, not in the first round
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
+        """Check that the proved norm bounds a client's effect on the model, and that ``linf_bound`` suits the clip norm."""
         SecureSumBase.check(self, terms, before=before)
         for stage in before:
             if isinstance(stage, Adaptive):
@@ -268,6 +284,7 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
             )
 
     def check_size(self, size: int, parties: int, seconds: float) -> None:
+        """Check that the proofs for ``parties`` updates of ``size`` coordinates fit into a round of ``seconds``."""
         per_coordinate = self.linf_bound is not None
         proof_time = proof_seconds(size, parties, each=per_coordinate)
         max_size = max_proof_size(each=per_coordinate)
@@ -413,7 +430,17 @@ def verifiable_sum(*, linf_bound: float | None = None) -> Aggregation[Bounded, M
 
 @final
 class _Server:
-    """The server's side of one round."""
+    """The server's side of one round.
+
+    Each ``_accept_*`` method handles one client's message of a step. It records the message in the attribute of that
+    step, or returns the reason for rejecting it.
+
+    Attributes:
+        keys: each client's public keys (step 1).
+        session: the sum's public parameters, which exist from the end of step 1 on.
+        committed: the signed digest of each client's commitment (step 2).
+        proven: each client's commitment, proof and masked input (step 3).
+    """
 
     session: Session
 
@@ -433,16 +460,22 @@ class _Server:
         """
         steps = self.steps
         me = self.me
+
+        # 1. Exchange keys.
         names = await self._exchange_keys()
 
+        # 2. Collect the digests of the commitments, and show them to everyone.
         await steps.require_all(_COMMIT_END, Committed, names, self._accept_digest)
         digests = {name: self.committed[name].digest for name in names}
         signatures = {name: self.committed[name].signature for name in names}
         await broadcast(me, names, Digests(steps.round, digests, signatures))
 
+        # 3. Collect the masked inputs, verify their proofs, and add them up.
         await steps.require_all(_PROOFS_END, Proven, names, self._accept_proof)
         points = {name: self.proven[name].point for name in names}
         total = await self._verify_and_sum(names, points)
+
+        # 4. Verify the sum against the commitments, as each client will, and then publish it.
         codes = Tensor(total.codes.view(np.int32))
         try:
             await me.compute(self.session.committed.verify, codes.array, points, digests)
@@ -496,7 +529,9 @@ class _Server:
             np.add(total.codes, self.proven[name].vector.array, out=total.codes)
             np.add(total.words, np.frombuffer(self.proven[name].numbers, "<u8"), out=total.words)
 
-        if total.words[:HEADER_WORDS].tolist() != [count, count * encode_weight(1.0, count)]:
+        # Every honest client sends the count 1 and the weight 1.
+        expected_header = [count, count * encode_weight(1.0, count)]
+        if total.words[:HEADER_WORDS].tolist() != expected_header:
             raise steps.abort("the masks do not cancel, or a client inflated its weight")
         return total
 
@@ -534,4 +569,5 @@ class _Server:
 
 
 def _accept_acknowledgement(sender: str, message: Checked) -> str | None:
+    """Accept a client's acknowledgement, which has no content to check."""
     return None

@@ -36,7 +36,13 @@ _MIN_TRACKED_STRIKES: Final = 0.01
 
 
 class _StrikeRecord(NamedTuple):
-    """A party's strike count, the round its quarantine began (0 if none), and the moving average of its score."""
+    """What the stage remembers of a party. All fields are floats, because the state stores a record as one tensor.
+
+    Args:
+        strikes: the decayed strike count.
+        since: the round in which the party's quarantine began; 0 if it is not in quarantine.
+        score: the exponential moving average of its outlier score.
+    """
 
     strikes: float = 0.0
     since: float = 0.0
@@ -88,6 +94,8 @@ class Quarantine(Filter[M]):
             for party, record in _load_records(context).items()
             if record.since and party in context.parties
         }
+
+        # A rule without a `byzantine` setting has f = 0, and then any minority may be excluded.
         max_excluded = context.n_byzantine or (len(context.parties) - 1) // 2
         worst = sorted(quarantined, key=lambda party: -quarantined[party].score)[:max_excluded]
 
@@ -95,24 +103,11 @@ class Quarantine(Filter[M]):
         return [exclusions.get(party, "") for party in context.parties]
 
     def learn(self, context: RuleContext, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
-        """Return the aggregator's state for the next round."""
+        """Return the state for the next round: the records, updated by this round's verdicts."""
         records = _load_records(context)
         for party, verdict in zip(context.parties, verdicts, strict=True):
-            strikes, since, score = records.get(party, _StrikeRecord())
-
-            # The exclusion of a quarantined party is this stage's own doing, and must not prolong the quarantine.
-            is_excluded_by_other_filter = bool(verdict.reason) and not since
-            strikes = self.decay * strikes
-            if verdict.score >= self.outlier_threshold or is_excluded_by_other_filter:
-                strikes += 1
-
-            if since and strikes < _RELEASE_THRESHOLD:
-                since = 0.0
-            elif not since and strikes >= self.strikes and party not in self.released:
-                since = float(context.round)
-
-            score = self.decay * score + (1 - self.decay) * verdict.score
-            records[party] = _StrikeRecord(strikes, since, score)
+            record = records.get(party, _StrikeRecord())
+            records[party] = self._update_record(record, verdict, party, context.round)
 
         return {
             party: Tensor(np.array(record))
@@ -120,9 +115,32 @@ class Quarantine(Filter[M]):
             if record.strikes >= _MIN_TRACKED_STRIKES
         }
 
+    def _update_record(self, record: _StrikeRecord, verdict: Verdict, party: str, round: int) -> _StrikeRecord:
+        """Return a party's record after a round's verdict, which may start or end its quarantine."""
+        is_quarantined = record.since != 0
+
+        # The exclusion of a quarantined party is this stage's own doing, and must not prolong the quarantine.
+        is_excluded_by_other_filter = bool(verdict.reason) and not is_quarantined
+        strikes = self.decay * record.strikes
+        if verdict.score >= self.outlier_threshold or is_excluded_by_other_filter:
+            strikes += 1
+
+        since = record.since
+        if is_quarantined and strikes < _RELEASE_THRESHOLD:
+            since = 0.0
+        elif not is_quarantined and strikes >= self.strikes and party not in self.released:
+            since = float(round)
+
+        score = self.decay * record.score + (1 - self.decay) * verdict.score
+        return _StrikeRecord(strikes, since, score)
+
 
 def _load_records(context: RuleContext) -> dict[str, _StrikeRecord]:
-    """Return each party's record from the stage state, dropping the records of released parties."""
+    """Return each party's record from the stage state.
+
+    A party that the operator has just released (``context.released``) loses its record, and so starts afresh. That
+    differs from the stage's ``released`` setting, which exempts a party for the whole run.
+    """
     return {
         party: _StrikeRecord(*tensor.array.tolist())
         for party, tensor in context.memory.items()

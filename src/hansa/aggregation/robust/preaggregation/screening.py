@@ -19,7 +19,7 @@ import numpy as np
 from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import M
 from hansa.aggregation.robust.round_context import RuleContext
-from hansa.aggregation.robust.vectors import Vectors
+from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.pipeline import ClientStage
@@ -58,26 +58,40 @@ class Screen(Filter[M]):
             )
 
     def flaws(self, vectors: Vectors, context: RuleContext) -> Sequence[str]:
-        """Return why each update is excluded; empty if it is accepted."""
+        """Return why each update is excluded; empty if it is accepted. If both tests fail, the norm is the reason."""
         norms = vectors.norms
-        norm_ratios = norms / (float(np.median(norms)) or 1.0)
-        reasons = [""] * len(norms)
-        for index, ratio in enumerate(norm_ratios):
-            if ratio > self.max_norm_ratio:
-                reasons[index] = f"its update norm is {ratio:.3g} times the median"
+        norm_reasons = self._screen_norms(norms)
 
         previous = context.memory.get(_PREVIOUS_AGGREGATE_KEY)
         previous_norm = 0.0 if previous is None else previous.norm()
         if previous is None or not previous_norm:
-            return reasons  # There is no direction to compare with.
+            return norm_reasons  # There is no direction to compare with.
 
-        cosines = vectors.products(previous.array) / np.where(norms, norms, 1) / previous_norm
+        nonzero_norms = np.where(norms, norms, 1)  # A zero update gets the cosine 0.
+        cosines = vectors.products(previous.array) / nonzero_norms / previous_norm
+        cosine_reasons = self._screen_cosines(cosines)
+
+        return [by_norm or by_cosine for by_norm, by_cosine in zip(norm_reasons, cosine_reasons, strict=True)]
+
+    def _screen_norms(self, norms: Floats) -> list[str]:
+        """Return a reason for each norm that is too large relative to the median, and an empty string for the others."""
+        norm_ratios = norms / (float(np.median(norms)) or 1.0)
+
+        reasons = [""] * len(norms)
+        for index, ratio in enumerate(norm_ratios):
+            if ratio > self.max_norm_ratio:
+                reasons[index] = f"its update norm is {ratio:.3g} times the median"
+        return reasons
+
+    def _screen_cosines(self, cosines: Floats) -> list[str]:
+        """Return a reason for each cosine that is too far below the median, and an empty string for the others."""
         median_cosine = float(np.median(cosines))
         std = _MAD_TO_STD * float(np.median(np.abs(cosines - median_cosine)))
         min_cosine = median_cosine - self.max_cosine_z * max(std, _MIN_STD)
 
+        reasons = [""] * len(cosines)
         for index, cosine in enumerate(cosines.tolist()):
-            if cosine < min_cosine and not reasons[index]:
+            if cosine < min_cosine:
                 reasons[index] = (
                     f"its update has cosine similarity {cosine:.2f} to the previous aggregate"
                     f" (median {median_cosine:.2f})"
@@ -85,7 +99,7 @@ class Screen(Filter[M]):
         return reasons
 
     def learn(self, context: RuleContext, verdicts: Sequence[Verdict], aggregate: Array) -> StageState:
-        """Return the aggregator's state for the next round."""
+        """Return the state for the next round: this round's aggregate, with which its updates are compared."""
         return {_PREVIOUS_AGGREGATE_KEY: Tensor(aggregate.copy())}
 
 
