@@ -75,7 +75,10 @@ class AttackOutcome:
 
 
 def select_attacks(plan: Plan, data: FederatedData) -> dict[str, Attack]:
-    """Return every registered attack that applies to this plan and data, omniscient, plus two variants."""
+    """Return every registered attack that applies to this plan and data, plus two variants.
+
+    The attackers are omniscient: they know all honest updates.
+    """
     attacks: dict[str, Attack] = {name: find("attacks", name)(knows="all") for name in names("attacks")}
     attacks["tailored, deviation"] = Tailored(knowledge="all", perturbation="deviation")
     attacks["backdoor, scale 1"] = Backdoor(scale=1.0)
@@ -84,11 +87,13 @@ def select_attacks(plan: Plan, data: FederatedData) -> dict[str, Attack]:
 
 def _is_applicable(attack: Attack, plan: Plan, data: FederatedData) -> bool:
     """Return whether an attack is applicable: some need classes, and ALIE needs enough corrupt parties."""
-    try:
+    try:  # An attack that does not apply raises in this trial.
         attack.poisoned(data.example, count_classes(data), Key.root(0))
         apply_attacks(plan, data, (attack,))
     except ConfigError:
         return False
+
+    # A backdoor's success is measured on the model's predictions.
     return isinstance(plan.learner, SupportsPredict) or not isinstance(attack, BackdoorAttack)
 
 
@@ -131,6 +136,7 @@ def audit_attacks(
     require_synchronous(plan)
     defences = select_defences(plan) if defences is None else defences
     plans = {name: replace(plan, aggregation=defence) for name, defence in defences.items()}
+
     clean_runs = {name: simulate(variant, data, progress=False).raise_if_failed() for name, variant in plans.items()}
     metric = "accuracy" if all("test_accuracy" in run.metrics for run in clean_runs.values()) else "loss"
     if any(f"test_{metric}" not in run.metrics for run in clean_runs.values()):

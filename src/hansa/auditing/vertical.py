@@ -8,13 +8,17 @@ protocol                 attacks
 ``secureboost``          the guest's reconstruction of each host's binned table
 all, ``mpc_regression``  whether the metrics, which hosts can fetch, are those of the true test labels
 =======================  ===================================================================================
+
+The *guest* holds the labels, and the *hosts* hold further features of the same rows. Each party's result has an
+``alignment``, which lists the rows of its table in the order that all parties share: first the training rows, and then
+the test rows.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from typing import Any, Final, final
 
@@ -44,6 +48,7 @@ from hansa.vertical.secureboost.protocol import SecureBoost
 from hansa.vertical.split_learning.protocol import NetworkPart, SplitLearning
 
 _KNOWN_LABELS: Final = 100
+"""The maximum number of rows whose labels an attacking host is assumed to know."""
 _MAX_LATTICE_ROWS: Final = 128
 """The largest batch that BKZ reduces in seconds."""
 _FALSE_ALARM: Final = 1e-6
@@ -112,6 +117,16 @@ class VerticalLeak:
         return "\n".join(lines)
 
 
+@dataclass
+class _Findings:
+    """The fields of a :class:`VerticalLeak` that depend on the protocol."""
+
+    defence: str
+    attacks: list[VerticalAttack] = field(default_factory=list)
+    refuted: list[str] = field(default_factory=list)
+    unseen: list[str] = field(default_factory=list)
+
+
 def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
     """Simulate a vertical plan, and run the attacks that apply to its protocol.
 
@@ -145,34 +160,12 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
     n_train = count_train_rows(n_rows, protocol.test)
     y_train = guest.y[aligned[:n_train]]
 
-    attacks: list[VerticalAttack] = []
-    refuted = []
-    unseen = ["parties that deviate from the protocol"]
     if isinstance(protocol, SecureBoost):
-        defence = f"bin_noise = {protocol.bin_noise:g}"
-        attacks += _reconstruct_bins(run, hosts, n_train)
-        unseen.append("the true split directions of test rows and predictions; labels inferred from shared leaves")
+        findings = _attack_secureboost(protocol, run, hosts, n_train)
     elif isinstance(protocol, SplitLearning):
-        defence = f"label_defense = {protocol.label_defense}"
-        unseen.append("model completion, and the guest's inversion of the embeddings")
-        if _allows_gradient_attacks(y_train):
-            for host in hosts:
-                attacks += attack_gradients(run.view(host), run.results[host], y_train)
-        else:
-            unseen.append("gradient attacks, which need binary labels, with both classes among the known rows")
+        findings = _attack_split_learning(protocol, run, hosts, y_train)
     else:
-        defence = "target noise"
-        n_batches = 1 if protocol.batch_size is None else max(1, n_train // protocol.batch_size)
-        batch = n_train // n_batches
-        reason = _explain_no_lattice(protocol, y_train[:batch])
-        if reason:
-            unseen.append(f"the lattice attack: {reason}")
-        else:
-            assert isinstance(protocol, VerticalRegression)
-            attack = _attack_first_gradient(plan, protocol, data, hosts, guest, batch=batch, rows=n_rows)
-            attacks.append(attack)
-            if attack.score == 1:
-                refuted.append("hosts cannot solve their gradients for all labels")
+        findings = _attack_regression(plan, protocol, data, hosts, guest, y_train=y_train, n_rows=n_rows)
 
     test_rows = aligned[n_train:]
     exact_metrics = None
@@ -180,18 +173,71 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
         test_weights = None if guest.weights is None else guest.weights[test_rows]
         exact_metrics = _has_exact_metrics(run, data, test_rows, guest.y[test_rows], test_weights)
     if exact_metrics and _must_flip(protocol.label_epsilon, len(test_rows)):
-        refuted.append("label_epsilon covers the metrics")
+        findings.refuted.append("label_epsilon covers the metrics")
 
     if protocol.label_epsilon is not None:
-        defence += f", label_epsilon = {protocol.label_epsilon:g}"
-    ranked = sorted(attacks, key=lambda attack: attack.baseline - attack.score)
+        findings.defence += f", label_epsilon = {protocol.label_epsilon:g}"
+
+    strongest_first = sorted(findings.attacks, key=lambda attack: attack.baseline - attack.score)
     return VerticalLeak(
-        defence=defence,
-        attacks=tuple(ranked),
+        defence=findings.defence,
+        attacks=tuple(strongest_first),
         exact_metrics=exact_metrics,
-        refuted=tuple(refuted),
-        unseen=tuple(unseen),
+        refuted=tuple(findings.refuted),
+        unseen=("parties that deviate from the protocol", *findings.unseen),
     )
+
+
+def _attack_secureboost(protocol: SecureBoost, run: Any, hosts: Mapping[str, Examples], n_train: int) -> _Findings:
+    """Let the guest reconstruct each host's binned table."""
+    return _Findings(
+        defence=f"bin_noise = {protocol.bin_noise:g}",
+        attacks=list(_reconstruct_bins(run, hosts, n_train)),
+        unseen=["the true split directions of test rows and predictions; labels inferred from shared leaves"],
+    )
+
+
+def _attack_split_learning(
+    protocol: SplitLearning, run: Any, hosts: Mapping[str, Examples], y_train: Array
+) -> _Findings:
+    """Let each host infer the labels from the gradients that it received."""
+    findings = _Findings(defence=f"label_defense = {protocol.label_defense}")
+    findings.unseen.append("model completion, and the guest's inversion of the embeddings")
+
+    if _allows_gradient_attacks(y_train):
+        for host in hosts:
+            findings.attacks += attack_gradients(run.view(host), run.results[host], y_train)
+    else:
+        findings.unseen.append("gradient attacks, which need binary labels, with both classes among the known rows")
+    return findings
+
+
+def _attack_regression(
+    plan: Plan,
+    protocol: VerticalRegression | MPCRegression,
+    data: Mapping[str, Any],
+    hosts: Mapping[str, Examples],
+    guest: Examples,
+    *,
+    y_train: Array,
+    n_rows: int,
+) -> _Findings:
+    """Let the hosts solve their first gradient for the labels of the first batch."""
+    findings = _Findings(defence="target noise")
+
+    n_batches = 1 if protocol.batch_size is None else max(1, len(y_train) // protocol.batch_size)
+    batch_size = len(y_train) // n_batches
+    obstacle = _explain_no_lattice(protocol, y_train[:batch_size])
+    if obstacle:
+        findings.unseen.append(f"the lattice attack: {obstacle}")
+        return findings
+
+    assert isinstance(protocol, VerticalRegression)
+    attack = _attack_first_gradient(plan, protocol, data, hosts, guest, batch_size=batch_size, n_rows=n_rows)
+    findings.attacks.append(attack)
+    if attack.score == 1:
+        findings.refuted.append("hosts cannot solve their gradients for all labels")
+    return findings
 
 
 def _allows_gradient_attacks(y: Array) -> bool:
@@ -219,9 +265,10 @@ def attack_gradients(view: View, part: NetworkPart, y: Array) -> list[VerticalAt
         aucs = np.array([roc_auc(y[n_known:], ranking[n_known:]) for ranking in rankings])
         return np.maximum(aucs, 1 - aucs)
 
-    totals = np.zeros((len(names), 1))
+    totals = np.zeros((len(names), 1))  # each attack's scores summed over the epochs; it broadcasts to (attacks, rows)
     aucs_by_epoch = []
     for epoch in range(1, part.epoch + 1):
+        # Put the gradients of the epoch's shuffled batches back into the order of the rows.
         batch_rows, batch_gradients = zip(*observed_gradients(view, part, epoch=epoch), strict=True)
         row_order = np.argsort(np.concatenate(batch_rows))
         gradients = np.concatenate(batch_gradients)[row_order].astype(np.float64)
@@ -267,19 +314,28 @@ def _count_known(rows: int) -> int:
     return min(_KNOWN_LABELS, rows // 4)
 
 
-def _must_flip(epsilon: float | None, labels: int) -> bool:
+def _must_flip(epsilon: float | None, n_labels: int) -> bool:
     """Return whether randomized response is used, and almost surely changes one of that many labels."""
-    return epsilon is not None and labels * math.log1p(math.exp(-epsilon)) > -math.log(_FALSE_ALARM)
+    if epsilon is None:
+        return False
+
+    # A binary label is kept with probability 1 / (1 + e^-epsilon), and with more classes less often.
+    log_probability_all_kept = -n_labels * math.log1p(math.exp(-epsilon))
+    return log_probability_all_kept < math.log(_FALSE_ALARM)
 
 
 def _reconstruct_bins(run: Any, hosts: Mapping[str, Examples], n_train: int) -> Iterator[VerticalAttack]:
     """Score the guest's estimate of each host's true bins, against guessing each feature's fullest bin."""
     for host, table in hosts.items():
         part = run.results[host]
+        train_rows = part.alignment.rows.array[:n_train]
+
+        # Both hold bin indices, with one row per feature and one column per training row.
         estimate = bin_reconstruction_attack(*observed_histograms(run.view("guest"), run.view(host)))
-        true = part.codes(table.x[part.alignment.rows.array[:n_train]])
-        recovered = (estimate == true[:, : estimate.shape[1]]).sum() / true.size
-        fullest = sum(np.bincount(column).max() for column in true) / true.size
+        true_bins = part.codes(table.x[train_rows])
+
+        recovered = (estimate == true_bins[:, : estimate.shape[1]]).sum() / true_bins.size
+        fullest = sum(np.bincount(feature_bins).max() for feature_bins in true_bins) / true_bins.size
         yield VerticalAttack(
             attack="bin reconstruction",
             attacker="guest",
@@ -307,26 +363,32 @@ def _attack_first_gradient(
     data: Mapping[str, Any],
     hosts: Mapping[str, Examples],
     guest: Examples,
-    batch: int,
-    rows: int,
+    batch_size: int,
+    n_rows: int,
 ) -> VerticalAttack:
     """Train one SGD step of size 1 on one batch, so that the hosts' weights are their negated first gradient."""
-    step = replace(protocol, epochs=1, batch_size=None, test=1 - batch / rows, optimizer=SGD(1.0), l1=0.0, l2=0.0)
-    results: Any = simulate(replace(plan, protocol=step, data=None), data, progress=False).raise_if_failed().results
-    y = guest.y[results["guest"].alignment.rows.array[:batch]]
-    columns = [
-        encode_features(results[host], table.x[results[host].alignment.rows.array[:batch]])
-        for host, table in hosts.items()
-    ]
+    test_fraction = 1 - batch_size / n_rows  # leaves exactly one batch to train on
+    one_step = replace(protocol, epochs=1, batch_size=None, test=test_fraction, optimizer=SGD(1.0), l1=0.0, l2=0.0)
+    results: Any = simulate(replace(plan, protocol=one_step, data=None), data, progress=False).raise_if_failed().results
+
+    def get_batch_rows(party: str) -> Array:
+        rows: Array = results[party].alignment.rows.array[:batch_size]
+        return rows
+
+    y = guest.y[get_batch_rows("guest")]
+    columns = [encode_features(results[host], table.x[get_batch_rows(host)]) for host, table in hosts.items()]
+
+    # The weights are X^T (2y - 1) / (2 * batch_size), plus any noise. The attack needs X^T (2y - 1) in fixed point.
     weights = np.concatenate([results[host].weights.array for host in hosts])
-    guess = lattice_attack(np.hstack(columns), weights * 2 * batch * 2**FEATURE_FRAC_BITS)
+    sums = weights * 2 * batch_size * 2**FEATURE_FRAC_BITS
+    guess = lattice_attack(np.hstack(columns), sums)
+
     majority = float(max(y.mean(), 1 - y.mean()))
     score = majority if guess is None else max(majority, float((guess == y).mean()))
-
     return VerticalAttack(
         attack="lattice",
         attacker="the hosts",
-        target=f"the {batch} labels of the first batch",
+        target=f"the {batch_size} labels of the first batch",
         metric="accuracy",
         score=score,
         baseline=majority,
@@ -339,6 +401,8 @@ def _has_exact_metrics(
     """Return whether the run's metrics are those of the true test labels; None if they cannot be recomputed."""
     scoring = Plan(JointPrediction(), inputs={"model": "run:training"})
     predictions: Any = simulate(scoring, data, inputs={"model": run}, progress=False).raise_if_failed().results["guest"]
+
+    # The predictions cover all rows in another order, so look up the position of each test row.
     order = np.argsort(predictions.rows.array)
     positions = order[np.searchsorted(predictions.rows.array, test_rows, sorter=order)]
     predicted = predictions.values.array[positions]

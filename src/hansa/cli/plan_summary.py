@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from hansa.config.respell import to_standard
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.site import list_programs
 from hansa.core.terms import Terms, share_of
+from hansa.data import FederatedData
 from hansa.data.forms import check_support
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -106,32 +107,60 @@ class Explanation:
         return f"at least {_format_bytes(disclosure.models * self.model_bytes)} each"
 
 
+@dataclass
+class _Measurements:
+    """What the plan's data reveals about a run. A field keeps its default if it could not be measured.
+
+    Args:
+        data: the data, split among the parties.
+        population: the number of parties.
+        party_sizes: each party's number of training examples.
+        model_bytes: the size of the exchanged model.
+        remarks: the warnings about the data, or why it could not be measured.
+    """
+
+    data: FederatedData | None = None
+    population: int | None = None
+    party_sizes: list[int] = field(default_factory=list)
+    model_bytes: int | None = None
+    remarks: list[str] = field(default_factory=list)
+
+
+def _measure(plan: Plan) -> _Measurements:
+    """Load the plan's data and build its model, if it trains one, to learn their sizes."""
+    measured = _Measurements()
+    if "learner" not in plan.protocol.uses:
+        return measured
+
+    # A plan is explained even if its data cannot be loaded here. What was measured before the error is kept.
+    try:
+        data = split_for_plan(plan, select_form(plan, load_data(plan)))
+        measured.data = data
+        measured.population = len(data)
+        measured.party_sizes = data.sizes.tolist()
+
+        params = check(plan, data)
+        measured.model_bytes = params.flat.nbytes or _measure_model_file(plan)
+        measured.remarks = [*check_support(plan, data), *list_size_warnings(plan, params.layout.size)]
+    except ConfigError as error:
+        measured.remarks = [f"sizes are not known: {error}"]
+
+    return measured
+
+
 def explanation(plan: Plan) -> Explanation:
     """Return the disclosures and privacy guarantee of ``plan``, as declared by its protocol and stages.
 
     Raises:
         ConfigError: the plan's data configuration invalidates the guarantee.
     """
-    # A plan is explained even if its data cannot be loaded here. What was measured before the error is kept.
-    data = None
-    population = None
-    party_sizes: list[int] = []
-    model_bytes = None
-    remarks = []
-    try:
-        if "learner" in plan.protocol.uses:
-            data = split_for_plan(plan, select_form(plan, load_data(plan)))
-            population = len(data)
-            party_sizes = data.sizes.tolist()
-            params = check(plan, data)
-            model_bytes = params.flat.nbytes or _measure_model_file(plan)
-            remarks = [*check_support(plan, data), *list_size_warnings(plan, params.layout.size)]
-    except ConfigError as error:
-        remarks = [f"sizes are not known: {error}"]
+    measured = _measure(plan)
+    datasets = []
+    if measured.data is not None:
+        require_stable_preprocessing(plan, measured.data)
+        datasets.append(measured.data)
 
-    if data is not None:
-        require_stable_preprocessing(plan, data)
-
+    remarks = list(measured.remarks)
     if not plan.code:
         for program in list_programs(plan.learner):
             remarks.append(
@@ -139,25 +168,28 @@ def explanation(plan: Plan) -> Explanation:
                 " cover only what it sends through hansa.client"
             )
 
-    fingerprints = fingerprint_data(plan, [] if data is None else [data])
-    privacy = statement(plan, population, party_sizes).with_lineage(trace_plan(plan, Path("runs")), fingerprints)
+    fingerprints = fingerprint_data(plan, datasets)
+    privacy = statement(plan, measured.population, measured.party_sizes)
+    privacy = privacy.with_lineage(trace_plan(plan, Path("runs")), fingerprints)
+
     kind = type(plan.protocol)
     settings = _get_settings(plan.protocol)
+    standard_tables = to_standard({"protocol": {**settings, "name": schema.type_name(kind)}})
 
     return Explanation(
         name=plan.name,
         digest=str(plan.digest),
         protocol=spellings.get_former_class_name(kind),
         settings=settings,
-        waits=_describe_round(plan, plan.protocol.terms(), population, model_bytes),
+        waits=_describe_round(plan, plan.protocol.terms(), measured.population, measured.model_bytes),
         disclosures=list(privacy.disclosures),
         protections=list(privacy.protections),
         threat_models=list(privacy.threats),
         guarantee=privacy.guarantee,
-        model_bytes=model_bytes,
+        model_bytes=measured.model_bytes,
         remark="\n".join(remarks),
         display_protocol=kind.__name__,
-        display_settings=to_standard({"protocol": {**settings, "name": schema.type_name(kind)}})["protocol"],
+        display_settings=standard_tables["protocol"],
         privacy=privacy,
     )
 
@@ -195,6 +227,7 @@ def _describe_round(plan: Plan, terms: Terms, population: int | None, model_byte
     if terms.timeout is not None:
         lines.append(f"timeout: {terms.timeout:g} s")
 
+    # Without a cohort size or a list of named parties, every party takes part.
     if terms.cohort is None and terms.named is None:
         cohort_size = population
     else:
@@ -204,7 +237,8 @@ def _describe_round(plan: Plan, terms: Terms, population: int | None, model_byte
 
     fallback = "the round is skipped" if terms.skips else "the run fails and names the missing parties"
     quorum = share_of(cohort_size, terms.quorum)
-    if terms.reports is None:
+    has_one_aggregate_per_round = terms.reports is None
+    if has_one_aggregate_per_round:
         lines.append(f"cohort {cohort_size}, quorum {quorum}; below the quorum {fallback}")
     else:
         lines.append(

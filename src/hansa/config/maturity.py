@@ -1,5 +1,9 @@
 """Which constructions and keys a plan's components use, and the settings that select published constructions.
 
+A *construction* is a cryptographic or DP building block, with its maturity; see :mod:`hansa.core.privacy.construction`.
+A plugin lists its own in the attribute ``constructions``. Those of the built-in components are listed here, by the
+component's registered name and its settings.
+
 The lists are upper bounds: where the parties choose a construction at run time, all candidates are listed.
 """
 
@@ -36,6 +40,7 @@ _STAGES: Final[dict[str, tuple[Construction, ...]]] = {
     "skellam": _DISTRIBUTED_NOISE,
     "discrete_gaussian": _DISTRIBUTED_NOISE,
 }
+"""The constructions of each stage. :func:`_list_for_stage` has those that depend on a setting."""
 _PROTOCOLS: Final[dict[str, tuple[Construction, ...]]] = {
     "unbalanced_psi": (c.UNBALANCED_PSI,),
     "secureboost": (c.SECUREBOOST,),
@@ -54,6 +59,7 @@ _SCHEMES: Final[dict[str | None, tuple[Construction, ...]]] = {
     "oblivious_transfer": (c.OT_HISTOGRAMS, c.OT_EXTENSION),
     None: (c.OT_HISTOGRAMS, c.OT_EXTENSION, c.OKAMOTO_UCHIYAMA),
 }
+"""The constructions for each value of a protocol's ``scheme``. With None, the parties choose at run time."""
 
 
 def list_constructions(
@@ -86,7 +92,7 @@ def find_key_level(protocol: Protocol) -> tuple[str, KeyLevel] | None:
     for setting in ("security_level", "level", "encryption"):
         value = getattr(protocol, setting, None)
         for level in KEY_LEVELS:
-            if isinstance(value, str) and value == level:
+            if isinstance(value, str) and value == level:  # a plugin's attribute may have any type
                 return setting, level
 
     return None
@@ -147,10 +153,12 @@ def _find_builtin_name(component: object, group: str) -> str:
 
 
 def _list_undeclared(component: object) -> tuple[Construction, ...]:
+    """Return a placeholder for a plugin's component that does not say which constructions it uses."""
     return (Construction(type(component).__name__, "undeclared", alternative="use a built-in component"),)
 
 
 def _list_for_stage(stage: Any) -> Iterator[Construction]:
+    """Yield the constructions of an aggregation stage. A stage that protects nothing, such as a codec, has none."""
     name = _find_builtin_name(stage, "stages")
     if hasattr(stage, "constructions"):
         yield from stage.constructions
@@ -164,6 +172,7 @@ def _list_for_stage(stage: Any) -> Iterator[Construction]:
     if name == "secure_sum" and not stage.complete_graph:
         yield c.SPARSE_GRAPH
 
+    # A group's graph is sparse once it has too many clients, so the threshold grows with the number of groups.
     if name == "secure_groups":
         max_complete = c.SPARSE_GRAPH.min_parties - 1
         yield structs.replace(
@@ -174,17 +183,20 @@ def _list_for_stage(stage: Any) -> Iterator[Construction]:
 
 
 def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Construction]:
+    """Yield the constructions of a protocol itself, without those of its learner and its aggregation."""
     name = _find_builtin_name(protocol, "protocols")
     if hasattr(protocol, "constructions"):
         yield from protocol.constructions
-    elif not name and "aggregation" not in protocol.uses:
+    elif not name and "aggregation" not in protocol.uses:  # a plugin that exchanges data in its own way
         yield from _list_undeclared(protocol)
 
     if not name:
         return
 
-    if name == "psi" or hasattr(protocol, "align"):
-        yield from _list_for_psi(protocol if name == "psi" else protocol.align, inputs)
+    if name == "psi":
+        yield from _list_for_psi(protocol, inputs)
+    elif hasattr(protocol, "align"):
+        yield from _list_for_psi(protocol.align, inputs)
 
     yield from _PROTOCOLS.get(name, ())
     if hasattr(protocol, "scheme"):
@@ -216,6 +228,7 @@ def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Const
 
 
 def _list_for_psi(psi: Any, inputs: Collection[str]) -> Iterator[Construction]:
+    """Yield the constructions that align the parties' rows. An input ``ids`` selects unbalanced PSI."""
     if "ids" in inputs:
         yield c.UNBALANCED_PSI
         return

@@ -1,6 +1,10 @@
 """Resolve the modules, data files and initial models that a plan refers to, relative to the plan file.
 
 This applies only to the user's local plans. A hub or node receives a plan as a string, without a folder.
+
+A data source is written ``scheme:location?option=value``. Paths can occur in its location, in its query, and in a separate
+table of options. Those of a *lazy* source, whose examples are read only during training, are made absolute, because the
+code that reads them may run in another directory. Other sources' paths only get the plan's folder as a prefix.
 """
 
 from __future__ import annotations
@@ -49,16 +53,16 @@ def open_modules(folder: Path, plan: Mapping[str, Any]) -> None:
 
     importlib.invalidate_caches()
     tables = [plan.get(key) for key in ("protocol", "learner", "aggregation", "data")]
-    for name in dict.fromkeys(_modules(tables)):
+    for name in dict.fromkeys(_list_referenced_packages(tables)):
         local_files = [path for path in (folder / f"{name}.py", folder / name / "__init__.py") if path.is_file()]
-        origin = _origin(name)
+        origin = _find_module_file(name)
         if local_files and origin is not None and origin.resolve() != local_files[0].resolve():
             raise ConfigError(
                 f"the plan's module {name!r} ({local_files[0]}) is shadowed by {origin}; rename your module"
             )
 
 
-def _modules(tables: Sequence[Any]) -> Iterator[str]:
+def _list_referenced_packages(tables: Sequence[Any]) -> Iterator[str]:
     """Yield the top-level package of each ``module:object`` reference in a plan."""
     stack = list(tables)
     while stack:
@@ -73,7 +77,7 @@ def _modules(tables: Sequence[Any]) -> Iterator[str]:
                 yield reference[1]
 
 
-def _origin(name: str) -> Path | None:
+def _find_module_file(name: str) -> Path | None:
     """Return the file from which Python imports a module, or has imported it."""
     try:
         spec = find_spec(name)
@@ -196,6 +200,7 @@ def resolve_lazy_options(
 
 
 def _resolve_lazy_option(scheme: str, key: str, value: Any, folder: Path, search_cwd: bool) -> Any:
+    """Return an option's value as an absolute path if it is a path by the rules of :func:`resolve_lazy_options`."""
     if not isinstance(value, str) or not value or os.path.isabs(value):
         return value
 
@@ -208,6 +213,7 @@ def _resolve_lazy_option(scheme: str, key: str, value: Any, folder: Path, search
 
     bases = (folder, Path()) if search_cwd else (folder,)
     for base in bases:
+        # The location of a text source may be a glob pattern.
         if os.path.exists(base / value) or (scheme == "text" and glob.glob(value, root_dir=base)):
             return os.path.abspath(base / value)
 

@@ -3,6 +3,11 @@
 This works on plain data and imports no component, so it also serves a machine that lacks a component's extra. A table
 is recognised by its key and, if it is a component's, by its ``name``. Free-form tables, such as a model's options, and
 the settings of other packages' components are never changed.
+
+The conversion walks down the tables. :func:`_respell_table` renames a table's keys and the values that have two spellings,
+and :func:`_respell` decides whether to descend into each value. Both take the *former* spelling of the key under which
+their argument is stored, since that is how :mod:`hansa.config.spellings` lists the renames. Their argument ``standard``
+gives the direction: True converts to the standard spelling, and False to the former one.
 """
 
 from __future__ import annotations
@@ -80,6 +85,7 @@ def match_spelling(plan: Mapping[str, Any], path: Sequence[str]) -> list[str]:
         existing = next((candidate for candidate in candidates if candidate in table), key)
         matched.append(existing)
 
+        # Descend into the key's table. One that the plan does not have yet is empty.
         table_key = _COLLECTIONS.get(table_key, renames.former(key))
         value = table.get(existing)
         table = value if isinstance(value, Mapping) else {}
@@ -92,18 +98,24 @@ def require_one_spelling(plan: Mapping[str, Any], paths: Iterable[str]) -> None:
     Raises:
         ConfigError: two are, so one would silently override the other.
     """
-    first_paths: dict[tuple[str, ...], list[str]] = {}
+    # Two spellings of one setting are matched to the same keys of the plan.
+    first_spellings: dict[tuple[str, ...], list[str]] = {}
     for path in paths:
         keys = [key.strip() for key in path.split(".")]
-        first = first_paths.setdefault(tuple(match_spelling(plan, keys)), keys)
-        if first == keys:
-            continue
+        setting = tuple(match_spelling(plan, keys))
+        earlier_keys = first_spellings.setdefault(setting, keys)
+        if earlier_keys != keys:
+            raise _make_two_spellings_error(plan, keys, earlier_keys)
 
-        depth = next(index for index, key in enumerate(keys) if key != first[index])
-        standard = match_spelling(to_standard(plan), keys)[depth]
-        former = first[depth] if keys[depth] == standard else keys[depth]
-        place = f"[{'.'.join(keys[:depth])}] " if depth else ""
-        raise ConfigError(place + spellings.given_twice(standard, former))
+
+def _make_two_spellings_error(plan: Mapping[str, Any], keys: list[str], earlier_keys: list[str]) -> ConfigError:
+    """Return the error that names both spellings of the first key in which two paths differ."""
+    depth = next(index for index, key in enumerate(keys) if key != earlier_keys[index])
+    standard = match_spelling(to_standard(plan), keys)[depth]
+    former = earlier_keys[depth] if keys[depth] == standard else keys[depth]
+
+    place = f"[{'.'.join(keys[:depth])}] " if depth else ""
+    return ConfigError(place + spellings.given_twice(standard, former))
 
 
 def find_component_renames(group: str, name: str) -> Renames:
@@ -113,6 +125,7 @@ def find_component_renames(group: str, name: str) -> Renames:
 
 
 def _find_renames(key: str, table: Mapping[str, Any]) -> Renames:
+    """Return the renames of the table under ``key``. Those of a component's table depend on its ``name``."""
     if key in _GROUPS:
         return find_component_renames(_GROUPS[key], str(table.get("name")))
     return spellings.renames_in(key)
@@ -121,8 +134,8 @@ def _find_renames(key: str, table: Mapping[str, Any]) -> Renames:
 def _respell(key: str, value: Any, standard: bool) -> Any:
     """Respell the value of the setting ``key``, which is given in its former spelling."""
     group = _GROUPS.get(key)
-    is_known = group is not None or key in _CONTAINERS or spellings.renames_in(key) is not spellings.NONE
-    if not is_known:
+    may_contain_renames = group is not None or key in _CONTAINERS or spellings.renames_in(key) is not spellings.NONE
+    if not may_contain_renames:
         return value
 
     if isinstance(value, list):
@@ -137,8 +150,11 @@ def _respell(key: str, value: Any, standard: bool) -> Any:
     table = _respell_table(key, value, standard)
     if key == "data":
         table |= _respell_sources(table, standard)
-    elif isinstance(table.get("name"), str) and (group is not None or key == "align"):
-        table["name"] = _respell_name(group or "protocols", table["name"], standard)
+    elif isinstance(table.get("name"), str):
+        if group is not None:
+            table["name"] = _respell_name(group, table["name"], standard)
+        elif key == "align":  # It holds the PSI protocol.
+            table["name"] = _respell_name("protocols", table["name"], standard)
     return table
 
 
@@ -147,6 +163,7 @@ def _respell_name(group: str, name: str, standard: bool) -> str:
 
 
 def _respell_table(key: str, table: Mapping[str, Any], standard: bool) -> dict[str, Any]:
+    """Return the table under ``key`` with its keys and values respelled, recursively."""
     renames = _find_renames(key, table)
     respell_key = renames.standard if standard else renames.former
     respell_value = renames.standard_value if standard else renames.former_value
@@ -189,7 +206,13 @@ def _respell_source(source: Any, standard: bool) -> Any:
     renames = spellings.renames_in(spellings.TABLE_SOURCE)
     respell_value = renames.standard_value if standard else renames.former_value
     location, separator, query = source.partition("?")
-    query = re.sub(r"(?<![^&])(\w+)=(\w+)(?![^&])", lambda pair: f"{pair[1]}={respell_value(*pair.groups())}", query)
+
+    def respell_option(option: re.Match[str]) -> str:
+        name, value = option.groups()
+        return f"{name}={respell_value(name, value)}"
+
+    # The pattern matches a whole NAME=VALUE between ampersands. All else in the query keeps its quoting.
+    query = re.sub(r"(?<![^&])(\w+)=(\w+)(?![^&])", respell_option, query)
     return location + separator + query
 
 
@@ -198,6 +221,7 @@ def _is_table_source(source: str) -> bool:
 
 
 def _list_strings(value: Any) -> list[str]:
+    """Return all strings in nested tables and lists."""
     if isinstance(value, Mapping):
         value = list(value.values())
     if isinstance(value, list):

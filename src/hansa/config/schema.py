@@ -1,6 +1,8 @@
 """Convert between parsed TOML and typed values, such as a plan's dataclasses.
 
-The reader reports each validation error with its path and continues, so that the user sees all errors at once.
+The reader reports each validation error with its path and continues, so that the user sees all errors at once. Every
+reading function therefore takes the value's dotted path and a callback ``note``, and instead of raising it calls
+``note`` and returns :data:`MISSING`. A container with such an item is :data:`MISSING` too, without a second error.
 """
 
 from __future__ import annotations
@@ -119,6 +121,7 @@ def _write_dataclass(value: Any, defaults: bool, spelling: spellings.Spelling) -
 
     renames = spellings.renames_of(kind)
     for field in list_setting_fields(value):
+        # A field has its former name, and its value is compared with the default in the former spelling too.
         key = field.name
         item = renames.former_value(key, getattr(value, key))
         if not defaults and _is_default(field, item, renames):
@@ -171,6 +174,8 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
     renames = spellings.renames_of(kind)
 
     fields = {field.name: field for field in list_setting_fields(kind)}
+
+    # Read every setting that the table has, and then check that it has all the required ones.
     values: dict[str, Any] = {}
     valid = True
     for key, item in table.items():
@@ -186,7 +191,8 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
             valid = False
 
         value = read(hints[name], item, key_path, note)
-        valid = valid and value is not MISSING
+        if value is MISSING:
+            valid = False
         values[name] = value
 
     for name, field in fields.items():
@@ -262,6 +268,7 @@ def _read_dataclass(kind: Any, data: Any, path: str, note: Note) -> Any:
 
 
 def _read_named(data: Any, path: str, note: Note, find: Callable[[str], Any]) -> Any:
+    """Build the dataclass that ``find`` returns for a name. ``data`` is that name, or a table with it and settings."""
     if isinstance(data, str):
         data = {"name": data}
 
@@ -302,10 +309,14 @@ def _read_union(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
     if classes and (has_only_classes or isinstance(data, Mapping)):
         return _read_named(data, path, note, find_class)
 
+    plain_choices = [choice for choice in choices if not dataclasses.is_dataclass(choice)]
+    return _read_first_fit(plain_choices, data, path, note)
+
+
+def _read_first_fit(choices: list[Any], data: Any, path: str, note: Note) -> Any:
+    """Read ``data`` as the first of several types that accepts it. If none does, report only the first error."""
     problems: list[str] = []
     for choice in choices:
-        if dataclasses.is_dataclass(choice):
-            continue
         value = read(choice, data, path, lambda _, message: problems.append(message))
         if value is not MISSING:
             return value
@@ -327,7 +338,7 @@ def _read_tuple(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
         note(path, f"expected {len(arguments)} items, got {len(data)}")
         return MISSING
 
-    values = [read(hint, item, f"{path}[{i}]", note) for i, (hint, item) in enumerate(zip(hints, data, strict=True))]
+    values = [read(hints[index], item, f"{path}[{index}]", note) for index, item in enumerate(data)]
     return MISSING if any(value is MISSING for value in values) else tuple(values)
 
 

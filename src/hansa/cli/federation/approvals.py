@@ -1,4 +1,8 @@
-"""``hansa pending``, ``approve``, ``reject``: manual approval of runs by a node's owner, on the node's machine."""
+"""``hansa pending``, ``approve``, ``reject``: manual approval of runs by a node's owner, on the node's machine.
+
+The commands talk to the running node through its owner's socket. If the node's policy names approvers, a pending run has
+a ``text``, which each of them must sign with an SSH key. Otherwise that text is empty, and the owner's command suffices.
+"""
 
 from __future__ import annotations
 
@@ -88,6 +92,7 @@ def _print_table(waiting: list[PendingRun], home: Path | None) -> None:
 
 
 def _review(home_dir: Path, request: PendingRun, details: bool, save_code: Path | None) -> None:
+    """Print everything that an owner needs to decide on a run: its review, its code bundle if it has one, and its plan."""
     _print_review(request, details)
     if save_code or (request.facts and request.facts.bundle):
         review_code(home_dir, request.run, save_code)
@@ -137,6 +142,7 @@ def _print_plan(request: PendingRun) -> None:
 
 
 def _wrap(text: str, prefix: str, width: int, indent: str = "") -> list[str]:
+    """Wrap text after ``prefix``. Further lines start with ``indent``, or else with as many spaces."""
     indent = indent or " " * len(prefix)
     return textwrap.wrap(
         text, width, initial_indent=prefix, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
@@ -203,6 +209,7 @@ def _require_unchanged(home_dir: Path, reviewed: PendingRun) -> None:
 
 
 def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: Path | None, json: bool) -> None:
+    """Send the node an approval, with the signature from a file or made with ``key`` if either is given."""
     from hansa.deployment.node import owner_socket
 
     if (key or signature) and not request.text:
@@ -214,7 +221,8 @@ def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: P
     elif key is not None:
         signed = _sign_with_ssh(request.text, key)
 
-    missing = owner_socket.ask(home_dir, owner_socket.Approve(request.run, signed), owner_socket.Approved).missing
+    reply = owner_socket.ask(home_dir, owner_socket.Approve(request.run, signed), owner_socket.Approved)
+    missing = reply.missing  # the approvers who have yet to sign
     if json:
         emit({"approved": request.run, "missing": missing})
         return
@@ -290,6 +298,7 @@ def _require_node(home_dir: Path) -> None:
 
 
 def _select_by_prefix(waiting: list[PendingRun], prefix: str) -> PendingRun:
+    """Return the only pending run whose ID starts with ``prefix``."""
     matching = [request for request in waiting if prefix and request.run.startswith(prefix)]
     if len(matching) != 1:
         problem = f"{len(matching)} pending run IDs start" if matching else "no pending run ID starts"

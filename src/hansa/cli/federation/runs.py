@@ -13,6 +13,7 @@ from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import printable
 
 if TYPE_CHECKING:
+    from hansa.artifacts.saved_run import SavedRun
     from hansa.deployment.identity import Credentials
     from hansa.deployment.wire.api import RunView
     from hansa.remote.download import Download
@@ -26,6 +27,7 @@ _RESULT_FILES = {
     "part-*": "this party's part of the model",
     "result-*": "result",
 }
+"""The label of each kind of result, by the pattern of its file name."""
 _UNKNOWN_LOCATION = (
     "no result was fetched, and a hub of release 0.2.0 does not record where it is: try hansa fetch on each node"
 )
@@ -112,15 +114,17 @@ def resume(run: Run, home: Home = None, json: Json = False) -> None:
 
     credentials = client.credentials_at(home_dir)
     run_id = client.find_run(credentials, run).run
-    resumed = client.ask(credentials, api.ResumeRun(run_id), api.Submitted).run
+    resumed_id = client.ask(credentials, api.ResumeRun(run_id), api.Submitted).run
     if json:
-        emit({"resumed": run_id, "run": resumed})
+        emit({"resumed": run_id, "run": resumed_id})
         return
 
-    if resumed != run_id:
-        show(f"{run_id} cannot be resumed because a machine was restored from a backup; restarting it as run {resumed}")
+    if resumed_id != run_id:
+        show(
+            f"{run_id} cannot be resumed because a machine was restored from a backup; restarting it as run {resumed_id}"
+        )
 
-    show(f"resumed {resumed}; watch it: hansa watch {resumed[:6]}{same_home(home)}")
+    show(f"resumed {resumed_id}; watch it: hansa watch {resumed_id[:6]}{same_home(home)}")
 
 
 def delete(run: Run, home: Home = None, json: Json = False) -> None:
@@ -171,7 +175,6 @@ def fetch(
 
 def _print_download(credentials: Credentials, view: RunView, folder: Path, fetched: Download) -> None:
     """Print what was written, the answer of an analysis, where the other results are, and the privacy guarantees."""
-    from hansa.artifacts.result_table import describe_answer, get_answer
     from hansa.artifacts.saved_run import read_tail
 
     show(f"wrote {len(fetched.files)} files into {folder}")
@@ -182,22 +185,30 @@ def _print_download(credentials: Credentials, view: RunView, folder: Path, fetch
                 show(f"{label}: {path}")
                 labels.append(label)
 
-    tail = read_tail(folder) if folder / "status.json" in fetched.files else None
-    answer = "" if tail is None else get_answer(tail.status, "text")
-    if not answer:
-        answer = describe_answer(fetched.tables.get("server")).get("text", "")
-    for line in answer.splitlines():
+    has_status = folder / "status.json" in fetched.files
+    saved = read_tail(folder) if has_status else None
+    for line in _find_answer(saved, fetched).splitlines():
         show(printable(line, 4000))
 
     for sentence in _explain_remainder(credentials, view, fetched.here, labels):
         show(printable(sentence, 1000))
 
-    if tail is not None and tail.statement is not None:
-        for guarantee in tail.statement.model_guarantees:
+    if saved is not None and saved.statement is not None:
+        for guarantee in saved.statement.model_guarantees:
             show(f"model guarantee: {printable(str(guarantee), 4000)}")
 
     if folder / "report.html" in fetched.files:
         show(f"report: {folder / 'report.html'}")
+
+
+def _find_answer(saved: SavedRun | None, fetched: Download) -> str:
+    """Return the text of an analysis's answer, from the run's status or else the server's result; empty if there is none."""
+    from hansa.artifacts.result_table import describe_answer, get_answer
+
+    answer: str = "" if saved is None else get_answer(saved.status, "text")
+    if not answer:
+        answer = describe_answer(fetched.tables.get("server")).get("text", "")
+    return answer
 
 
 def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> None:

@@ -43,23 +43,36 @@ def list_entries(
         _look_up(query, json)
         return
 
-    kinds = {kind: list_components(kind) for kind in ([query] if query else registry.GROUPS)}
-    if json:
-        rows = {kind: [component.to_json() for component in components] for kind, components in kinds.items()}
-        emit(rows[query] if query else rows)
-        return
-
+    # The query is now a kind, or empty for all kinds.
     if query:
-        show(_format_families(kinds[query], ""))
+        _print_kind(query, json)
     else:
-        sections = [f"{kind}\n{_format_families(components, '  ')}" for kind, components in kinds.items()]
-        show("\n\n".join(sections))
+        _print_all_kinds(json)
 
-    hint("\nto see the settings of one: hansa list NAME")
+    if not json:
+        hint("\nto see the settings of one: hansa list NAME")
+
+
+def _print_kind(kind: str, json: bool) -> None:
+    components = list_components(kind)
+    if json:
+        emit([component.to_json() for component in components])
+    else:
+        show(_format_families(components, indent=""))
+
+
+def _print_all_kinds(json: bool) -> None:
+    by_kind = {kind: list_components(kind) for kind in registry.GROUPS}
+    if json:
+        emit({kind: [component.to_json() for component in components] for kind, components in by_kind.items()})
+    else:
+        sections = [f"{kind}\n{_format_families(components, indent='  ')}" for kind, components in by_kind.items()]
+        show("\n\n".join(sections))
 
 
 def _look_up(query: str, json: bool) -> None:
     """Print the settings of the components that a query names, or else the components whose documentation mentions it."""
+    # A leading kind, as in "protocols fedavg", narrows the search.
     first_word, _, rest = query.partition(" ")
     if first_word in registry.GROUPS:
         kinds = [first_word]
@@ -77,6 +90,7 @@ def _look_up(query: str, json: bool) -> None:
             show("\n\n".join(map(_format_settings, named)))
         return
 
+    # A misspelt kind should get the suggestion below, and not the components that happen to mention the word.
     matches = []
     is_mistyped_kind = len(kinds) > 1 and get_close_matches(name.lower(), registry.GROUPS, cutoff=0.75)
     if not is_mistyped_kind:
@@ -87,7 +101,8 @@ def _look_up(query: str, json: bool) -> None:
 
     if not matches:
         suggestion = nearest(name, [*registry.GROUPS, *(component.name for component in components)])
-        if not suggestion.startswith("did"):
+        has_close_match = suggestion.startswith("did")  # "did you mean ...?"
+        if not has_close_match:
             suggestion = f"kinds: {', '.join(registry.GROUPS)}"
         raise ConfigError(f"no kind or component matches {query!r}; {suggestion}; see: hansa list {kinds[0]}")
 
@@ -145,6 +160,7 @@ def _search(term: str, components: Sequence[Component]) -> list[Component]:
 
 
 def _format_families(components: Sequence[Component], indent: str) -> str:
+    """Format the components' names and summaries, under a heading for each family."""
     lines = []
     for family, group in groupby(sorted(components, key=attrgetter("position")), attrgetter("family")):
         members = list(group)
@@ -156,23 +172,32 @@ def _format_families(components: Sequence[Component], indent: str) -> str:
 
 
 def _format_settings(component: Component) -> str:
+    """Format a component's description, followed by its settings."""
     lines = [f"{component.name} ({component.kind}: {component.family}){_origin(component)}"]
     for paragraph in dict.fromkeys((component.summary, component.details.about)):
         lines += _wrap(paragraph, 2)
 
     rows = [(_format_setting(setting), setting["about"]) for setting in component.details.settings]
-    width = min(max((len(setting) for setting, _ in rows), default=0), _MAX_SETTING_WIDTH)
     if rows:
-        lines.append("")
-
-    for setting, about in rows:
-        first, *rest = _wrap(about, width + 4) or [""]
-        if len(setting) <= width:
-            lines += [f"  {setting:<{width}}  {first.lstrip()}", *rest]
-        else:
-            lines += [f"  {setting}", first, *rest]
+        lines += ["", *_format_columns(rows)]
 
     return "\n".join(line.rstrip() for line in lines)
+
+
+def _format_columns(rows: Sequence[tuple[str, str]]) -> list[str]:
+    """Lay out settings and their descriptions in two columns. A setting that is too wide gets a line of its own."""
+    widest = max(len(setting) for setting, _ in rows)
+    width = min(widest, _MAX_SETTING_WIDTH)
+
+    lines = []
+    for setting, about in rows:
+        # The descriptions start after the first column and two spaces on each side of it.
+        first_line, *other_lines = _wrap(about, indent=width + 4) or [""]
+        if len(setting) <= width:
+            lines += [f"  {setting:<{width}}  {first_line.lstrip()}", *other_lines]
+        else:
+            lines += [f"  {setting}", first_line, *other_lines]
+    return lines
 
 
 def _format_setting(setting: dict[str, Any]) -> str:
@@ -194,4 +219,5 @@ def _wrap(text: str, indent: int) -> list[str]:
 
 
 def _origin(component: Component) -> str:
+    """Return the suffix that names a plugin's package; empty for a built-in component."""
     return "" if component.package == "hansa" else f"  [{component.package}]"

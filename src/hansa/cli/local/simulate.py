@@ -90,6 +90,7 @@ def simulate(
     trackers = [progress(json)]
     for name in tracker or []:
         trackers.append(create_tracker(name, plan.name, folder))
+
     console = _start_console(folder.parent) if with_console else None
     run = simulating.simulate(
         plan,
@@ -103,7 +104,7 @@ def simulate(
     )
 
     resume_command = _build_resume_command(file, folder, seed, overrides)
-    try:
+    try:  # finish always raises typer.Exit, and the console must outlive it.
         finish(run, folder, json, resume_command, resumed=resume is not None)
     finally:
         if console is not None:
@@ -194,11 +195,11 @@ def _load_plan(
     """Load a plan, after checking the extras that it and the command's options need."""
     text, table, source = read_plan(file, overrides)
     require(source, simulation_needs(table, backend, trackers, console))
-    plan, others = planning.parse(text, TABLES, source, file.parent)
+    plan, simulation_tables = planning.parse(text, TABLES, source, file.parent)
     if plan.bundle is not None:
         hint("\n".join(describe_bundle(plan.bundle)))
 
-    return plan, build_settings(others)
+    return plan, build_settings(simulation_tables)
 
 
 def finish(run: Run, folder: Path, json: bool, resume_command: str = "", resumed: bool = False) -> None:
@@ -213,9 +214,16 @@ def finish(run: Run, folder: Path, json: bool, resume_command: str = "", resumed
     """
     if not json:
         show(run.summary())
-        if resume_command and run.status != "completed" and (folder / "checkpoint.bin").exists():
-            show(f"  resume from the last checkpoint: {resume_command}")
-        elif resume_command and resumed and run.status == "completed":
-            last_round = max(record.round for record in run.history)
-            show(f"  train longer: {resume_command} --set protocol.rounds={2 * last_round}")
+        if resume_command:
+            _suggest_resuming(run, folder, resume_command, resumed)
     raise typer.Exit(_EXIT_CODES[run.status])
+
+
+def _suggest_resuming(run: Run, folder: Path, resume_command: str, resumed: bool) -> None:
+    """Show how to continue a run that ended early, or how to extend a completed one that was already resumed once."""
+    if run.status != "completed":
+        if (folder / "checkpoint.bin").exists():
+            show(f"  resume from the last checkpoint: {resume_command}")
+    elif resumed:
+        last_round = max(record.round for record in run.history)
+        show(f"  train longer: {resume_command} --set protocol.rounds={2 * last_round}")

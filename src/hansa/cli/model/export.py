@@ -63,6 +63,7 @@ def export(
     elif data:
         require_posix("hansa export --data")
 
+    # --format writes a Hugging Face folder. Without it, the file's extension selects the format.
     if format not in ("", "peft", "transformers"):
         raise ConfigError(f"invalid --format {format!r}: expected peft or transformers")
     if format and (key or home or shape or license or data):
@@ -88,13 +89,14 @@ def export(
     else:
         check_extension(file)
         # A model card and a copy of the run's final weights need no loaded model.
-        if file.suffix in (".md", ".safetensors") and not chooses_model and not run.is_file():
-            exporting.export(read_run(run), file, dims, license)
-        else:
+        needs_loaded_model = file.suffix not in (".md", ".safetensors") or chooses_model or run.is_file()
+        if needs_loaded_model:
             model = choose_model(
                 "hansa export", run, party=party, data=data, best=best, home=home, trust_code=trust_code
             )
             exporting.export(model, file, dims, license)
+        else:
+            exporting.export(read_run(run), file, dims, license)
 
     written = {"file": str(file)}
     if signs:

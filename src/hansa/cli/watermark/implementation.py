@@ -1,4 +1,9 @@
-"""The implementation of ``hansa watermark``: key files, embedding and detection."""
+"""The implementation of ``hansa watermark``: key files, embedding and detection.
+
+There are two kinds of key. A white-box :class:`Watermark` is embedded in a model's weights, and detected in a suspect's
+weights. A black-box :class:`TriggerSet` consists of secret inputs (its ``questions``) with secret labels (its
+``answers``). A model is trained on them, and a suspect is tested by its predictions for those inputs.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +69,7 @@ def train_on_trigger_set(run: Path, key: Path, out: Path, shape: Sequence[int], 
 
 
 def _write_model_and_key(source: Path, out: Path, params: Params, key: Path, key_text: str, json: bool) -> None:
+    """Write a copy of the model file ``source`` with the marked ``params``, and its key; both or neither."""
     if out.exists():
         raise ConfigError(f"{out} already exists; choose another --out")
 
@@ -86,7 +92,9 @@ def generate_trigger_set(key: Path, out: Path, shape: Sequence[int], classes: in
     write_secret(key, _serialize(triggers))
 
     try:
-        with open(os.open(out, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        # The trigger set is as secret as its key, so only its owner may read the new file.
+        descriptor = os.open(out, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with open(descriptor, "wb") as file:
             np.savez(file, x=triggers.questions, y=triggers.answers)
     except OSError as error:
         key.unlink()  # so that the command can be repeated
@@ -148,7 +156,10 @@ class Detection:
 def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
     """Test a model, or a file of its predictions, against a key or a folder of keys; exit with 1 if none matches."""
     predictions = _read_predictions(suspect)
-    paths = sorted(path for path in key.iterdir() if path.is_file()) if key.is_dir() else [key]
+    if key.is_dir():
+        paths = sorted(path for path in key.iterdir() if path.is_file())
+    else:
+        paths = [key]
     keys = {str(path): _read_key(path) for path in paths}
 
     results = []
@@ -165,6 +176,13 @@ def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
             "white-box keys test weights, and trigger-set keys test predictions"
         )
 
+    _print_detections(suspect, results, json)
+    if not any(result.detected for result in results):
+        raise typer.Exit(1)
+
+
+def _print_detections(suspect: Path, results: Sequence[Detection], json: bool) -> None:
+    """Print the keys whose watermark was detected, or else the key that came closest."""
     hits = [result for result in results if result.detected]
     if json:
         checked = [
@@ -172,15 +190,13 @@ def detect_watermark(suspect: Path, key: Path, json: bool) -> None:
             for result in results
         ]
         emit({"found": [hit.key for hit in hits], "checked": checked})
-    else:
-        verdict = "has the watermark" if hits else "does not have the watermark"
-        closest = min(results, key=lambda result: result.p_value)
-        for result in hits or [closest]:
-            significance = f"p-value {result.p_value:.1e}"
-            show(f"{suspect} {verdict} of {result.key}: {result.matches} of {result.total} match, {significance}")
+        return
 
-    if not hits:
-        raise typer.Exit(1)
+    verdict = "has the watermark" if hits else "does not have the watermark"
+    closest = min(results, key=lambda result: result.p_value)
+    for result in hits or [closest]:
+        significance = f"p-value {result.p_value:.1e}"
+        show(f"{suspect} {verdict} of {result.key}: {result.matches} of {result.total} match, {significance}")
 
 
 def _test_weights(suspect: Path, name: str, mark: Watermark) -> Detection:
@@ -224,6 +240,7 @@ def _parse_key(fields: Mapping[str, Any]) -> WatermarkKey | None:
     if len(secret) != _SECRET_BYTES:
         return None
 
+    # The pattern [_, *_] matches a list that is not empty.
     match fields:
         case {"tensors": [_, *_] as names}:
             return Watermark(secret, tuple(str(name) for name in names))

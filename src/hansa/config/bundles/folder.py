@@ -1,4 +1,8 @@
-"""Collect a bundle from a folder. Only source and configuration files are included unless the user names others."""
+"""Collect a bundle from a folder. Only source and configuration files are included unless the user names others.
+
+A bundle is the code that a plan ships to every site; see :mod:`hansa.config.bundles.format`. Since all sites can read it,
+the rules here err towards leaving a file out, and record the reason so that :func:`describe_bundle` can show it.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,9 @@ _SECRET_NAME: Final = re.compile(r"secret|credential|password", re.IGNORECASE)
 _SECRET: Final = re.compile(
     r"-----BEGIN [A-Z ]*PRIVATE KEY-----|\b(AKIA[0-9A-Z]{16}|hf_[A-Za-z0-9]{34}|gh[pousr]_[A-Za-z0-9]{36})\b"
 )
+"""Matches a PEM private key, or an access token of AWS, Hugging Face or GitHub."""
 _PLAN: Final = re.compile(r"^(\[protocol\]|protocol\s*[=.])", re.MULTILINE)
+"""Matches the line of a TOML file that shows it to be a plan."""
 _MAX_LISTED: Final = 20
 
 
@@ -125,7 +131,8 @@ def _walk(folder: Path, prefix: str, rules: Sequence[_Rule], omitted: dict[str, 
 
         path = prefix + unicodedata.normalize("NFC", entry.name)
         is_folder = entry.is_dir()
-        reason = _explain_exclusion(entry, is_folder, _find_rule(rules, path, is_folder))
+        rule = _find_rule(rules, path, is_folder)
+        reason = _explain_exclusion(entry, is_folder, rule)
         if reason:
             omitted[f"{path}/" if is_folder else path] = reason
         elif is_folder:
@@ -177,11 +184,15 @@ def _matches(pattern: str, path: str, is_folder: bool) -> bool:
         return False
 
     pattern = pattern.rstrip("/")
-    pattern_parts = pattern.lstrip("/").split("/") if "/" in pattern else ["**", pattern]
+    if "/" in pattern:
+        pattern_parts = pattern.lstrip("/").split("/")
+    else:  # A plain name matches at any depth.
+        pattern_parts = ["**", pattern]
     return _match_parts(pattern_parts, path.split("/"))
 
 
 def _match_parts(pattern: Sequence[str], parts: Sequence[str]) -> bool:
+    """Return whether the segments of a pattern match all segments of a path. ``**`` matches any number of them."""
     if not pattern or not parts:
         return not pattern and not parts
     if pattern[0] == "**":
@@ -190,6 +201,7 @@ def _match_parts(pattern: Sequence[str], parts: Sequence[str]) -> bool:
 
 
 def _read_source(path: str, file: Path) -> str:
+    """Return a file's text with normalized line ends, if it is safe to send. ``path`` is its name in errors."""
     if file.is_symlink() or not file.is_file():
         raise ConfigError(f"{path!a} is a link or a device, not a regular file")
 

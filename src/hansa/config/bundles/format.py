@@ -68,11 +68,15 @@ BINARY_SUFFIXES: Final = frozenset(
 
 _MAGIC: Final = b"hansa-bundle/1\n"
 _HEADER: Final = re.compile(rb"(0|[1-9][0-9]{0,8}) ([^\n]{1,1000})\n")
+"""The line ``SIZE PATH`` that precedes a file's content."""
 _DEVICE: Final = re.compile(r"con|prn|aux|nul|(com|lpt)\d")
+"""The names that Windows reserves for devices."""
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0d-\x1f\x7f]")
+"""The ASCII control characters other than tab, line feed and form feed."""
 _CODING: Final = re.compile(r"[ \t\f]*#.*?coding[:=][ \t]*([-\w.]+)", re.ASCII)
 """An encoding declaration (PEP 263). Under ``utf-7`` or ``unicode_escape``, a comment can contain statements."""
 _REFERENCE: Final = re.compile(r"([A-Za-z_]\w*(?:\.\w+)*):[A-Za-z_]\w*", re.ASCII)
+"""A reference ``package.module:Name``. Its group is the module."""
 _INVISIBLE: Final = re.compile(
     r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
 )
@@ -121,8 +125,11 @@ class Bundle:
     @cached_property
     def encoded(self) -> bytes:
         """The canonical encoding."""
-        contents = ((path.encode(), text.encode()) for path, text in self.files.items())
-        return _MAGIC + b"".join(b"%d %s\n%s\n" % (len(content), path, content) for path, content in contents)
+        chunks = [_MAGIC]
+        for path, text in self.files.items():
+            content = text.encode()
+            chunks.append(b"%d %s\n%s\n" % (len(content), path.encode(), content))
+        return b"".join(chunks)
 
     @cached_property
     def digest(self) -> str:
@@ -165,6 +172,7 @@ class Bundle:
                 _reject(f"{path[:MAX_PATH_BYTES]!r} is not UTF-8 text")
             offset = content_end + len(b"\n")
 
+        # The loop has not checked the newline after each file, nor that its content is complete. Re-encoding checks both.
         bundle = Bundle(files)
         if bundle.encoded != data:
             _reject("a file does not have its stated size")
@@ -177,10 +185,15 @@ class Bundle:
             return True
 
         match = _REFERENCE.fullmatch(reference)
-        if match is None or match[1].partition(".")[0] in sys.stdlib_module_names:  # the interpreter's own would win
+        if match is None:
             return False
 
-        stem = match[1].replace(".", "/")
+        module = match[1]
+        top_level_package = module.partition(".")[0]
+        if top_level_package in sys.stdlib_module_names:  # Python would import its own module instead.
+            return False
+
+        stem = module.replace(".", "/")
         return f"{stem}.py" in self.files or f"{stem}/__init__.py" in self.files
 
     def unpack(self, folder: Path) -> None:
@@ -220,6 +233,7 @@ def _is_path_character(character: str) -> bool:
 
 
 def _check_path(path: str) -> None:
+    """Reject a path that could leave the bundle's folder, mislead a reviewer, or fail to unpack on some platform."""
     shown = ascii(path[:MAX_PATH_BYTES])
     if len(path.encode(errors="replace")) > MAX_PATH_BYTES:
         _reject(f"the path {shown} is longer than {MAX_PATH_BYTES} bytes")
@@ -231,7 +245,8 @@ def _check_path(path: str) -> None:
     for part in parts:
         if not part or part[0] in ". -" or part[-1] in ". ":
             _reject(f"unsafe path {shown}: it must be relative, without '..' and hidden names")
-        if part == "__pycache__" or _DEVICE.fullmatch(part.partition(".")[0].rstrip()):
+        stem = part.partition(".")[0].rstrip()  # Windows reserves a device's name with any extension.
+        if part == "__pycache__" or _DEVICE.fullmatch(stem):
             _reject(f"the path {shown} contains a reserved name")
 
     if parts[0] in ("hansa", "hansa.py"):
@@ -241,6 +256,7 @@ def _check_path(path: str) -> None:
 
 
 def _check_text(path: str, text: str) -> None:
+    """Reject a file that is too large, or in which Python could read something other than what a reviewer sees."""
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
@@ -266,16 +282,18 @@ def _check_text(path: str, text: str) -> None:
 
 def _check_collisions(paths: Iterable[str]) -> None:
     """Reject paths that some file system would merge, and a file that is also a folder."""
-    seen: dict[str, str] = {}
+    # A folder's name keeps its trailing slash, so it differs from a file's although both have the same folded form.
+    first_spellings: dict[str, str] = {}
     for path in paths:
         folders = [path[: slash.end()] for slash in re.finditer("/", path)]
         for name in (*folders, path):
-            other = seen.setdefault(_fold(name).rstrip("/"), name)
+            other = first_spellings.setdefault(_fold(name).rstrip("/"), name)
             if other != name:
                 _reject(f"the paths {other!a} and {name!a} collide on some file systems")
 
 
 def _fold(path: str) -> str:
+    """Return a form that is equal for paths that differ only in case or in Unicode normalization."""
     # Windows compares names in upper case, which also merges the dotless i with i.
     return unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", path).upper().casefold())
 
