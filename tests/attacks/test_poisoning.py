@@ -229,7 +229,7 @@ def test_invalid_attacks_are_rejected(tmp_path: Path) -> None:
         run(bad.SignFlip(parties=("client-77",)))
     with pytest.raises(ConfigError, match="parties=13 exceeds the population of 12"):
         run(bad.SignFlip(parties=13))
-    with pytest.raises(ConfigError, match="first=11 is after the plan's last round, 10"):
+    with pytest.raises(ConfigError, match="start_round=11 is after the plan's last round, 10"):
         run(bad.SignFlip(first=11), folder=tmp_path / "run")
     assert not (tmp_path / "run").exists()
     with pytest.raises(ConfigError, match="SignFlip: parties must be"):

@@ -70,8 +70,8 @@ def test_both_passes_together_run_each_mirroring_test_once(project):
     assert mirrored.main(project.root, OPTIONS) == 0
     rest = take_log(project)
 
-    assert len(sample) == 2 * len(MODULES)
-    assert [case.partition("::")[0] for case in rest] == ["tests/test_b.py"] * 6 + ["tests/test_a.py"] * 6
+    assert len(sample) == len(MODULES)
+    assert [case.partition("::")[0] for case in rest] == ["tests/test_b.py"] * 7 + ["tests/test_a.py"] * 7
     assert not set(sample) & set(rest)
 
 
@@ -91,7 +91,7 @@ def test_sweeping_change_stops_in_time_and_says_what_did_not_run(project, monkey
 
     output = capfd.readouterr().out
     assert "sweeping change" in output
-    assert "48 tests were NOT run" in output
+    assert "56 tests were NOT run" in output
     assert not (project.root / "log").exists()
 
 

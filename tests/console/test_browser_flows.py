@@ -90,7 +90,7 @@ def check_officer(page: Page, link: str, home: Path, olga: Credentials) -> None:
     expect(page.locator(".diff ins")).to_have_text("+rounds = 9")
     require_accessible(page)
     page.get_by_label("Reason").fill("The ethics board meets in März")
-    page.get_by_role("button", name="Refuse").click()
+    page.get_by_role("button", name="Reject").click()
     assert "The ethics board meets in März" in finish(olga, second).cause
 
     page.get_by_role("link", name="Sent").click()

@@ -190,8 +190,8 @@ def test_approver_decides_and_auditor_only_reads(deployment: Deployment) -> None
     with deployment.log_in(node, "aldo") as auditor, deployment.log_in(node, "petra") as approver:
         auditor.goto(f"{node}/requests")
         assert run in auditor.content() and auditor.get_by_role("button", name="Approve").count() == 0
-        assert [post(auditor, f"/requests/{run}", answer=answer) for answer in ("approve", "refuse")] == [403, 403]
-        assert post(approver, f"/requests/{run}", answer="refuse", reason="no consent") == 200
+        assert [post(auditor, f"/requests/{run}", answer=answer) for answer in ("approve", "reject")] == [403, 403]
+        assert post(approver, f"/requests/{run}", answer="reject", reason="no consent") == 200
         run = deployment.submit()
         approver.goto(f"{node}/requests")
         approver.get_by_role("button", name="Approve").click()

@@ -97,7 +97,7 @@ def test_implausible_latencies_count_as_unmeasured(links: Any) -> None:
         ({"topology": Complete()}, "each of 6 peers sends to all others"),
         ({"topology": RandomPairs()}, "draws other neighbours in each round"),
         ({"byzantine": 1}, "can choose its neighbours"),
-        ({"places": "near"}, "places"),
+        ({"places": "near"}, "placement"),
     ],
 )
 def test_useless_latency_placement_is_rejected(settings: Mapping[str, Any], pattern: str) -> None:

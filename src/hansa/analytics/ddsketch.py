@@ -185,7 +185,7 @@ class QuantileSketch(Query):
             if binds:
                 remarks.append(
                     f"A quantile of '{name}' is clipped to the range from {self.min_value:g} to {self.max_value:g}; "
-                    "widen smallest and largest."
+                    "lower min_value or raise max_value."
                 )
         if dates.any():
             remarks.append("The error of a date is relative to its distance from 1970.")

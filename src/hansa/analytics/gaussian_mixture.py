@@ -240,7 +240,7 @@ def _describe_degeneracies(mixture: _Mixture) -> list[str]:
         remarks.append("A component has almost no variance in some column, so a lower bound on it affects the answer.")
     if not mixture.is_active.all():
         remarks.append(
-            "A component is empty or a small cell; use fewer groups, another seed, or a range closer to the data."
+            "A component is empty or a small cell; lower n_components, or use another seed or a range closer to the data."
         )
     if _has_duplicate(mixture.means[mixture.is_active], np.sqrt(mixture.pooled_variances.clip(0))):
         remarks.append("Two components coincide; use another seed, or a range closer to the data.")

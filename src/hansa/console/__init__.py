@@ -1,7 +1,7 @@
 """The web console: a live dashboard of runs that loads no third-party resources.
 
 ``hansa console`` serves the active and finished runs in a directory or a federation. It is a separate process that
-reads run state. Its only write is a node owner's approval or refusal of a pending run.
+reads run state. Its only write is a node owner's approval or rejection of a pending run.
 """
 
 from hansa.errors import MissingExtra as _MissingExtra

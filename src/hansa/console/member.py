@@ -71,7 +71,7 @@ class Member:
 
     @property
     def may_decide(self) -> bool:
-        """Whether the user may approve and refuse runs."""
+        """Whether the user may approve and reject runs."""
         if self._is_guest:
             return False
         return self._officer is None or self._officer.role == "approver"
@@ -176,7 +176,7 @@ class Member:
         return owner_socket.read_pending_bundle(self._home, run)
 
     def answer(self, run: str, answer: str, reason: str = "") -> None:
-        """Approve a run, or refuse it with a reason that its submitter sees.
+        """Approve a run, or reject it with a reason that its submitter sees.
 
         Raises:
             HansaError: the run is no longer pending, the node is not running, or the member is not the owner.
@@ -186,9 +186,9 @@ class Member:
 
         self._require_owner()
         if not self.may_decide:
-            raise NotAuthorized("an auditor may read requests, but not approve or refuse them")
-        if answer not in ("approve", "refuse"):
-            raise ConfigError("the answer must be 'approve' or 'refuse'")
+            raise NotAuthorized("an auditor may read requests, but not approve or reject them")
+        if answer not in ("approve", "reject", "refuse"):  # "refuse" is the former spelling of "reject"
+            raise ConfigError("the answer must be 'approve' or 'reject'")
 
         if self._officer is not None:
             owner_socket.ask(self._home, owner_socket.Decide(run, self._officer, answer == "approve", reason), api.Done)
@@ -199,7 +199,7 @@ class Member:
 
     def _require_owner(self) -> None:
         if self._is_guest:
-            raise NotAuthorized("only a node's owner may approve or refuse runs, at that node's console")
+            raise NotAuthorized("only a node's owner may approve or reject runs, at that node's console")
 
 
 def _may(kind: str, verb: str, resource: str) -> bool:

@@ -414,7 +414,7 @@ def _check_settings(name: str, standardize: str, missing: str, scale: float | No
     if standardize not in STANDARDIZE:
         raise DataError(f"{name}: standardize must be one of {', '.join(STANDARDIZE)}, not {standardize!r}")
     if missing not in ("error", "keep"):
-        raise DataError(f"{name}: invalid missing={missing!r}; {nearest(str(missing), ('refuse', 'keep'))}")
+        raise DataError(f"{name}: invalid missing={missing!r}; {nearest(str(missing), ('error', 'keep'))}")
     if missing == "keep" and standardize != "none":
         raise DataError(f"{name}: missing='keep' cannot be combined with standardize={standardize!r}; remove one")
     if scale is not None and not (np.isfinite(scale) and scale > 0):

@@ -99,8 +99,8 @@ class DecentralizedSGD(Gossip):
             raise ConfigError("DecentralizedSGD: clip_radius and byzantine are two defences; set only one of them")
         if self.placement == "links" and (self.byzantine or self.clip_radius is not None):
             raise ConfigError(
-                "DecentralizedSGD: a Byzantine peer can choose its neighbours by misreporting latencies, which weakens radius and"
-                " byzantine; remove placement"
+                "DecentralizedSGD: a Byzantine peer can choose its neighbours by misreporting latencies, which weakens"
+                " clip_radius and byzantine; remove placement"
             )
 
     def forecast(self, parties: int) -> str:

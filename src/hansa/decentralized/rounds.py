@@ -142,7 +142,7 @@ class Gossip(Protocol):
         if not isinstance(self.topology, Topology):
             raise ConfigError(f"{name}.topology must be a topology, such as Ring(), not {self.topology!r}")
 
-        validation.choice(f"{name}.places", self.placement, ("order", "links"))
+        validation.choice(f"{name}.placement", self.placement, ("order", "links"))
 
     def check_learner(self, learner: Learner) -> None:
         """Check that a learner can train for :attr:`steps`.

@@ -52,7 +52,7 @@ def apply_attacks(
     for attack, names in zip(attacks, parties, strict=True):
         if rounds is not None and attack.start_round > rounds:
             raise ConfigError(
-                f"{type(attack).__name__}: first={attack.start_round} is after the plan's last round, {rounds}"
+                f"{type(attack).__name__}: start_round={attack.start_round} is after the plan's last round, {rounds}"
             )
         attack.admit(adversary.cohort, estimate_corrupt_per_round(adversary.cohort, len(names), len(data)))
 
@@ -94,7 +94,7 @@ def _require_own_scores(attack: Attack, plan: Plan) -> None:
     skips_rounds = attack.start_round > 1 or attack.end_round is not None
     if _poisons_data(attack) and skips_rounds:
         raise ConfigError(
-            f"{name}: with {protocol} each party keeps its model, so data poisoning applies to all rounds or none; remove first and last"
+            f"{name}: with {protocol} each party keeps its model, so data poisoning applies to all rounds or none; remove start_round and end_round"
         )
 
     scores = np.ones(2)

@@ -516,7 +516,7 @@ def _start_workers(settings: Simulation, learner: BatchLearner, data: FederatedD
     try:
         from hansa.simulation.workers.ray import RayWorkers
     except ImportError as error:
-        raise MissingExtra(f"simulation: on = {settings.backend!r}", "ray") from error
+        raise MissingExtra(f"simulation: backend = {settings.backend!r}", "ray") from error
 
     address = settings.backend.removeprefix("ray").removeprefix(":")
     count = settings.workers if settings.workers > 1 else 0  # 0 starts one worker per CPU.

@@ -1,1 +1,1 @@
-"""The page on which a node's owner approves or refuses runs."""
+"""The page on which a node's owner approves or rejects runs."""

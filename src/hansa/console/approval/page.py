@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from hansa.deployment.node.review.model import Item, Section
 
 MAX_REASON_CHARS: Final = 500
-_OUTCOMES: Final = {"approve": "You approved the run.", "refuse": "You refused the run."}
+_OUTCOMES: Final = {"approve": "You approved the run.", "reject": "You rejected the run."}
 
 
 def _show_requests(context: Context) -> str:
@@ -40,8 +40,10 @@ def _show_requests(context: Context) -> str:
 
 def _answer(context: Context) -> Response:
     answer = context.form.get("answer", "")
+    if answer == "refuse":  # the former spelling
+        answer = "reject"
     if answer not in _OUTCOMES:
-        return context.error("the answer must be 'approve' or 'refuse'", 400)
+        return context.error("the answer must be 'approve' or 'reject'", 400)
 
     reason = " ".join(context.form.get("reason", "").split())[:MAX_REASON_CHARS]
     context.view.member.answer(context.path["run"], answer, reason)
@@ -204,14 +206,14 @@ def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_toke
             f"<p>This node requires signed approvals: <code>hansa approve {text(request.run)} --key FILE</code></p>"
         )
 
-    refuse = pages.form(
+    reject = pages.form(
         action,
         csrf_token,
         f'<label>Reason, which the submitter sees<textarea name="reason" rows="2" maxlength="{MAX_REASON_CHARS}"></textarea></label>',
-        '<button class="danger" name="answer" value="refuse">Refuse</button>',
+        '<button class="danger" name="answer" value="reject">Reject</button>',
         kind="refusal",
     )
-    return pages.panel("Your decision", recap, digest, approve, refuse, kind="decision", level=3)
+    return pages.panel("Your decision", recap, digest, approve, reject, kind="decision", level=3)
 
 
 def _render_budgets(budgets: Sequence[Spent]) -> str:

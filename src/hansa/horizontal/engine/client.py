@@ -192,9 +192,7 @@ def _check_dp_sgd_coverage(algorithm: Algorithm, comparison: PersonalizationBase
     elif comparison is not None and "prior" in comparison.baselines:
         problem = "PersonalizationBaselines: 'prior' counts the parties' labels without noise; remove it from models"
     elif comparison is not None and "neighbours" in comparison.baselines:
-        problem = (
-            "PersonalizationBaselines: 'neighbours' uses the parties' examples without noise; remove it from models"
-        )
+        problem = "PersonalizationBaselines: 'knn_per' uses the parties' examples without noise; remove it from models"
 
     if problem:
         raise PlanError([f"{problem}, or remove 'dp_sgd'"])

@@ -38,7 +38,7 @@ def evaluate_knn_per(learner: Learner, params: Params, train: Examples, test: Ex
         is_classification and isinstance(learner, SupportsPredict) and isinstance(learner, SupportsRepresentations)
     ):
         raise ConfigError(
-            "PersonalizationBaselines: 'neighbours' needs a classifier with a representation, MLP or Torch; remove it from models"
+            "PersonalizationBaselines: 'knn_per' needs a classifier with a representation, MLP or Torch; remove it from models"
         )
 
     # Choose the bandwidth and lambda on the training examples, each of which is left out of its own vote.

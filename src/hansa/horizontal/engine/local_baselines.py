@@ -41,12 +41,12 @@ _PRIOR_STRENGTHS: Final = (1.0, 10.0, 100.0)
 class PersonalizationBaselines:
     """The baseline models that each client evaluates alongside the protocol's model.
 
-    - ``common``: the global model.
-    - ``tuned``: the global model, briefly fine-tuned on the client's data.
+    - ``global``: the global model.
+    - ``finetuned``: the global model, briefly fine-tuned on the client's data.
     - ``prior``: the global model with its logits shifted by the log of the client's label prior, assuming that classes
       are balanced globally.
     - ``local``: a model trained from scratch on the client's data only.
-    - ``neighbours``: the global model with kNN-Per (:mod:`~hansa.horizontal.engine.knn_per`); off by default.
+    - ``knn_per``: the global model with kNN-Per (:mod:`~hansa.horizontal.engine.knn_per`); off by default.
 
     Their metrics are ``party_common_accuracy`` and so on. ``party_helped`` is the fraction of clients for which the
     protocol's model beats the global model; ``party_tuned_helped`` and so on give the same for each baseline.
