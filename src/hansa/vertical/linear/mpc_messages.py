@@ -1,4 +1,9 @@
-"""The messages of :class:`~hansa.vertical.MPCRegression`, and the communication rounds of its online phase."""
+"""The messages of :class:`~hansa.vertical.MPCRegression`, and the communication rounds of its online phase.
+
+The *offline* phase gives the parties correlated randomness, such as Beaver triples, which does not depend on the data.
+The *online* phase uses it to train on secret shares. :class:`~hansa.vertical.linear.mpc_sgd.SharedSGD` computes the values
+of the online messages, and :class:`Exchange` sends them.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,13 @@ class OwnColumns(Message, frozen=True, omit_defaults=True):
 
 
 class DealerTask(Numbered, frozen=True, omit_defaults=True):
-    """The guest's request for one epoch of correlated randomness."""
+    """The guest's request for one epoch of correlated randomness.
+
+    Args:
+        rows: the number of training rows.
+        columns: each party's number of features, the guest first.
+        rate, accumulates, is_weighted: as in :class:`~hansa.vertical.linear.mpc_sgd.EpochParams`.
+    """
 
     tag = "hansa.shared-regression.task/1"
     discloses = (
@@ -51,7 +62,13 @@ class DealerTask(Numbered, frozen=True, omit_defaults=True):
 
 
 class DealtNumbers(Numbered, frozen=True):
-    """The dealer's correlated randomness for one party and epoch: a seed and correction terms."""
+    """The dealer's correlated randomness for one party and epoch.
+
+    Args:
+        deal: an id that all parties receive with this epoch's randomness.
+        seed: expands to the party's masks and shares.
+        corrections: the fields of :class:`~hansa.vertical.linear.mpc_sgd.Corrections`, in order.
+    """
 
     tag = "hansa.shared-regression.dealt/1"
     discloses = "correlated randomness, independent of the data"
@@ -171,7 +188,12 @@ class FinalStatistics(SharedNumbers, frozen=True):
 
 @dataclass(frozen=True)
 class Exchange:
-    """One party's all-to-all communication rounds, bound to one batch of correlated randomness."""
+    """One party's all-to-all communication rounds, bound to one batch of correlated randomness.
+
+    Args:
+        deadline: the timeout for each message, in seconds.
+        deal: the dealer's id of that randomness, which every message must carry; empty without a dealer.
+    """
 
     me: Party
     deadline: float

@@ -19,6 +19,14 @@ Row weights add two before the second (:mod:`hansa.vertical.linear.mpc_row_weigh
 With gradient accumulation, the batches' steps are summed and applied at the end of the epoch, together with a multiple
 of the previous epoch's step: the heavy-ball method (Polyak, 1964) on the full batch.
 
+The masks and Beaver triples of an epoch are its *correlated randomness*. To save traffic, the dealer sends each party
+only a seed, which expands to a random *tape*, and the *correction terms* that make the tapes consistent
+(:meth:`EpochParams.deal`). The party combines both into its :class:`EpochRandomness`, on which :class:`SharedSGD` runs
+the epoch. The guest is the *leader*: the one party that adds public constants and the joint corrections to its shares.
+
+A step is scaled in two stages. The gradient sum is multiplied by an integer *factor*, which encodes rate / n, and the
+product is then truncated by :attr:`EpochParams.bits`. The factor is as large, and so as precise, as the ring allows.
+
 Reference: Mohassel and Zhang, "SecureML: A System for Scalable Privacy-Preserving Machine Learning", IEEE S&P 2017.
 Unlike in the paper, each party keeps its features in the clear, and truncation is interactive.
 """
@@ -63,7 +71,11 @@ from hansa.vertical.linear.mpc_row_weights import RowWeighting, deal_row_weights
 from hansa.vertical.linear.mpc_soft_threshold import MAX_THRESHOLD, SoftThreshold, deal_soft_threshold
 
 FEATURE_BITS: Final = 10
+"""The fractional bits of a feature."""
 WEIGHT_BITS: Final = 18
+"""The fractional bits of a weight."""
+_MAX_TRUNCATED_BITS: Final = 60
+"""The maximum of :attr:`EpochParams.bits`."""
 _MAX_GRADIENT: Final = 2.0**5
 """Bound on a coordinate of the mean loss's gradient, for standardized features without outliers."""
 _MIN_FACTOR: Final = 2.0**4
@@ -159,6 +171,7 @@ class EpochParams:
     @property
     def _max_factor(self) -> float:
         """The largest integer by which any batch's gradient sum can be multiplied without overflow."""
+        # ``sum_bound`` bounds a coordinate of the sum X^T d, which has ``sum_bits`` fractional bits.
         rows = max(self._batch_sizes)
         if self.accumulates:
             sum_bound = max(rows * _MAX_GRADIENT, 4 * self.ends[-1])
@@ -189,8 +202,9 @@ class EpochParams:
     @cached_property
     def _factor_bits(self) -> int:
         """Fractional bits of the fixed-point step factors."""
-        largest = max(self._rate(batch) for batch in self.batches)
-        return min(math.floor(math.log2(self._max_factor / largest)), 60 - self._excess_bits)
+        largest_rate = max(self._rate(batch) for batch in self.batches)
+        bits_without_overflow = math.floor(math.log2(self._max_factor / largest_rate))
+        return min(bits_without_overflow, _MAX_TRUNCATED_BITS - self._excess_bits)
 
     def _rate(self, batch: slice) -> float:
         """Return the factor from a batch's gradient sum to the step. Logistic residuals are stored multiplied by 4."""
@@ -452,8 +466,10 @@ class SharedSGD:
         velocity: Array | None = None,
         momentum: float = 0.0,
     ) -> None:
+        # After the epoch, the caller reads these shares of the new weights and of the accumulated step.
         self.weights = weights
         self.velocity = np.zeros_like(weights)
+
         self._descent = descent
         self._name = name
         self._randomness = numbers
@@ -471,8 +487,8 @@ class SharedSGD:
             unit /= len(descent.ends)
             rate = descent.effective_rate
 
-        previous_step = self.velocity if velocity is None else velocity
-        self._inertia = previous_step * np.uint64(round(momentum * unit))
+        previous_step = np.zeros_like(weights) if velocity is None else velocity
+        self._momentum_term = previous_step * np.uint64(round(momentum * unit))
         self._penalty = np.full(weights.size, round(rate * descent.l2 * unit), np.uint64)
         self._penalty[descent.intercept] = 0
 
@@ -483,9 +499,10 @@ class SharedSGD:
         self._step = empty
         self._range_check = empty  # It stays empty except in Poisson regression.
         self._sent = empty  # The masked value that it broadcast last.
-        self._exponential: ExpRandomness
+        self._exponential: ExpRandomness  # mask_scores() sets it for predict().
 
-    def _by_party(self) -> dict[str, Array]:
+    def _split_weights(self) -> dict[str, Array]:
+        """Return this party's shares of each party's weights."""
         ends = np.cumsum(list(self._descent.columns.values()))[:-1]
         return dict(zip(self._descent.columns, np.split(self.weights, ends), strict=True))
 
@@ -499,14 +516,16 @@ class SharedSGD:
 
     def mask_weights(self, batch: int) -> dict[str, Array]:
         """Return, for each other party, the masked share of that party's weights."""
-        shares = self._by_party()
+        shares = self._split_weights()
         return {other: shares[other] - masks[batch] for other, masks in self._randomness.weights.items()}
 
     def score(self, batch: int, weights: Mapping[str, Array]) -> None:
         """Compute this party's share of the scores from the others' masked shares of its weights."""
         rows = self._batches[batch]
-        shares = self._by_party()
+        shares = self._split_weights()
         randomness = self._randomness
+
+        # The scores are the sum of X_k w_k over the parties k. This party knows its own X_k, and the others' only masked.
         masked = list(weights.values())
         correction = randomness.own_scores[rows]
         score_share = multiply_as_owner(
@@ -536,11 +555,12 @@ class SharedSGD:
         return self._sent
 
     def predict(self, scores: Mapping[str, Array]) -> None:
-        """Compute this party's share of exp(scores) from the others' masked shares of the scores."""
+        """Replace this party's share of the scores by its share of exp(scores), given the others' masked shares."""
         opened = sum_shares([self._sent, *scores.values()])
         self._scores, self._range_check = finish_exponential(opened, FEATURE_BITS + WEIGHT_BITS, self._exponential)
 
     def _compute_residuals(self, batch: int) -> Array:
+        """Return this party's share of the residuals. Only the guest knows the targets, so it alone subtracts them."""
         if self._targets is None:
             return self._scores
         return self._scores - self._targets[self._batches[batch]]
@@ -584,7 +604,7 @@ class SharedSGD:
 
         factor = np.uint64(self._descent.factor(self._batches[batch]))
         step = self._compute_gradient(batch, residuals) * factor + self.weights * self._penalty
-        step += self._inertia
+        step += self._momentum_term
 
         self._step = step
         self._sent = self._randomness.cuts.start(batch, step)
@@ -611,7 +631,7 @@ class SharedSGD:
         parts = []
         for owner in self._descent.columns:
             if owner == self._name:
-                masked = [message[: len(share)] for message in residuals.values()]
+                masked = [message[: len(share)] for message in residuals.values()]  # without the range check
                 correction = randomness.own_gradients[batch]
                 part = multiply_as_owner(self._features[rows].T, randomness.matrix[rows].T, share, masked, correction)
             else:
@@ -627,6 +647,7 @@ class SharedSGD:
             self.weights = self.weights - step
             return
 
+        # All batches of an accumulated step see the same weights, which move only after the last.
         self.velocity = self.velocity + step
         if batch + 1 == len(self._batches):
             self.weights = self.weights - self.velocity
@@ -647,6 +668,7 @@ class SharedSGD:
 
 
 def _exponential_label(step: int) -> str:
+    """Return the label under which the dealer and the parties expand a step's randomness for exponentials."""
     return f"exponentials/{step}"
 
 

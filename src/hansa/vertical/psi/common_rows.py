@@ -78,7 +78,7 @@ async def randomize_aligned_labels(me: Party, rows: Aligned, epsilon: float | No
     from hansa.vertical.engine.randomized_response import randomize_labels  # needs the vertical extra
 
     table = rows.own
-    labels = np.zeros_like(rows.own.y)
+    labels = np.zeros_like(table.y)
     labels[rows.rows] = rows.y  # classes that occur only outside the intersection do not count
     key = await derive_noise_key(me, table.y)
     labels = await compute_on_start(me, randomize_labels, labels, epsilon, key, classes)
@@ -101,7 +101,8 @@ def decode_integer_targets(me: Party, rows: Aligned) -> Aligned:
         require_numbers(classes)
         return rows
 
-    y = np.array([float(name) for name in classes])[table.y]
+    class_values = np.array([float(name) for name in classes])
+    y = class_values[table.y]
     return Aligned(rows.alignment, Examples(table.x, y, ids=table.ids, weights=table.weights), rows.part)
 
 
@@ -141,11 +142,7 @@ async def common_rows(
         )
 
     if known is not None:
-        # A protocol saves either the party's own state, or a record that holds it as `own`.
-        party_state = getattr(me.saved, "own", me.saved)
-        trained_on = getattr(party_state, "trained_on", None)
-        if trained_on is not None:
-            trained_on.check_resumable(me)
+        _check_table_unchanged(me)
         return Aligned(known, examples)
 
     earlier_alignment = me.inputs.get("alignment")
@@ -175,6 +172,15 @@ def _check_table(me: Party, examples: Examples, labelled: bool) -> None:
 
     if not is_guest and 0 in examples.x.shape[1:]:
         raise DataError(f"the table of '{me.name}' has ids but no features; remove '{me.name}' from the run")
+
+
+def _check_table_unchanged(me: Party) -> None:
+    """Check that a resumed training reads its table as it did before, if its checkpoint records the schema."""
+    # A protocol saves either the party's own state, or a record that holds it as `own`.
+    party_state = getattr(me.saved, "own", me.saved)
+    trained_on = getattr(party_state, "trained_on", None)
+    if trained_on is not None:
+        trained_on.check_resumable(me)
 
 
 async def _confirm_same_order(me: Party, alignment: Alignment, deadline: float) -> None:

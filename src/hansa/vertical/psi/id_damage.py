@@ -24,10 +24,11 @@ import numpy as np
 from hansa.core.tensor import Array
 from hansa.errors import DataError
 
-# Three zeros may be a group of thousands.
 _WHOLE_FLOAT: Final = re.compile(r"(-?\d+)[.,](?:00?|0{4,})", re.ASCII)
-_SCIENTIFIC: Final = re.compile(r"-?\d(?:[.,](\d+))?([eE])\+(\d{1,3})", re.ASCII)
+"""An integer with zeros after a decimal mark. Exactly three zeros do not match, since they may be a group of thousands."""
+_SCIENTIFIC: Final = re.compile(r"-?\d(?:[.,](?P<fraction>\d+))?(?P<letter>[eE])\+(?P<exponent>\d{1,3})", re.ASCII)
 _EXCEL_DIGITS: Final = 15
+"""The significant digits that Excel keeps of a number."""
 _PRINTF_DIGITS: Final = 6
 _SAMPLE: Final = 10_000
 """About how many ids of a column are examined for truncation."""
@@ -46,28 +47,43 @@ def restore_id(text: str, row: int) -> str:
     """
     plain = text.strip()
     if match := _WHOLE_FLOAT.fullmatch(plain):
-        integer = match[1]
-        # A float holds every integer below 2^53 exactly. The test of the length spares parsing a huge number.
-        if len(integer) < 20 and abs(int(integer)) < 2**53:
-            return integer
+        restored = _restore_whole_float(match[1])
     elif match := _SCIENTIFIC.fullmatch(plain):
-        number = Decimal(plain.replace(",", "."))
-        is_small_integer = number == number.to_integral() and abs(number) < 10**_EXCEL_DIGITS
-
-        digits = 1 + len(match[1] or "")
-        exponent = int(match[3])
-        has_all_digits = digits > exponent
-        # R prints 15 digits, and uses an exponent only where that is shorter; printf and Excel round to 6.
-        is_from_r = match[2] == "e" and digits < _PRINTF_DIGITS and len(plain) <= exponent
-        if is_small_integer and (has_all_digits or is_from_r):
-            return str(int(number))
+        restored = _restore_scientific(match)
     else:
         return text
 
-    raise DataError(
-        f"the id '{plain[:40]}' in row {row} was rounded to a floating-point number, as a spreadsheet does in scientific"
-        " notation, and has lost digits; export the id column again as text"
-    )
+    if restored is None:
+        raise DataError(
+            f"the id '{plain[:40]}' in row {row} was rounded to a floating-point number, as a spreadsheet does in scientific"
+            " notation, and has lost digits; export the id column again as text"
+        )
+    return restored
+
+
+def _restore_whole_float(integer: str) -> str | None:
+    """Return the integer part of an id such as ``17.0``; None if a float may have rounded it."""
+    # A float holds every integer below 2^53 exactly. The test of the length spares parsing a huge number.
+    is_exact = len(integer) < 20 and abs(int(integer)) < 2**53
+    return integer if is_exact else None
+
+
+def _restore_scientific(match: re.Match[str]) -> str | None:
+    """Return the integer that an id in scientific notation stands for; None if it may have lost digits."""
+    text = match[0]
+    number = Decimal(text.replace(",", "."))
+    is_small_integer = number == number.to_integral() and abs(number) < 10**_EXCEL_DIGITS
+
+    digits = 1 + len(match["fraction"] or "")
+    exponent = int(match["exponent"])
+    has_all_digits = digits > exponent
+
+    # R prints 15 digits, and uses an exponent only where that is shorter; printf and Excel round to 6.
+    is_from_r = match["letter"] == "e" and digits < _PRINTF_DIGITS and len(text) <= exponent
+
+    if is_small_integer and (has_all_digits or is_from_r):
+        return str(int(number))
+    return None
 
 
 def warn_if_truncated(column: Array) -> None:

@@ -34,6 +34,7 @@ _CHUNK: Final = 1 << 16
 
 
 def _normalize_number(text: str) -> str:
+    """Return an integer without leading zeros, a plus sign or a fraction of zeros."""
     plain = text.strip()
     if not re.fullmatch(r"[-+]?\d+(\.0*)?", plain, re.ASCII):
         raise ValueError
@@ -41,10 +42,12 @@ def _normalize_number(text: str) -> str:
 
 
 def _normalize_digits(text: str) -> str:
+    """Return only the decimal digits, those of any script converted to ASCII."""
     return "".join(str(unicodedata.digit(char)) for char in text if char.isdecimal())
 
 
 def _normalize_text(text: str) -> str:
+    """Return the text case-folded and in NFKC, with single spaces between its words."""
     if text.isascii():  # ASCII is already in NFKC
         return " ".join(text.lower().split())
 
@@ -102,6 +105,7 @@ def normalize_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Itera
 
 
 def _normalize_column(column: Array, rule: str, restore: bool) -> Iterator[bytes]:
+    """Yield each id of one column as ``length:id`` in UTF-8. An id that normalizes to nothing is an error."""
     normalize = RULES[rule]
     warn_if_truncated(column)
 
@@ -144,6 +148,7 @@ def hash_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Array:
 
 def hash_with_salt(id_digests: Array, salt: bytes) -> Array:
     """Return the salted 64-byte BLAKE2b hash of each digest, uint8 of shape (n, 64)."""
+    # The inputs are built as one bytes object, so that the loop only slices and hashes.
     prefix = np.frombuffer(b"hansa.id" + salt, np.uint8)
     width = len(prefix) + id_digests.shape[1]
     raw = np.hstack([np.tile(prefix, (len(id_digests), 1)), id_digests]).tobytes()
@@ -219,6 +224,8 @@ def match_rows(ordered: Array, values: Array) -> Array:
     order = argsort_bytes(values)  # sorted queries keep the binary search in the CPU cache
     haystack = as_byte_strings(ordered)
     queries = as_byte_strings(values)[order]
+
+    # A query matches if the row at its insertion point exists and equals it.
     positions = np.searchsorted(haystack, queries)
     hits = np.flatnonzero(positions < len(haystack))
     hits = hits[haystack[positions[hits]] == queries[hits]]

@@ -7,8 +7,9 @@ With H a hash to ristretto255, k the host's secret scalar and r a fresh scalar o
             host -> guest   k r H(x)
             guest           x is in the intersection if the tag of r^-1 k r H(x) = k H(x) is in the host's list
 
-The number of scalar multiplications in a query depends only on the guest's set. A later plan names the setup run, as in
-``[inputs] ids = "run:accounts"``; any protocol that aligns its parties then uses these lists.
+A *tag* is a point shortened to 16 bytes, which is enough to compare it. The number of scalar multiplications in a query
+depends only on the guest's set. A later plan names the setup run, as in ``[inputs] ids = "run:accounts"``; any protocol
+that aligns its parties then uses these lists, through :func:`look_up` and :func:`answer_lookup`.
 
 *Lifetime of the key*: k serves every run that names the list, and is stored in the host's state of the setup run. Each
 machine deletes its part with that run, on request or after the ``retention`` period in its settings; the list is unusable
@@ -232,6 +233,7 @@ async def _publish_list(me: Party, settings: UnbalancedPSI) -> IdKey:
 
 async def _receive_lists(me: Party, settings: UnbalancedPSI) -> IdLists:
     """Run the guest's side of the setup: receive and check each host's list."""
+    # For each host, the batches received so far, by number. They may arrive in any order.
     received: dict[str, dict[int, Array]] = {host: {} for host in me.roster["host"]}
     pending = set(received)
     while pending:
@@ -278,7 +280,7 @@ async def look_up(me: Party, state: IdLists, id_digests: Array, deadline: float)
             f"the run in [inputs] ids has no list of {', '.join(missing)}; repeat unbalanced_psi with every host"
         )
 
-    common = np.arange(len(id_digests))
+    common = np.arange(len(id_digests))  # the ids that all hosts so far have
     positions = {}
     for index, host in enumerate(me.roster["host"]):
         secret = me.secret("ids/mask", index)

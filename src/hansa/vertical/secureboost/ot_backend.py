@@ -7,7 +7,12 @@ Before the first tree, each host obtains a punctured PRF key for every row and f
     host  -> guest   AskedNumbers      the extension matrix, whose choice bits encode the bin of each row
     guest -> host    SentNumbers       both sums of each GGM level, of which the host can decrypt one
 
-After that a tree needs only hashing and additions; :mod:`hansa.vertical.secureboost.ot_histograms` has the formulas.
+Each PRF is a GGM tree, whose leaves seed one mask for each bin. The guest knows all the leaves. A host's punctured
+key expands to all but the leaf of the bin that the row falls into. These GGM trees (``bins.trees``) are unrelated to the
+decision trees that are grown.
+
+After the setup, a decision tree needs only hashing and additions; :mod:`hansa.vertical.secureboost.ot_histograms` has
+the formulas.
 
 *Threat model*: that of :mod:`hansa.vertical.secureboost.protocol`, under the assumptions of
 :mod:`hansa.crypto.ot.ggm_pprf` and :mod:`hansa.crypto.ot.base_ot`.
@@ -114,6 +119,7 @@ class _PPRFSender:
 
     @cached_property
     def masks(self) -> GuestMasks:
+        """The masks of every row and bin, from the GGM leaves."""
         leaves, _ = self.bins.trees.expand(self.secret, self.rows, self.salt)
         return GuestMasks(self.bins.trees, leaves, self.salt)
 
@@ -125,9 +131,11 @@ class _PPRFSender:
         return ggm_pprf.encrypt_sums(keys, choices, matrix, level_sums, self.salt)
 
     def mask_gradients(self, grad_hess: Array, rows: Array, nonce: int) -> tuple[Array, Array]:
+        """Call :meth:`GuestMasks.mask_gradients`, so that the lazy expansion happens inside ``me.compute``."""
         return self.masks.mask_gradients(grad_hess, rows, nonce)
 
     def sum_leaves(self, leaves: Sequence[Array], rows: Array, nonce: int) -> Array:
+        """Call :meth:`GuestMasks.sum_leaves`, for the same reason."""
         return self.masks.sum_leaves(leaves, rows, nonce)
 
 
@@ -135,6 +143,8 @@ class _PPRFSender:
 @dataclass
 class OTGuest:
     """The guest, which knows every mask.
+
+    For each decision tree, call :meth:`send_gradients` once, and then :meth:`recover_histograms` for each reply of a host.
 
     Args:
         saved_state: the 32-byte seed of the masks, then that of the salts, which 0.2.0 lacks; part of the checkpoint.
@@ -144,10 +154,12 @@ class OTGuest:
     me: Party
     saved_state: bytes
     senders: Mapping[str, _PPRFSender]
-    _sampled: Array = field(init=False)
-    _nonce: int = field(init=False)
-    _sample_index: Array = field(init=False)
-    _root_mask_sums: dict[str, Array] = field(default_factory=dict, init=False)
+
+    # send_gradients() sets these for the current decision tree.
+    _sampled: Array = field(init=False)  # the rows that the tree is grown on
+    _sample_index: Array = field(init=False)  # each row's position among them
+    _nonce: int = field(init=False)  # makes the masks differ from those of other trees
+    _root_mask_sums: dict[str, Array] = field(default_factory=dict, init=False)  # by host, until its first reply
 
     @property
     def hosts(self) -> Collection[str]:
@@ -175,35 +187,45 @@ class OTGuest:
             )
 
         guest = OTGuest.restore(me, secret + me.secret("salt"), rows, bins)
-        hosts = list(bins)
+        base_ots = await guest._run_base_ots(timeout_s)
+        await guest._run_ot_extension(base_ots, timeout_s)
+        return guest
 
-        # The base OTs, in which the guest is the receiver, with random choices.
-        offers = await expect_from_each(me, TransferOffer, hosts, timeout_s, 0)
+    async def _run_base_ots(self, timeout_s: float) -> dict[str, tuple[Array, Array]]:
+        """Run the base OTs, in which the guest is the receiver. Return its keys and random choice bits for each host."""
+        me = self.me
+        offers = await expect_from_each(me, TransferOffer, list(self.senders), timeout_s, 0)
+
         base_ots = {}
         for host, offer in offers.items():
             seed = subkey(me.secret("choices"), host)
             bits = np.unpackbits(np.frombuffer(keystream(seed, ggm_pprf.BASE_OTS // 8), np.uint8))
             choices = bits.astype(np.bool_)
+
             points, keys = await me.compute(base_ot.choose, seed, choices, offer.point, _base_ot_context(me, host))
             base_ots[host] = keys, choices
-            await me.send(host, TransferChoices(0, Tensor(points), guest.senders[host].salt))
+            await me.send(host, TransferChoices(0, Tensor(points), self.senders[host].salt))
 
-        # The OT extension, in which the guest is the sender, with one transfer for each row and GGM level.
-        requests = await expect_from_each(me, AskedNumbers, hosts, timeout_s, 0)
+        return base_ots
+
+    async def _run_ot_extension(self, base_ots: Mapping[str, tuple[Array, Array]], timeout_s: float) -> None:
+        """Run the OT extension, in which the guest is the sender, with one transfer for each row and GGM level."""
+        me = self.me
+        requests = await expect_from_each(me, AskedNumbers, list(self.senders), timeout_s, 0)
+
         for host, request in requests.items():
-            n_transfers = rows * bins[host].trees.levels
+            sender = self.senders[host]
+            n_transfers = sender.rows * sender.bins.trees.levels
             shape = (ggm_pprf.BASE_OTS, (n_transfers + 7) // 8)
             if request.values.dtype != np.uint8 or request.values.shape != shape:
                 raise MessageError(
-                    f"invalid OT extension matrix from '{host}': expected uint8 of shape {shape} for {rows} rows, "
+                    f"invalid OT extension matrix from '{host}': expected uint8 of shape {shape} for {sender.rows} rows, "
                     f"got {request.values.dtype} of shape {request.values.shape}"
                 )
 
             keys, choices = base_ots[host]
-            response = await me.compute(guest.senders[host].respond, keys, choices, request.values.array)
+            response = await me.compute(sender.respond, keys, choices, request.values.array)
             await me.send(host, SentNumbers(0, Tensor(response)))
-
-        return guest
 
     @staticmethod
     def restore(me: Party, state: bytes, rows: int, bins: Mapping[str, FilledBins]) -> OTGuest:
@@ -226,7 +248,10 @@ class OTGuest:
             await self.me.send(host, Derivatives(sequence, [], Tensor(sampled), Tensor(masked)))
 
     async def recover_histograms(self, growth: Growth, host: str, message: BinSums, totals: Array) -> Array:
-        """Unmask a host's histograms, shape (leaves, columns, bins, 3)."""
+        """Unmask a host's histograms, shape (leaves, columns, bins, 3): the gradient sum, Hessian sum and row count.
+
+        ``totals`` has these three for each leaf, and the bins of every feature must add up to them.
+        """
         counts = message.counts.array
         sums = message.values.array
 
@@ -264,6 +289,8 @@ class OTGuest:
 class OTHost:
     """A host, which knows every mask except those of the bins that its rows fall into.
 
+    For each decision tree, call :meth:`receive_gradients` once, and then :meth:`build_histograms` for each request.
+
     Args:
         saved_state, salt: the punctured PRF keys and the salt of the AES keys; part of the host's checkpoint.
         codes: the bin index of each training row in each feature, shape (columns, rows).
@@ -275,9 +302,11 @@ class OTHost:
     salt: bytes
     codes: Array
     bins: FilledBins
+
+    # receive_gradients() sets these for the current decision tree.
     _gradients: Derivatives = field(init=False)
-    _sampled_codes: Array = field(init=False)
-    _root: Array | None = field(default=None, init=False)
+    _sampled_codes: Array = field(init=False)  # the codes of the rows that the tree is grown on
+    _root: Array | None = field(default=None, init=False)  # the root's masked histogram, until it is requested
 
     @staticmethod
     async def setup(
@@ -318,6 +347,7 @@ class OTHost:
 
     @cached_property
     def _masks(self) -> HostMasks:
+        """The masks that this host knows. They are expanded on first use, which is inside ``me.compute``."""
         punctures = self.bins.puncture_points(self.codes.T)
         leaves = self.bins.trees.expand_punctured(self.saved_state.array, punctures, self.salt)
         return HostMasks(self.bins.trees, leaves, punctures, self.salt)
@@ -350,13 +380,16 @@ class OTHost:
         return BinSums(sequence, Tensor(np.array(counts, np.int32)), Tensor(sums))
 
     def _sum_root(self, gradients: Derivatives) -> Array:
+        """Load a tree's masked gradients, and return the masked sums of its root."""
         return self._masks.load_gradients(gradients.values.array, gradients.rows.array, gradients.round)
 
     def _sum_leaves(self, leaves: Sequence[Array], gradients: Derivatives) -> Array:
+        """Return the masked sums per leaf, feature and bin."""
         return self._masks.sum_leaves(leaves, gradients.values.array, gradients.rows.array, gradients.round)
 
 
 def _base_ot_context(me: Party, host: str) -> bytes:
+    """Return the bytes that bind the keys of the base OTs to this attempt at the run and to one host."""
     return me.agreement + host.encode()
 
 

@@ -1,4 +1,8 @@
-"""The guest's loss in split learning: row weights, and real targets that the top model sees standardized."""
+"""The guest's loss in split learning: row weights, and real targets that the top model sees standardized.
+
+In this module, ``scale`` is the result of :func:`fit_target_scale`: the targets' center and standard deviation, or None if
+they are not standardized. ``weights`` are the row weights, or None.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ def fit_target_scale(top: Learner, y: Array, weights: Array | None) -> Array | N
         return None
 
     if weights is not None:
-        weighted_metrics = _measure_standard(np.zeros(1), np.zeros(1), None).keys()
+        weighted_metrics = _measure_standard(np.zeros(1), np.zeros(1), None).keys()  # only the names are needed
         unweighted_metrics = set(metric_names) - weighted_metrics
         if unweighted_metrics:
             raise ConfigError(
@@ -75,6 +79,7 @@ def compute_loss_and_grad(
     if weights is not None:
         grad = (grad.T * weights).T.astype(grad.dtype)
 
+    # The learner's loss is unweighted and in standardized units, so either option needs another value to report.
     if scale is not None:
         _, std = scale
         errors = np.abs(output - targets) * std
@@ -83,14 +88,21 @@ def compute_loss_and_grad(
         losses = errors.mean(axis=1)
         loss = float(np.mean(losses if weights is None else losses * weights))
     elif weights is not None:
-        # A learner returns only the mean loss, so each distinct weight takes one call.
-        groups = [weights == weight for weight in np.unique(weights)]
-        loss = sum(
-            float(weights[rows].sum()) * with_standard_names(top).loss_and_grad(output[rows], y[rows])[0]
-            for rows in groups
-        ) / len(y)
+        loss = _compute_weighted_loss(top, output, y, weights)
 
     return loss, grad
+
+
+def _compute_weighted_loss(top: SupportsSplit, output: Array, y: Array, weights: Array) -> float:
+    """Return the weighted mean loss. A learner returns only the mean of its rows, so each distinct weight takes one call."""
+    weighted_losses = []
+    for weight in np.unique(weights):
+        rows = weights == weight
+        mean_loss, _ = with_standard_names(top).loss_and_grad(output[rows], y[rows])
+        weighted_losses.append(float(weights[rows].sum()) * mean_loss)
+
+    total: float = sum(weighted_losses)
+    return total / len(y)
 
 
 def evaluate_regression(top: Learner, y: Array, predicted: Array, weights: Array | None) -> dict[str, float]:

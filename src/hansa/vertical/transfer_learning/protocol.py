@@ -42,7 +42,7 @@ from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DataError, MessageError, NonFinite
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
-from hansa.vertical.engine import checkpoint as resumption
+from hansa.vertical.engine import checkpoint
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment
 from hansa.vertical.engine.checkpoint import Resumable, finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
@@ -52,7 +52,7 @@ from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.row_weights import compute_moments
 from hansa.vertical.linear.glm import inverse_link
 from hansa.vertical.linear.he_gradients import derive_public_key
-from hansa.vertical.psi import common_rows as opening
+from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows, derive_noise_key
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.transfer_learning.he_matmul import EncryptedMatmul
@@ -273,11 +273,11 @@ class TransferLearning(Protocol):
         async def program(me: Party) -> TransferPart:
             return await _train(self, me)
 
-        between = (EncryptedRepresentations, HiddenSums, DecryptedSums)
+        step_messages = (EncryptedRepresentations, HiddenSums, DecryptedSums)
         return {
             "guest": Role(
                 program,
-                resumption.GUEST | opening.GUEST | sent_by("host", kinds=(*between, HostScores)),
+                checkpoint.GUEST | alignment_messages.GUEST | sent_by("host", kinds=(*step_messages, HostScores)),
                 starts=True,
                 owns_data=True,
                 saves=TransferPart,
@@ -285,7 +285,7 @@ class TransferLearning(Protocol):
             ),
             "host": Role(
                 needed(program),
-                resumption.HOST | opening.HOST | sent_by("guest", kinds=(*between, Translator)),
+                checkpoint.HOST | alignment_messages.HOST | sent_by("guest", kinds=(*step_messages, Translator)),
                 starts=True,
                 multi_party=True,
                 owns_data=True,
@@ -331,7 +331,7 @@ async def _init_part(protocol: TransferLearning, me: Party, train: Aligned) -> T
     Raises:
         DataError: the party's table is unsuitable, or there are too few aligned rows.
     """
-    x = train.own.x
+    x = train.own.x  # the party's whole table, not only the aligned rows
     if x.ndim != 2:
         raise DataError(f"transfer learning needs tabular features, got rows of shape {x.shape[1:]}")
     if train.own.weights is not None:
@@ -431,12 +431,14 @@ class _GradientExchange:
         return cross_term + terms.local_term
 
     async def _receive(self, kind: Any, step: int) -> Any:
+        """Return the peer's message of this class and step."""
         _, message = await expect(self.me, kind, [self.other], self.protocol.deadline, step, exact=True)
         return message
 
     def _compute_guest_terms(self, part: TransferPart) -> GradientTerms:
+        """Return the guest's terms, which depend on all its labelled rows through the translator."""
         x, y, indices = self._select_labelled(part)
-        common = np.searchsorted(indices, self.train.rows)
+        common = np.searchsorted(indices, self.train.rows)  # the aligned rows' positions in ``x``
         targets = blend_targets(self.protocol, part.columns(x), y, common)
         return compute_guest_terms(part, x, y, common, targets, self.protocol.alignment_loss_weight)
 
@@ -492,6 +494,9 @@ class _GradientExchange:
 class GradientTerms:
     """A party's inputs to one step, for ``n`` aligned rows and representations of dimension ``width``.
 
+    The gradient of hidden unit k is its ``local_term`` plus a cross term, which is computed under encryption: the sum over
+    j of ``factors[k, j]`` times the other party's ``statistics[j, k]``, divided by ``n``.
+
     Args:
         statistics: the statistics to encrypt for the other party, shape (n + width, width).
         factors: the multipliers of the other party's statistics, shape (width, n + width, weights per hidden unit).
@@ -506,11 +511,14 @@ class GradientTerms:
 def compute_host_terms(part: TransferPart, x: Array) -> GradientTerms:
     """Return the host's gradient terms from its features of the aligned rows.
 
-    Its gradient is the mean over the rows of ``x * tanh' * (M u - c)``, where the guest knows ``M`` and ``c``.
+    Its gradient is the mean over the rows of ``x * tanh' * (M u - c)``. Only the guest knows the matrix
+    ``M = Phi Phi^T / 4 + alignment * I`` and each row's vector ``c = y Phi / 2 + alignment * u_guest``.
     """
     u = part.represent(x)
     columns = part.columns(x)
-    jacobian = columns * (1 - u.T[..., None] ** 2)  # du_k / dW_k = x tanh', per hidden unit k
+    jacobian = _compute_jacobian(columns, u)
+
+    # The indices are i for a row, k and l for hidden units, and a for an input column.
     products = np.einsum("il,kia->kla", u, jacobian) / len(x)
 
     return GradientTerms(
@@ -518,6 +526,12 @@ def compute_host_terms(part: TransferPart, x: Array) -> GradientTerms:
         factors=np.concatenate([-jacobian, products], axis=1),
         local_term=np.zeros_like(part.weights.array),
     )
+
+
+def _compute_jacobian(columns: Array, u: Array) -> Array:
+    """Return du_k / dW_k = x (1 - u_k^2) for each hidden unit k and row, shape (width, rows, features + 1)."""
+    jacobian: Array = columns * (1 - u.T[..., None] ** 2)
+    return jacobian
 
 
 def compute_translator(u: Array, y: Array) -> Array:
@@ -574,7 +588,7 @@ def compute_guest_terms(
     statistics = np.concatenate([linear, n_aligned * quadratic])
 
     # The guest's weights act on the loss through the translator, and through its aligned representations.
-    jacobian = columns * (1 - u.T[..., None] ** 2)  # du_k / dW_k = x tanh', per hidden unit k
+    jacobian = _compute_jacobian(columns, u)
     translator_jacobian = (jacobian * y[:, None]).mean(axis=1)  # dPhi / dW
     alignment_jacobian = alignment * jacobian[:, common]
 
