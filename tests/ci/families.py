@@ -24,11 +24,17 @@ FAMILIES = {
         "tests/docs/test_operate.py::test_tutorial_runs_as_written",
         "tests/docs/test_vertical.py::test_documented_plans_train_and_predict",
     ],
+    # The lease and the fencing on which failover rests have tests of their own, which always run.
     "a federation recovers from killed processes": [
         "tests/cli/federation/test_members.py::test_killed_hub_restarts_on_same_address",
         "tests/deployment/faults/test_processes.py::test_decentralized_run_completes_without_lost_peer",
         "tests/deployment/faults/test_processes.py::test_killed_hub_and_node_recover_without_orphans",
         "tests/deployment/faults/test_processes.py::test_sigkill_at_crash_points",
+        "tests/deployment/hub/test_failover.py::test_run_survives_leader_kill_leader_pause_and_database_restart",
+    ],
+    "a run recovers from a killed worker": [
+        "tests/deployment/worker/test_process.py::test_external_sigkill_is_detected_and_recovered",
+        "tests/deployment/worker/test_process.py::test_killed_process_does_not_change_result",
     ],
     "real processes recover from a loss of storage": [
         "tests/cli/test_backup.py::test_nodes_reconnect_to_restored_hub",
