@@ -2,6 +2,9 @@
 
 Messages sent and received since the backup are lost. Peers detect this from the database's new epoch
 (:mod:`hansa.deployment.store.tables.mailbox`): they reset their sequence numbers and abort what was in progress.
+
+The archive is untrusted. It is unpacked into a staging folder inside the home, and only members that its manifest lists
+under permitted names are written. The home is initialized there, and its entries are then moved into place.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import shutil
 import tarfile
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NoReturn, final
+from typing import BinaryIO, Final, NoReturn, final
 
 import msgspec
 
@@ -78,7 +81,8 @@ def restore(file: Path, home: Path, now: float) -> Restored:
     try:
         manifest = _unpack_all(file, private_folder(staging))
         restored = _initialize_home(file, staging, manifest, now)
-        for path in sorted(staging.iterdir(), key=lambda path: path.name == _HOME_MARKER):
+        marker_last = sorted(staging.iterdir(), key=lambda path: path.name == _HOME_MARKER)
+        for path in marker_last:
             path.rename(home / path.name)
         staging.rmdir()
         sync(home)
@@ -146,17 +150,22 @@ def _unpack_all(file: Path, folder: Path) -> Manifest:
             if extra is not None:
                 _refuse(file, f"member {extra.name[:100]!r} is not in the manifest")
 
-            # A tar file ends with zeros.
-            stream.seek(archive.offset)
-            while data := stream.read(_CHUNK_BYTES):
-                if data.count(0) != len(data):
-                    _refuse(file, "trailing data after the end of the archive")
+            _require_zero_padding(file, stream, archive.offset)
     except tarfile.TarError as error:
         _refuse(file, f"not a valid tar archive: {error}")
     return manifest
 
 
+def _require_zero_padding(file: Path, stream: BinaryIO, offset: int) -> None:
+    """Check that only the zeros with which a tar file ends follow its last member, which ends at ``offset``."""
+    stream.seek(offset)
+    while data := stream.read(_CHUNK_BYTES):
+        if data.count(0) != len(data):
+            _refuse(file, "trailing data after the end of the archive")
+
+
 def _read_manifest(file: Path, archive: tarfile.TarFile) -> Manifest:
+    """Read and validate the archive's first member. Its version is read first, so that a newer one gets a clear error."""
     member = _next_member(file, archive, MANIFEST)
     if member.size > _MAX_MANIFEST_BYTES:
         _refuse(file, f"manifest too large: {member.size} bytes, limit {_MAX_MANIFEST_BYTES}")
@@ -214,9 +223,11 @@ def _next_member(file: Path, archive: tarfile.TarFile, name: str) -> tarfile.Tar
 
 
 def _unpack(file: Path, archive: tarfile.TarFile, member: tarfile.TarInfo, part: Part, folder: Path) -> None:
+    """Write a member durably below ``folder``, and check its size and digest against ``part``, its manifest entry."""
     if member.size != part.size:
         _refuse(file, f"size mismatch: {part.name} has {member.size} bytes, but the manifest says {part.size}")
 
+    # Create the member's folders from the outermost inwards. The last of the parents is ".", which is `folder` itself.
     for parent in reversed(Path(part.name).parents[:-1]):
         private_folder(folder / parent)
 

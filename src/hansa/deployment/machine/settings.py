@@ -1,4 +1,9 @@
-"""The configuration files ``node.toml`` and ``hub.toml``: their schemas, safe defaults and validation."""
+"""The configuration files ``node.toml`` and ``hub.toml``: their schemas, safe defaults and validation.
+
+Each TOML table is a dataclass that validates its own values. :func:`parse` builds them and reports all errors at once,
+each with its line. For that, its checks do not raise: they call ``note(place, message)``, where ``place`` is the dotted
+path of a table or a setting, such as ``policy.rules[0]``.
+"""
 
 from __future__ import annotations
 
@@ -287,7 +292,7 @@ class HubLimits:
             _at_least("max_message_size", self.max_message_size, 1000),
             _at_least("memory", self.memory, 0),
             _positive("max_cpu_time", self.max_cpu_time),
-            [] if self.spool >= self.max_message_size else ["spool must be at least as large as max_message_size"],
+            self._check_spool(),
             _check_retention(self.retention),
             _positive("join_timeout", self.join_timeout),
             _positive("approval_timeout", self.approval_timeout),
@@ -297,6 +302,10 @@ class HubLimits:
             _at_least("connections_per_minute", self.connections_per_minute, 1),
             _at_least("enrolments_per_minute", self.enrolments_per_minute, 1),
         )
+
+    def _check_spool(self) -> Iterator[str]:
+        if not self.spool >= self.max_message_size:
+            yield "spool must be at least as large as max_message_size"
 
 
 @final
@@ -385,10 +394,15 @@ class HubSettings:
             _check_dialable("extra_addresses", self.extra_addresses),
             self._check_failover(),
             _check_console(self.console, self.metrics_listen),
-            [f"data.{name}.publish is for nodes; remove it" for name, binding in self.data.items() if binding.publish],
+            self._check_unpublished(),
             self._check_tunnel(),
             self.oidc.check_roles(HUB_ROLES),
         )
+
+    def _check_unpublished(self) -> Iterator[str]:
+        for name, binding in self.data.items():
+            if binding.publish:
+                yield f"data.{name}.publish is for nodes; remove it"
 
     def _check_failover(self) -> Iterator[str]:
         has_other_hubs = any(isinstance(address, Address) for address in self.extra_addresses)
@@ -396,6 +410,7 @@ class HubSettings:
             yield "extra_addresses lists failover hubs, which require a shared [store] url"
 
     def _check_tunnel(self) -> Iterator[str]:
+        """Yield an error if this hub advertises a WebSocket URL, but has no tunnel that listens."""
         if self.tunnel.listen is not None:
             return
 
@@ -420,7 +435,8 @@ def _check_console(console: str, health: Address | None) -> list[str]:
         return []
 
     parts = urlsplit(console)
-    if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/") or "@" in parts.netloc:
+    has_path_or_user = bool(parts.path.strip("/")) or "@" in parts.netloc
+    if parts.scheme not in ("http", "https") or not parts.hostname or has_path_or_user:
         return [f'console must be a URL such as "https://hub.example.org", not {console!r}']
     if health is None:
         return ["console is served on the metrics_listen address; set metrics_listen"]
@@ -481,8 +497,9 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
     def note(place: str, messages: str) -> None:
         for message in messages.splitlines():
             # Each table's validation errors start with the setting's name, which gives us the line number.
-            setting = message.partition(" ")[0]
-            line = lines.numbers.get(f"{place}.{setting}" if place else setting) or lines.find(place)
+            setting, _, _ = message.partition(" ")
+            setting_path = f"{place}.{setting}" if place else setting
+            line = lines.numbers.get(setting_path) or lines.find(place)
             line_prefix = f"line {line}: " if line else ""
             table_prefix = f"[{place}] " if place else ""
             errors.append((line, line_prefix + table_prefix + message))
@@ -523,6 +540,7 @@ def _check_names(table: Mapping[str, Any], note: schema.Note) -> None:
 
 
 def _check_rule(rule: dict[str, Any], place: str, note: schema.Note) -> None:
+    """Report a rule's unknown names. Settings that only ``[policy]`` may have are reported, and removed from ``rule``."""
     _check_policy_names(rule, place, note)
     for name in NODE_WIDE & rule.keys():
         note(place, f"{name} holds across all submitters; move it to [policy]")
@@ -535,12 +553,13 @@ def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note
     for setting, component in components.items():
         group = f"{component}s"
         registered = registry.names(group)
-        entries = policy.get(setting, policy.get(renames_of(Policy).former(setting)))
+        former_spelling = renames_of(Policy).former(setting)
+        entries = policy.get(setting, policy.get(former_spelling))
         if not isinstance(entries, list):
             continue
 
         for entry in entries:
-            name = entry.get("stage") if isinstance(entry, Mapping) else entry
+            name = entry.get("stage") if isinstance(entry, Mapping) else entry  # a required stage may have bounds
             is_wildcard = name == ANY and component != "stage"
             if not isinstance(name, str) or is_wildcard:
                 continue

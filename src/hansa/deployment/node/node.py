@@ -5,6 +5,11 @@ before sending it. The hub can only make requests.
 
 This module handles the lifecycle, the hub stream, certificate renewal and incoming messages; ``offers.py`` decides on
 runs, ``active_runs.py`` executes them, and ``egress.py`` sends their messages.
+
+The daemon calls :meth:`Node.start`, then :meth:`Node.run` for as long as it lives, and :meth:`Node.drain` and
+:meth:`Node.close` to shut down. A *stream* is one connection to the hub, and the *link* keeps the delivery state across
+streams. A *parcel* is a message on a link: a control message if it names no run, and *sealed* if another node has
+encrypted it for this one.
 """
 
 from __future__ import annotations
@@ -290,6 +295,7 @@ class Node:
         )
         self.publisher = self._create_publisher(workers)
 
+        # The rate limit on audited refusals, the background tasks, and the first storage failure.
         self._refusals = Rates(MAX_AUDITED_REJECTIONS_PER_MINUTE, clock, "peer")
         self._tasks: set[asyncio.Future[Any]] = set()
         self._failure: asyncio.Future[StoreError] = asyncio.get_running_loop().create_future()
@@ -298,20 +304,22 @@ class Node:
 
     def _create_publisher(self, workers: Workers) -> Publisher:
         return Publisher(
-            lambda: self.settings,
-            workers,
-            self.database,
-            self.mailbox,
-            self.audit,
-            self.log,
-            self._hub_version,
-            self.clock,
+            settings=lambda: self.settings,
+            workers=workers,
+            database=self.database,
+            mailbox=self.mailbox,
+            audit=self.audit,
+            log=self.log,
+            hub_version=self._hub_version,
+            clock=self.clock,
         )
 
     def _get_target(self, data: str) -> str:
+        """Return a dataset's target column; empty if the node does not bind the dataset."""
         return self.settings.data[data].target if data in self.settings.data else ""
 
     def _get_approvers(self, offer: Offer) -> Mapping[str, str]:
+        """Return the users who must approve an offer under the current policy, each with its public key."""
         return select_policy(self.settings, offer, self.runs.described(offer.run)).approvers
 
     # Lifecycle.
@@ -329,6 +337,7 @@ class Node:
 
     async def start(self) -> None:
         """Recover the persisted state and resume all work in progress."""
+        # A power failure may have corrupted the in-flight messages of some runs.
         with self.database.transaction():
             for run in self.power_loss.doubtful():
                 self.active_runs.rewind(run)
@@ -374,7 +383,7 @@ class Node:
 
     async def _connect_to_each_hub(self) -> None:
         """Dial the hubs in turn, and serve each stream that opens until it ends. Raises as :meth:`run` does."""
-        for address in await self._hubs():
+        for address in await self._choose_hubs():
             try:
                 await self._connect(address)
             except (IdentityError, VersionMismatch):
@@ -384,7 +393,7 @@ class Node:
                     raise self._failure.result() from None
                 await self._log_disconnect(address, error)
 
-    async def _hubs(self) -> Sequence[str]:
+    async def _choose_hubs(self) -> Sequence[str]:
         """Return the addresses to dial: the leader's if one of several hubs answers, otherwise all."""
         credentials = self.credentials
         if len(credentials.addresses) > 1:
@@ -401,7 +410,8 @@ class Node:
         """
         cause = error
         credentials = self.credentials
-        if isinstance(error, Unreachable) and address == credentials.addresses[-1]:  # the next one may answer meanwhile
+        # Only a failure at the last address is diagnosed, so that the next one, which may answer, is dialled at once.
+        if isinstance(error, Unreachable) and address == credentials.addresses[-1]:
             cause = await diagnose_member(credentials, address)
 
         self.log.warning("no link", peer=HUB, address=address, reason=str(cause))
@@ -437,17 +447,18 @@ class Node:
 
     async def _connect(self, address: str) -> None:
         """Open a stream to the hub, and serve it until it ends or another hub takes over."""
+        # During a shutdown, an attempt to reconnect shows that the last stream has ended, for which `drain` waits.
         if self._drained is not None:
             self._drained.set()
-            await asyncio.get_running_loop().create_future()  # until the shutdown cancels this task
+            await _wait_until_cancelled()
 
         self.dialled = address
-        serving = asyncio.ensure_future(self._serve(address))
+        serving = asyncio.ensure_future(self._serve_stream(address))
         replaced = asyncio.ensure_future(self._wait_for_failover(address))
         try:
             await asyncio.wait((serving, replaced), return_when=asyncio.FIRST_COMPLETED)
             if not serving.done():
-                replaced.result()
+                replaced.result()  # raises if the wait itself has failed
                 raise LinkError(f"hub {address} is unresponsive; failing over to another hub")
             serving.result()
         finally:
@@ -460,7 +471,7 @@ class Node:
         credentials = self.credentials
         others = [other for other in credentials.addresses if other != address]
         if not others:
-            await asyncio.get_running_loop().create_future()  # until this task is cancelled
+            await _wait_until_cancelled()
 
         interval = PROBE_INTERVAL
         while True:
@@ -472,9 +483,10 @@ class Node:
             else:
                 return
 
-    async def _serve(self, address: str) -> None:
+    async def _serve_stream(self, address: str) -> None:
+        """Open a stream to the hub at ``address``, and exchange messages until it ends."""
         async with self.attested_hub.connection(self.credentials, address) as channel:
-            accept = partial(self._accept, Caller(channel, address))
+            accept = partial(self._accept_welcome, Caller(channel, address))
             try:
                 reason = await open_stream(channel, rpc.LINK, address, self._instance, self.link, accept)
             finally:
@@ -482,7 +494,8 @@ class Node:
                 self.metrics.link_connected.set(0)
             self.log.info("link closed", peer=HUB, reason=reason or None)
 
-    async def _accept(self, hub: Caller, welcome: Welcome) -> None:
+    async def _accept_welcome(self, hub: Caller, welcome: Welcome) -> None:
+        """Check the hub's federation, version and clock from its handshake, and mark this node as connected."""
         if welcome.federation != self.credentials.identity.federation:
             raise IdentityError(f"federation mismatch: the hub belongs to '{welcome.federation}'")
 
@@ -490,7 +503,8 @@ class Node:
         if self._hub.ambiguous:
             await hub.reject_first_release()
         self.runs.set_hub_protocol(welcome.protocol)
-        if self.link.greet(welcome.epoch):
+        has_new_database = self.link.greet(welcome.epoch)
+        if has_new_database:
             self._on_hub_restored()
 
         skew = welcome.time - self.clock()
@@ -503,6 +517,7 @@ class Node:
         self.log.info("connected", peer=HUB, software=self._hub.release)
 
     async def _hub_version(self) -> versions.Peer:
+        """Wait until the node is connected, and return the hub's version."""
         await self.connected.wait()
         return self._hub
 
@@ -569,12 +584,16 @@ class Node:
     # Incoming messages.
 
     def admit(self, peer: str, sending: Sending) -> None:
-        """See :class:`hansa.deployment.transport.link.Ingress`."""
+        """Check a parcel's header: it must be for a party on this node, on its sender's link, and sealed if from a node.
+
+        This and the next methods implement :class:`hansa.deployment.transport.link.Ingress`.
+        """
         if not sending.run:
             if peer != HUB:
                 raise MessageRefused("control messages are accepted only from the hub")
             return
 
+        # Another node may have got its `Start` first. A LinkError is no refusal, so it sends the message again.
         active_run = self.active.get(sending.run)
         if active_run is None and peer != HUB and self.runs.state(sending.run) == "accepted":
             raise LinkError(f"run {sending.run} has not started on this node yet; resend the message")
@@ -582,13 +601,17 @@ class Node:
         hosts = {} if active_run is None else active_run.spec.hosts
         if active_run is None or hosts.get(sending.receiver) != self.name or sending.sender not in hosts:
             raise MessageRefused("this node does not participate in that run, or the run has no such party")
-        if active_run.route(self.name, hosts[sending.sender]) != peer:
+
+        sender_host = hosts[sending.sender]
+        if active_run.route(self.name, sender_host) != peer:
             raise MessageRefused("message received on the wrong link for its sender")
-        if sending.sealed != (hosts[sending.sender] != HUB):
+
+        must_be_sealed = sender_host != HUB
+        if sending.sealed != must_be_sealed:
             raise MessageRefused("a message from another node must be sealed, and one from the hub must not be")
 
     def take(self, peer: str, parcel: Parcel) -> None:
-        """See :class:`hansa.deployment.transport.link.Ingress`."""
+        """Handle a control message, or unseal a run's message and deliver it to its program."""
         self.metrics.messages.add("in", parcel.body.tag)
         self.metrics.bytes.add("in", by=parcel.body.size)
 
@@ -622,7 +645,7 @@ class Node:
             self.audit.append("refused", run=parcel.run, sender=parcel.sender, reason=str(error), **extra_fields)
 
     def refused(self, peer: str, refused: Refused) -> None:
-        """See :class:`hansa.deployment.transport.link.Ingress`."""
+        """Count and log the rejection of a parcel that this node sent."""
         self.metrics.refusals.add("by-the-hub")
         self.log.warning("the hub refused a message", run=refused.run or None, reason=refused.reason)
 
@@ -652,10 +675,12 @@ class Node:
     # Finished runs.
 
     def _expired_runs(self, until: float, limit: int) -> list[tuple[str, Mapping[str, str]]]:
+        """Return up to ``limit`` runs that ended before ``until``, each with the audit log fields for its deletion."""
         entry = {"by": f"this node, as [limits] retention is {self.settings.limits.retention / 86400:g} days"}
         return [(run, entry) for run in self.runs.ended_before(self.clock(), until, limit)]
 
     def _erase(self, run: str) -> None:
+        """Delete what the node stores of a finished run: its results, journal, messages and record."""
         for body in self.runs.results(run).values():
             self.mailbox.release(body.blob)
         self.journal.forget(run)
@@ -676,11 +701,13 @@ class Node:
         self.owner_requests.forget(run)
 
     def _spawn(self, task: Awaitable[Any]) -> None:
+        """Run a background task, which :meth:`close` cancels."""
         task = asyncio.ensure_future(task)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Future[Any]) -> None:
+        """Forget a finished background task. A storage failure in it ends the node; any other error is logged."""
         self._tasks.discard(task)
         if task.cancelled():
             return
@@ -693,8 +720,13 @@ class Node:
             self.log.failed("background task failed", error)
 
     def _fail(self, error: StoreError) -> None:
+        """Hand the first storage failure to :meth:`disk_failure`."""
         if not self._failure.done():
             self._failure.set_result(error)
+
+
+async def _wait_until_cancelled() -> None:
+    await asyncio.get_running_loop().create_future()
 
 
 def _draw_jitter(low: float, high: float) -> float:

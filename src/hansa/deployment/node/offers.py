@@ -2,6 +2,20 @@
 
 The node's own worker parses the offered plan, and the node checks the offer against its policy and its data. If the
 policy requires manual approval, the offer then waits for the owner. The hub has no say in the decision.
+
+A run passes through these states at its node. Those marked with ``*`` occupy one of the node's run *slots*, of which
+there are ``[limits] max_concurrent_runs``::
+
+    offered    queued, until a slot is free
+    examined*  being checked; it then becomes refused, pending or accepted
+    pending    waiting for the owner's decision
+    approved   allowed, but waiting for a slot, or on standby because the hub waits for other nodes
+    accepted*  its privacy budget is reserved, and the hub has the answer
+    started*   running; see ``active_runs.py``
+
+:meth:`Offers.consider_next` hands out the free slots, so it is called after every change that may free one or queue a run.
+An examination takes time, during which the hub may withdraw the offer or the owner may edit the settings. Its results are
+therefore stored only while ``_is_current`` holds.
 """
 
 from __future__ import annotations
@@ -116,6 +130,7 @@ class Offers:
         clock: returns the POSIX time.
         spawn: runs an awaitable as a background task.
         hub_version: returns the hub's version, once the node is connected.
+        home: the node's home, which holds the model signatures of earlier runs.
     """
 
     def __init__(
@@ -154,6 +169,9 @@ class Offers:
         self._clock = clock
         self._spawn = spawn
         self._hub_version = hub_version
+
+        # Hooks, which are set from outside. The first is called when a run begins to wait for the owner. The second waits
+        # until a change of the settings file that was just saved is in force.
         self.on_pending: Callable[[str], None] = lambda _: None
         self.settle_settings: Callable[[], Awaitable[None]] | None = None
         budgets.record_earlier_runs(runs, name)
@@ -177,6 +195,7 @@ class Offers:
         require_new(offer, previous, state, waiting)
 
         self._runs.add(offer, self._clock())
+        # A client is named after its node, so only the other parties, such as the server, need their machine recorded.
         hosted_parties = ((party, host) for party, host in offer.hosts.items() if party != host)
         self._audit.append(
             "asked",
@@ -195,6 +214,7 @@ class Offers:
         return [self._describe_pending(run) for run in self._runs.all(("pending",))]
 
     def _describe_pending(self, run: NodeRun) -> PendingOffer:
+        """Gather what the owner needs to decide on a run: the offer, its privacy cost, and the approvals so far."""
         offer = self._runs.offer(run.run)
         pending = PendingOffer(
             run=run.run,
@@ -231,9 +251,9 @@ class Offers:
         for data in sorted(settings.data):
             limit = settings.policy.limit_of(data)
             if limit is not None:
-                spends.append(
-                    DatasetSpend(data, self._budgets.spent(data), limit, self._budgets.balance(data).qualify())
-                )
+                epsilon = self._budgets.spent(data)
+                scope = self._budgets.balance(data).qualify()
+                spends.append(DatasetSpend(data, epsilon, limit, scope))
         return spends
 
     def approve(self, run: str, signature: str = "", *, by: str = "owner") -> tuple[str, ...]:
@@ -251,7 +271,7 @@ class Offers:
         offer = self._runs.offer(run)
         if not self._policy_for(offer).approvers:
             self._audit.append("approved", run=run, by=by)
-            self._accept(run)
+            self._mark_approved(run)
             return ()
 
         approval = self._approvals.add(offer, signature)
@@ -260,7 +280,7 @@ class Offers:
             "approved", run=run, plan=offer.digest, by=approval.name, key=approval.key, missing=list(missing)
         )
         if not missing:
-            self._accept(run)
+            self._mark_approved(run)
 
         return missing
 
@@ -276,6 +296,7 @@ class Offers:
         self._answer(self._runs.offer(run), "refused", reason)
 
     def _require_pending(self, run: str) -> None:
+        """Raise ``ConfigError`` unless a run awaits the owner's decision; for one that has ended, the error says why."""
         if self._runs.state(run) == "pending":
             return
 
@@ -283,7 +304,8 @@ class Offers:
         hint = end_reasons.get(run) or "see: hansa pending"
         raise ConfigError(f"no run {run!r} is awaiting approval; {hint}")
 
-    def _accept(self, run: str) -> None:
+    def _mark_approved(self, run: str) -> None:
+        """Record that a run has all its approvals. It is accepted as soon as a slot is free."""
         admission.record_approval(self._runs.bundles, self._runs.offer(run), self._runs.described(run))
         self._runs.set_state(run, "approved")
         self.consider_next()
@@ -295,9 +317,13 @@ class Offers:
         """Examine the waiting offers again if a reload changed their terms; an approval under other terms is void."""
         for run in self._runs.all(("pending", "approved")):
             offer = self._runs.offer(run.run)
-            if _select_terms(previous, offer) != _select_terms(self._settings(), offer):
+            if self._have_terms_changed(previous, offer):
                 self._runs.set_state(run.run, "offered")
         self.consider_next()
+
+    def _have_terms_changed(self, previous: NodeSettings, offer: Offer) -> bool:
+        """Return whether the settings that decide on an offer differ between ``previous`` and the current ones."""
+        return _select_terms(previous, offer) != _select_terms(self._settings(), offer)
 
     def stand_by(self, message: Standby) -> None:
         """Release an accepted run's slot and privacy budget reservation while it waits for others, or renew them."""
@@ -313,7 +339,7 @@ class Offers:
         self.consider_next()
 
     def consider_next(self) -> None:
-        """Evaluate queued offers while the node has free run slots."""
+        """Give the free run slots to waiting runs: accept those that are approved, and examine those that are offered."""
         used_slots = len(self._runs.all(("examined", "accepted", "started")))
         free_slots = self._settings().limits.max_concurrent_runs - used_slots
 
@@ -339,6 +365,7 @@ class Offers:
             self._egress.send_to_hub(_make_pending_answer(self._runs.offer(run.run), Busy()))
 
     def _set_state(self, run: str, state: str, reason: Code | str) -> None:
+        """Store a run's state, with its reason as text and, if it is one, as a code."""
         code = reason if isinstance(reason, Code) else None
         self._runs.set_state(run, state, str(reason), code=code)
 
@@ -351,7 +378,7 @@ class Offers:
         settings = self._settings()
         refusal = await self._find_refusal(offer)
 
-        if self._is_current(offer) and _select_terms(settings, offer) != _select_terms(self._settings(), offer):
+        if self._is_current(offer) and self._have_terms_changed(settings, offer):
             self._runs.set_state(run, "offered")  # the settings were reloaded, so the offer is examined again
 
         if self._is_current(offer):
@@ -391,6 +418,7 @@ class Offers:
     def _needs_approval(self, offer: Offer, settings: NodeSettings) -> bool:
         """Return whether the policy or the offer's code bundle requires the owner's approval; audit the latter."""
         policy = self._policy_for(offer)
+        # An owner's approval in advance counts only if the policy names no approvers.
         is_manual = policy.approval == "manual" and (bool(policy.approvers) or not self._runs.is_preapproved(offer))
 
         described = self._runs.described(offer.run)
@@ -424,6 +452,7 @@ class Offers:
             if outdated:
                 raise VersionMismatch(outdated)
 
+        # Check the plan against the policy.
         settings = self._settings()
         policy = self._policy_for(offer)
         require_bundle_allowed(settings, offer, described)
@@ -434,9 +463,11 @@ class Offers:
         if owns_data:
             _require_bindings(settings, offer, described)
 
+        # Check the other machines' keys, and the hub's attestation.
         self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))
         await self._attested_hub.verify_plan(offer.run, offer.digest)
 
+        # Loading the data is the costly step, so it comes last.
         if owns_data:
             self._budgets.require_budget(offer, described.summary)
             await self._examine_data(offer, described, settings, policy)
@@ -454,20 +485,14 @@ class Offers:
 
     async def _examine_data(self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy) -> None:
         """Load the run's dataset, check it against the policy, and store its shape and what the run reads of it."""
-        table = settings.data[offer.data].plain(described.codebook)
-        if described.dp_unit:
-            table |= {SCREEN: described.dp_unit, DECLARED_ONLY: settings.policy.limit_of(offer.data) is not None}
-        table |= signatures.make_entries(self._home, offer.run, offer.inputs)
-        table[PLAN] = [offer.plan, list(importable(policy))]
-
-        measured = await self._measure(offer, table)
+        measured = await self._measure(offer, self._build_binding(offer, described, settings, policy))
         if isinstance(measured.refusal, tuple):
             public_reason, private_reason = measured.refusal
             self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=private_reason)
             raise ConfigError(public_reason)
         _require_data_allowed(policy, offer, described, measured)
 
-        # A hub of protocol 1 cannot decode the spelling.
+        # The shape's `spelling` is sent only if the hub can decode it, which one of protocol 1 cannot.
         shape = measured.shape.without_spelling()
         if shape != measured.shape and (await self._hub_version()).protocol > 1:
             shape = measured.shape
@@ -475,6 +500,18 @@ class Offers:
         if self._is_current(offer):
             self._runs.keep_shape(offer.run, shape)
             self._runs.keep_described(offer.run, replace(self._add_lineage(offer, described), data_use=measured.use))
+
+    def _build_binding(
+        self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy
+    ) -> Mapping[str, Any]:
+        """Return the dataset's settings as plain data, with the entries that tell a worker how this run loads it."""
+        binding = settings.data[offer.data].plain(described.codebook)
+        if described.dp_unit:
+            has_budget = settings.policy.limit_of(offer.data) is not None
+            binding |= {SCREEN: described.dp_unit, DECLARED_ONLY: has_budget}
+        binding |= signatures.make_entries(self._home, offer.run, offer.inputs)
+        binding[PLAN] = [offer.plan, list(importable(policy))]
+        return binding
 
     async def _measure(self, offer: Offer, table: Mapping[str, Any]) -> Measured:
         """Load a dataset in a worker, for as long as the offer stands and ``[limits] data_load_timeout`` allows.
@@ -529,7 +566,8 @@ class Offers:
         if versions.began_under_old_rules(described):
             return versions.explain_upgraded(described, self._name)
 
-        if offer.hosts.get(self._name) == self._name:
+        hosts_client = offer.hosts.get(self._name) == self._name  # a client is named after its node
+        if hosts_client:
             try:
                 self._budgets.reserve(offer, described.summary)
             except PolicyRefused as error:  # another run was accepted meanwhile
@@ -545,6 +583,7 @@ class Offers:
                 reason = refusal
             else:
                 admission.record_baseline(self._runs.bundles, offer, self._clock())
+
         self._set_state(offer.run, verdict, reason)
         if verdict == "pending":
             self.on_pending(offer.run)

@@ -4,7 +4,8 @@ Approval is the owner's decision, so it never passes through the hub: no hub mes
 model that stays on the node. The socket has mode 0600, in a directory with mode 0700. The node also checks the peer's
 user ID (``SO_PEERCRED``, unix(7)), and rejects everyone but its own user and root.
 
-A connection carries one request and one response, each a length-prefixed frame in Hansa's codec.
+A connection carries one request and one response, each a length-prefixed frame in Hansa's codec. This module has the
+messages, the node's side (:func:`listening`) and the commands' side (:func:`ask`).
 """
 
 from __future__ import annotations
@@ -285,6 +286,7 @@ async def _answer(node: Node, frame: bytes) -> Message:
 
 
 async def _dispatch(node: Node, request: Message) -> Message:
+    """Carry out a request, and return its response."""
     if isinstance(request, ListAsked):
         return _list_offers(node, request.details)
 
@@ -295,10 +297,7 @@ async def _dispatch(node: Node, request: Message) -> Message:
         return stored
 
     if isinstance(request, ShowBundle):
-        policy = node.settings.policy
-        return find_pending_bundle(
-            node.settings.bundles, node.runs, request.run, lambda *run: policy.select(*run).allowlist
-        )
+        return _show_bundle(node, request.run)
 
     if isinstance(request, AskProgram):
         return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))
@@ -307,6 +306,15 @@ async def _dispatch(node: Node, request: Message) -> Message:
     # Make the effect durable before acknowledging it.
     node.database.commit()
     return response
+
+
+def _show_bundle(node: Node, run: str) -> PendingBundle:
+    """Return a pending run's code bundle, judged by the allowlist of the policy that applies to the run."""
+
+    def list_code(data: str, submitter: str, protocol: str) -> tuple[str, ...]:
+        return node.settings.policy.select(data, submitter, protocol).allowlist
+
+    return find_pending_bundle(node.settings.bundles, node.runs, run, list_code)
 
 
 def _apply_change(node: Node, request: Message) -> Message:
@@ -334,11 +342,16 @@ def _collect_results(node: Node, run: str) -> KeptList:
         return KeptList(results)
 
     role = next((role for role, names in start.roles.items() if node.name in names), "")
-    _, state = node.journal.last_state(run, node.name) or ("", None)
+
+    state = None
+    saved = node.journal.last_state(run, node.name)
+    if saved is not None:
+        _, body = saved
+        state = Kept(node.name, body)
 
     return KeptList(
         results=results,
-        state=None if state is None else Kept(node.name, state),
+        state=state,
         party=node.name,
         role=role,
         plan=described.plan,
@@ -348,6 +361,7 @@ def _collect_results(node: Node, run: str) -> KeptList:
 
 
 def _list_offers(node: Node, details: bool) -> PendingList | AskedList:
+    """Return the pending runs and the privacy budgets; without ``details``, in the form that release 0.2.0 reads."""
     offers = node.offers.pending()
     spends = node.offers.spent()
     if details:
@@ -387,6 +401,7 @@ def _require_owner(peer: socket.socket) -> None:
         NotAuthorized: the peer is neither the node's user nor root.
     """
     if sys.platform == "linux":
+        # The option is a C struct of three integers: the process ID, the user ID and the group ID.
         credentials = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
         _, user, _ = struct.unpack("3i", credentials)
         if user not in (os.geteuid(), 0):

@@ -1,4 +1,12 @@
-"""What leaves this node and who sees it, from the protocol's declared messages and the run's placement."""
+"""What leaves this node and who sees it, from the protocol's declared messages and the run's placement.
+
+This builds two sections of the review that an owner reads before approving a run: :func:`describe_outflow` and
+:func:`describe_audience`. Their inputs are the plan's privacy ``Statement``, which has a ``Disclosure`` for each message
+class and receiving role, and the ``RunFacts``, which say on which machines each role runs.
+
+A disclosure's text is the ``discloses`` attribute of its message class. The patterns below recognize the texts of routine
+messages, which are summarized in a few words. Any other text is *prominent*, and is listed in full.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +43,7 @@ _OVERLAP: Final = re.compile(
 )
 """The alternative PSI protocols' ways to disclose the intersection."""
 _TEST_METRICS: Final = re.compile(r"one (party|peer)'s metrics and counts on its own test examples.*")
+"""The disclosure of a party's test metrics."""
 _REPORT: Final = "a report on each round: metrics, also those of single sites, who took part, and a hash of the model"
 _OTHER_CODE: Final = (
     "The plan runs code that is not Hansa's. That code decides what an update contains, and can open its own "
@@ -77,7 +86,7 @@ def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
         if role == OBSERVER:
             items.append(Item("To the hub, for the submitter", points=(_REPORT,)))
         else:
-            items += _group(f"To {name_machines(facts.roles[role])} ({role})", texts)
+            items += _summarize_disclosures(f"To {name_machines(facts.roles[role])} ({role})", texts)
 
     effects = _list_effects(statement)
     if facts.data is not None and effects:
@@ -147,17 +156,24 @@ def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> 
     incoming = [each.discloses for each in _list_possible(statement, facts) if each.receiver in local_roles]
     items.append(Item("This site receives", points=tuple(dict.fromkeys(incoming)), is_detail=True))
 
+    return Section("audience", "Who sees it", _summarize_receivers(receivers, facts), tuple(items))
+
+
+def _summarize_receivers(receivers: set[str], facts: RunFacts) -> str:
+    """Say in one sentence to which machines this node can send, given the roles that receive its messages."""
+    direct_roles = receivers - {OBSERVER}
     machines = [name_machines(placed) for role, placed in facts.roles.items() if role in direct_roles]
     destinations = join_words(machines) or "no other party"
     if OBSERVER in receivers:
         destinations += ", and report to the hub"
-    return Section("audience", "Who sees it", f"This site can send to {destinations}.", tuple(items))
+    return f"This site can send to {destinations}."
 
 
 def _describe_receiver(role: str, statement: Statement, facts: RunFacts, outgoing: list[Disclosure]) -> Item:
     """Describe what a role on other machines gets from this node, directly or through this node's receivers."""
     direct_roles = {disclosure.receiver for disclosure in outgoing} - {OBSERVER}
 
+    # These are the messages that the role gets from this node's receivers, and that may thus derive from its data.
     relayed = []
     for disclosure in _list_possible(statement, facts):
         if disclosure.receiver != role or disclosure in outgoing or not _is_prominent(disclosure.discloses):
@@ -207,6 +223,7 @@ def _list_possible(statement: Statement, facts: RunFacts) -> list[Disclosure]:
 
 
 def _is_elsewhere(role: str, facts: RunFacts) -> bool:
+    """Return whether a role has a party on another machine, whether or not this node knows that machine's name."""
     placed = facts.roles.get(role)
     return placed is not None and bool(placed.machines or placed.unnamed)
 
@@ -215,7 +232,7 @@ def _is_prominent(disclosure: str) -> bool:
     return not any(pattern.fullmatch(disclosure) for pattern in (_SIZES, _MECHANICS, _OVERLAP))
 
 
-def _group(label: str, disclosures: Iterable[str]) -> list[Item]:
+def _summarize_disclosures(label: str, disclosures: Iterable[str]) -> list[Item]:
     """List what a receiver learns about the data, sum up the other messages briefly, and keep those as a detail."""
     texts = list(dict.fromkeys(disclosures))
     points = [text for text in texts if _is_prominent(text)]
