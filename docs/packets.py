@@ -42,10 +42,10 @@ CODES: Final[tuple[tuple[str, Sequence[type[Code]]], ...]] = (
     ("answer, Participant", reasons.ANSWER_CODES),
     ("trouble", reasons.TROUBLE_CODES),
     ("problem", reasons.PROBLEM_CODES),
-    ("Verdict", VERDICT_CODES),
+    ("progress, pooled-progress", VERDICT_CODES),
     ("event", events.EVENT_CODES),
 )
-"""Every code, with the messages whose ``detail`` holds it."""
+"""Every code, with the messages whose ``detail`` or ``details`` hold it."""
 
 _RIGHTS: Final = (
     "Each row is a right at the hub, which denies all others. The caller's certificate holds its identity, and the hub's store the owner of the"

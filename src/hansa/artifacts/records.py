@@ -113,7 +113,7 @@ def build_round_record(progress: Progress, time: float, seconds: float, pace: Ro
         note=progress.note,
         time=time,
         seconds=seconds,
-        verdicts={party: verdict.without_code() for party, verdict in progress.verdicts.items()},
+        verdicts=progress.verdicts,
         invited=progress.invited,
         credits=progress.credits,
         pace=pace,

@@ -2,7 +2,8 @@
 
 A sentence for people may be reworded in any release, so no program can branch on it. A :class:`Code` holds the same
 facts as typed fields, and renders the sentence from them. Messages and database rows carry both: the sentence, and the
-code as JSON in a field named ``detail``. A reader that does not know a code can therefore still show its sentence.
+code as JSON in a field named ``detail``, or ``details`` for the verdicts of a progress report. A reader that does not know
+a code can therefore still show its sentence.
 """
 
 from __future__ import annotations

@@ -26,6 +26,7 @@ from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast, get_initial_model
 from hansa.core.patterns.phase import at_least, gather
+from hansa.core.patterns.progress import attach_codes
 from hansa.core.pipeline import stages
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import (
@@ -384,7 +385,9 @@ class _Server:
             invited=self._explain_absences(collected),
             model=model_digest,
         )
-        await me.send(OBSERVER, attach_counts(progress, pool_counts(client_metrics.values())))
+        progress = attach_counts(progress, pool_counts(client_metrics.values()))
+        progress = attach_codes(progress, collected.verdict_codes)
+        await me.send(OBSERVER, progress)
 
     def _explain_absences(self, collected: Collected[Any]) -> dict[str, str]:
         """Return, for each client, why its logits are missing from the average, or "" if they are in it.

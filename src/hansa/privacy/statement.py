@@ -17,7 +17,7 @@ from hansa.config.maturity import find_key_level
 from hansa.config.spellings import renames_of
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.patterns.progress import REPORTS
+from hansa.core.patterns.progress import PooledProgress
 from hansa.core.pipeline import Projection, Stage, stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.privacy.claim import DPClaim
@@ -477,9 +477,10 @@ def _list_disclosures(plan: Plan) -> tuple[Disclosure, ...]:
             )
             disclosures.append(disclosure)
 
-    # The run's owner receives the progress reports of the roles that drive the run.
+    # The run's owner receives the progress reports of the roles that drive the run. The reports with codes are not
+    # listed apart, because a code only repeats its verdict's reason.
     reporters = " or ".join(name for name, role in roles.items() if role.starts)
-    reports = REPORTS if plan.sends_histograms else (Progress,)
+    reports = (Progress, PooledProgress) if plan.sends_histograms else (Progress,)
     for report in reports:
         disclosure = Disclosure(
             receiver=OBSERVER,

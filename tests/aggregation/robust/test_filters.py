@@ -120,7 +120,7 @@ def test_atypical_honest_clients_stay_quarantined_until_released() -> None:
         stage, memory, result = hs.quarantine(released=released), NOTHING, set[int]()
         for round in range(1, 8):
             comparison = RuleContext(names, 2, Key.root(0), memory, round)
-            combined, verdicts = hs.trimmed_mean(2)._filter_and_combine(vectors, comparison, [stage])  # type: ignore[attr-defined]
+            combined, verdicts, _ = hs.trimmed_mean(2)._filter_and_combine(vectors, comparison, [stage])  # type: ignore[attr-defined]
             memory, result = combined.memory, {index for index, entry in enumerate(verdicts) if entry.reason}
         assert result == quarantined
 
@@ -172,7 +172,7 @@ def test_attackers_cannot_gain_majority_through_exclusions() -> None:
     screen, last = hs.screen(), {"0/last": Tensor(np.array([1.0, 0.0]))}
     comparison = RuleContext([f"client-{number}" for number in range(5)], 2, Key.root(0), last)
     assert sum(map(bool, screen.flaws(vectors, replace(comparison, memory=get_stage_state(last, 0))))) == 2  # type: ignore[attr-defined]
-    combined, _ = rule._filter_and_combine(vectors, comparison, [screen])  # type: ignore[attr-defined]
+    combined, _, _ = rule._filter_and_combine(vectors, comparison, [screen])  # type: ignore[attr-defined]
     assert combined.delta.tolist() == [1.0, 0.0]
 
 

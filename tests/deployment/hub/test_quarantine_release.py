@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from hansa.cli.federation.quarantine import list_quarantined, release
-from hansa.core.message import decode
-from hansa.core.protocol import Progress, Quarantined
+from hansa.core.patterns.progress import decode_progress, read_codes
+from hansa.core.protocol import Quarantined
 from hansa.deployment import client
 from hansa.deployment.identity import Credentials
 from hansa.deployment.wire import api
@@ -29,10 +29,10 @@ async def wait_for_verdict(
     """Wait for a round after ``after`` in which a party is in quarantine, or is not; return both."""
     while True:
         for event in fed.hub.runs.table.events(run, 0, 10**6):
-            report = None if event.progress is None else decode(event.progress, Progress)
+            report = None if event.progress is None else decode_progress(event.progress)
             if report is not None and report.round > after:
                 for name, verdict in report.verdicts.items():
-                    if party in ("", name) and isinstance(verdict.code, Quarantined) == quarantined:
+                    if party in ("", name) and isinstance(read_codes(report).get(name), Quarantined) == quarantined:
                         assert quarantined or not verdict.reason
                         return report.round, name
         await asyncio.sleep(0.2)

@@ -5,15 +5,23 @@ import sqlite3
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from hansa.core.codes import Code, decode_code, encode_code
-from hansa.core.message import decode, encode
+from hansa.core.message import decode, encode, tag_in
+from hansa.core.patterns.progress import (
+    PooledProgress,
+    ProgressWithCodes,
+    attach_codes,
+    decode_progress,
+    read_codes,
+)
 from hansa.core.protocol import Progress, Quarantined, Verdict
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox, NodeRunTable, RunTable
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.deployment.wire import api, events, packets, reasons
-from hansa.deployment.wire.translation import downgrade, find_missing_parties, upgrade
+from hansa.deployment.wire.translation import downgrade, find_missing_parties, upgrade, upgrade_progress
 from tests.deployment.rewording import ALL_CODES, REWORDED, reword
 
 RUN = "00000000000000ff"
@@ -102,22 +110,50 @@ def test_trouble_of_an_older_node(cause, missing, failed):
     assert find_missing_parties(trouble, ["server", "lab", "lab-2"]) == reasons.PartiesMissing(missing, failed)
 
 
-def test_report_survives_the_way_through_an_older_hub(monkeypatch):
+@pytest.mark.parametrize(
+    ("progress", "tag"),
+    [(Progress(5, {}), "hansa.progress/2"), (PooledProgress(5, {}, counts=[2.0, 1.0]), "hansa.pooled-progress/2")],
+)
+def test_report_survives_the_way_through_an_older_hub(progress, tag, monkeypatch):
     reword(monkeypatch)
     code = Quarantined(since_round=4, strikes=3.4)
-    verdicts = {
-        "eve": Verdict(9.0, False, str(code), encode_code(code)),
-        "bob": Verdict(5.0, False, "its norm is large"),
-    }
-    report = downgrade(packets.Report(RUN, "server", encode(Progress(5, {}, verdicts=verdicts))), protocol=2)
+    verdicts = {"eve": Verdict(9.0, False, str(code)), "bob": Verdict(5.0, False, "its norm is large")}
+    sent = packets.Report(RUN, "server", encode(attach_codes(replace(progress, verdicts=verdicts), {"eve": code})))
+    assert tag_in(sent.progress) == tag and upgrade(sent) == sent
 
+    report = downgrade(sent, protocol=2)
     former = {"eve": Verdict(9.0, False, QUARANTINED), "bob": verdicts["bob"]}
-    assert report.progress == encode(Progress(5, {}, verdicts=former)) and b"detail" not in report.progress
+    assert report.progress == encode(replace(progress, verdicts=former))
 
     event = upgrade(api.EventV1(1, 0.0, RUN, "round", "server", 5, "", report.progress))
     for frame in (event.progress, upgrade(report).progress):
-        received = decode(frame, Progress).verdicts
-        assert (received["eve"].code, received["bob"].code) == (code, None)
+        assert tag_in(frame) == tag and read_codes(decode_progress(frame)) == {"eve": code}
+    assert downgrade(event, protocol=2).progress == report.progress
+
+
+def test_report_without_codes_keeps_its_frame():
+    progress = Progress(5, {}, note=QUARANTINED, verdicts={"bob": Verdict(5.0, False, "its norm is large")})
+    report = packets.Report(RUN, "server", encode(attach_codes(progress, {})))
+    assert report.progress == encode(progress)
+    assert upgrade(report) == downgrade(report, protocol=2) == report
+
+
+def test_unknown_verdict_code_is_ignored_and_withheld_from_an_older_peer():
+    verdicts = {"eve": Verdict(9.0, False, "a reason of a later release")}
+    progress = ProgressWithCodes(5, {}, verdicts=verdicts, details={"eve": b'{"code":"added-later"}'})
+    assert read_codes(progress) == {}
+
+    report = downgrade(packets.Report(RUN, "server", encode(progress)), protocol=2)
+    assert report.progress == encode(Progress(5, {}, verdicts=verdicts))
+
+
+def test_codes_that_would_make_a_report_too_large_are_omitted():
+    progress = Progress(5, {}, note="x" * 100_000, verdicts={"eve": Verdict(9.0, False, QUARANTINED)})
+    assert tag_in(upgrade_progress(encode(progress))) == "hansa.progress/2"
+
+    padding = "x" * (packets.MAX_PROGRESS - len(encode(progress)))
+    largest = encode(replace(progress, note=progress.note + padding))
+    assert len(largest) == packets.MAX_PROGRESS and upgrade_progress(largest) == largest
 
 
 @pytest.mark.parametrize("protocol", [1, 2])

@@ -32,7 +32,7 @@ from hansa.aggregation.robust.mixing import Mixing
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config.settings import coerce_fields
-from hansa.core.codes import Code, encode_code
+from hansa.core.codes import Code
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.pipeline import Adaptive, Projection, Stage, get_stage_state, prefix_stage_state
@@ -233,7 +233,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         )
 
         # A bound method runs in this process, so the updates are not copied to a worker.
-        combined, verdicts = await me.compute(self._filter_and_combine, vectors, context, request.before)
+        combined, verdicts, codes = await me.compute(self._filter_and_combine, vectors, context, request.before)
         scalars = medians([buffer.scalars[name] for name in names])
         mean: Mean[Update] = Mean(delta=combined.delta, weight=float(len(names)), count=len(names), scalars=scalars)
 
@@ -250,6 +250,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             refused=arrived.refused,
             memory={**combined.memory, **assumption_state},
             verdicts=verdict_by_party,
+            verdict_codes=codes,
             notes=notes,
         )
 
@@ -269,12 +270,17 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
 
     def _filter_and_combine(
         self, vectors: Vectors, context: RuleContext, before: Sequence[Any]
-    ) -> tuple[Combined, Sequence[Verdict]]:
-        """Apply the filters, aggregate the accepted updates, and return the result with a verdict on every update."""
+    ) -> tuple[Combined, Sequence[Verdict], dict[str, Code]]:
+        """Apply the filters, and aggregate the accepted updates.
+
+        Returns:
+            The result, a verdict on every update, and by party the codes of the reasons that have one.
+        """
         filters = [stage for stage in before if isinstance(stage, Filter)]
         mixing = _get_mixing_stages(before)
         if not filters:
-            return self.judged(vectors, context, mixing)
+            combined, verdicts = self.judged(vectors, context, mixing)
+            return combined, verdicts, {}
 
         # The state has one numbered part for each filter, and a last one for the rule.
         filter_contexts = [
@@ -298,7 +304,10 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             filter_state = stage.learn(filter_contexts[number], verdicts, combined.delta[: vectors.trained])
             next_state |= prefix_stage_state(number, filter_state)
 
-        return replace(combined, memory=next_state), verdicts
+        codes = {
+            party: reason for party, reason in zip(context.parties, reasons, strict=True) if isinstance(reason, Code)
+        }
+        return replace(combined, memory=next_state), verdicts, codes
 
     def _combine_accepted(
         self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]], reasons: Sequence[Code | str]
@@ -417,13 +426,10 @@ def _make_verdicts(
 ) -> Sequence[Verdict]:
     """Return a verdict on each update. Its score is its distance divided by ``median_distance``, unless that is 0."""
     scores = np.minimum(distances / (median_distance or 1.0), _MAX_SCORE)
-    verdicts = []
-    for score, is_used, reason in zip(scores.tolist(), used.tolist(), reasons, strict=True):
-        if isinstance(reason, Code):
-            verdicts.append(Verdict(score, is_used, str(reason), encode_code(reason)))
-        else:
-            verdicts.append(Verdict(score, is_used, reason))
-    return verdicts
+    return [
+        Verdict(score, is_used, str(reason))
+        for score, is_used, reason in zip(scores.tolist(), used.tolist(), reasons, strict=True)
+    ]
 
 
 async def _receive_releases(me: Party, before: Sequence[Any]) -> list[str]:

@@ -11,8 +11,9 @@ from hansa.cli.federation.runs import Run
 from hansa.cli.groups import build_group
 from hansa.cli.home import Home, home_of, same_home, table
 from hansa.cli.output import Json, emit, show
+from hansa.core.codes import Code
 from hansa.core.escaping import unmistakable
-from hansa.core.patterns.progress import decode_progress
+from hansa.core.patterns.progress import decode_progress, read_codes
 from hansa.core.protocol import Progress, Quarantined, Verdict
 from hansa.errors import ConfigError
 
@@ -103,21 +104,23 @@ def _format_table(quarantined: Mapping[str, Evidence]) -> str:
 def find_quarantined(rounds: Iterable[Progress]) -> dict[str, Evidence]:
     """Return the parties whose last verdict is quarantine, with the round since which, and the verdicts that led to it.
 
-    >>> from hansa.core.codes import encode_code
-    >>> far = Verdict(8.0)
-    >>> excluded = Verdict(9.0, False, "in quarantine", encode_code(Quarantined(since_round=2, strikes=3.0)))
-    >>> find_quarantined(Progress(n, {}, verdicts={"eve": verdict}) for n, verdict in enumerate([far, far, excluded], 1))
+    >>> from hansa.core.patterns.progress import attach_codes
+    >>> outlying = [Progress(round, {}, verdicts={"eve": Verdict(8.0)}) for round in (1, 2)]
+    >>> excluded = Progress(3, {}, verdicts={"eve": Verdict(9.0, False, "in quarantine")})
+    >>> find_quarantined([*outlying, attach_codes(excluded, {"eve": Quarantined(since_round=2, strikes=3.0)})])
     {'eve': Evidence(since=2, verdicts=['round 1: outlier score 8.0', 'round 2: outlier score 8.0'])}
     """
     history: dict[str, list[tuple[int, Verdict]]] = {}
+    last_codes: dict[str, Code | None] = {}
     for progress in rounds:
+        codes = read_codes(progress)
         for party, verdict in progress.verdicts.items():
             history.setdefault(party, []).append((progress.round, verdict))
+            last_codes[party] = codes.get(party)
 
     quarantined = {}
     for party, verdicts in history.items():
-        _, last_verdict = verdicts[-1]
-        code = last_verdict.code
+        code = last_codes[party]
         if isinstance(code, Quarantined):
             lines = [_format_verdict(round, verdict) for round, verdict in verdicts if round <= code.since_round]
             quarantined[party] = Evidence(code.since_round, lines[-_MAX_VERDICTS:])

@@ -195,7 +195,7 @@ def event_to_json(event: Event, progress: Progress | None) -> dict[str, object]:
     if progress is None:
         return data
 
-    verdicts = {party: msgspec.to_builtins(verdict.without_code()) for party, verdict in progress.verdicts.items()}
+    verdicts = msgspec.to_builtins(progress.verdicts)
     return {**data, "metrics": progress.metrics, "parties": progress.parties, "verdicts": verdicts}
 
 

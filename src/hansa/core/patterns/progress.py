@@ -1,11 +1,19 @@
-"""The kinds of progress report that the run's owner receives."""
+"""The kinds of progress report that the run's owner receives.
+
+A report has the parties' pooled counts or not, and the codes of its verdicts or not. Each of the four combinations has a
+tag of its own, so a report without codes is the same frame as in the releases that had none.
+"""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, TypeGuard
 
+from msgspec.structs import asdict
+
+from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import MAX_FRAME, Frame, decode
-from hansa.core.protocol import Progress
+from hansa.core.protocol import VERDICT_CODES, Progress
 
 
 class PooledProgress(Progress, frozen=True):
@@ -24,11 +32,81 @@ class PooledProgress(Progress, frozen=True):
     counts: list[float] = []
 
 
-REPORTS: Final = (Progress, PooledProgress)
+class ProgressWithCodes(Progress, frozen=True):
+    """A round's report in which the reason of a verdict has a code, from protocol 3 on.
+
+    Args:
+        details: by contributor, the code of its verdict's reason. A contributor without a code is omitted.
+    """
+
+    tag = "hansa.progress/2"
+
+    details: dict[str, bytes] = {}
+
+
+class PooledProgressWithCodes(PooledProgress, frozen=True):
+    """A round's report with pooled counts in which the reason of a verdict has a code, from protocol 3 on.
+
+    Args:
+        details: by contributor, the code of its verdict's reason. A contributor without a code is omitted.
+    """
+
+    tag = "hansa.pooled-progress/2"
+
+    details: dict[str, bytes] = {}
+
+
+REPORTS: Final = (Progress, ProgressWithCodes, PooledProgress, PooledProgressWithCodes)
 
 
 def decode_progress(frame: Frame, max_bytes: int = MAX_FRAME) -> Progress:
-    """Decode a progress report of either kind. Raises as :func:`~hansa.core.message.decode` does."""
+    """Decode a progress report of any kind. Raises as :func:`~hansa.core.message.decode` does."""
     report = decode(frame, REPORTS, max_bytes)
     assert isinstance(report, Progress)
     return report
+
+
+def has_codes(progress: Progress) -> TypeGuard[ProgressWithCodes | PooledProgressWithCodes]:
+    """Return whether a report has version 2 of its tag."""
+    return isinstance(progress, ProgressWithCodes | PooledProgressWithCodes)
+
+
+def attach_codes(progress: Progress, codes: Mapping[str, Code]) -> Progress:
+    """Return the report with the codes of its verdicts, by contributor. Without any, the report is unchanged.
+
+    >>> from hansa.core.protocol import Quarantined
+    >>> report = attach_codes(Progress(5, {}), {"eve": Quarantined(since_round=4, strikes=3.4)})
+    >>> report.tag, read_codes(report)
+    ('hansa.progress/2', {'eve': Quarantined(since_round=4, strikes=3.4)})
+    >>> remove_codes(report) == Progress(5, {})
+    True
+    """
+    if not codes:
+        return progress
+
+    fields = asdict(progress)
+    fields["details"] = {party: encode_code(code) for party, code in codes.items()}
+    if isinstance(progress, PooledProgress):
+        return PooledProgressWithCodes(**fields)
+    return ProgressWithCodes(**fields)
+
+
+def read_codes(progress: Progress) -> dict[str, Code]:
+    """Return the codes of a report's verdicts by contributor, except for those that this release does not know."""
+    if not has_codes(progress):
+        return {}
+
+    codes = {party: decode_code(detail, VERDICT_CODES) for party, detail in progress.details.items()}
+    return {party: code for party, code in codes.items() if code is not None}
+
+
+def remove_codes(progress: Progress) -> Progress:
+    """Return the report under version 1 of its tag, which has no codes."""
+    if not has_codes(progress):
+        return progress
+
+    fields = asdict(progress)
+    del fields["details"]
+    if isinstance(progress, PooledProgress):
+        return PooledProgress(**fields)
+    return Progress(**fields)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from hansa.core.codes import Code
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.protocol.messages import (
@@ -88,6 +89,7 @@ class Collected(Generic[Y]):
         notes: remarks for the round's record, by topic.
         credits: each contributor's credit.
         valuation: the aggregator's private state for the next round's contribution valuation.
+        verdict_codes: the code of a verdict's reason, for each contributor whose reason has one.
     """
 
     value: Y
@@ -98,6 +100,7 @@ class Collected(Generic[Y]):
     notes: Mapping[str, str] = field(default_factory=dict)
     credits: Mapping[str, Credit] = field(default_factory=dict)
     valuation: object = None
+    verdict_codes: Mapping[str, Code] = field(default_factory=dict, kw_only=True)
 
 
 @keep_former_names(AGGREGATION)

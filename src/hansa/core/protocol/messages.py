@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from hansa.core.codes import Code, decode_code
+from hansa.core.codes import Code
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
 from hansa.core.update import Credit
@@ -31,7 +31,7 @@ class Quarantined(Code, frozen=True, tag="quarantined"):
 
 
 VERDICT_CODES: Final[tuple[type[Code], ...]] = (Quarantined,)
-"""The codes that a :class:`Verdict` may carry."""
+"""The codes that the reason of a :class:`Verdict` may have. They travel beside it, in version 2 of a progress report."""
 
 
 class Verdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -41,26 +41,11 @@ class Verdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         score: the update's distance to the aggregate, divided by the round's median distance.
         used: whether the update influenced the aggregate.
         reason: why an earlier stage excluded the update; empty if none did.
-        detail: the code of ``reason``, if it has one; from protocol 3 on.
     """
 
     score: float
     used: bool = True
     reason: str = ""
-    detail: bytes | msgspec.UnsetType = msgspec.UNSET
-
-    @property
-    def code(self) -> Code | None:
-        """Why the update was excluded; None if the reason has no code, or an unknown one."""
-        if self.detail is msgspec.UNSET:
-            return None
-        return decode_code(self.detail, VERDICT_CODES)
-
-    def without_code(self) -> Verdict:
-        """Return the verdict as files, JSON output and older peers have it."""
-        if self.detail is msgspec.UNSET:
-            return self
-        return Verdict(self.score, self.used, self.reason)
 
 
 class Progress(Message, frozen=True):

@@ -30,7 +30,7 @@ from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import ACTIVE, LEFT, Mailbox, Record, Seat
 from hansa.deployment.store.tables.runs import FAILED, SUCCEEDED
-from hansa.deployment.wire import events
+from hansa.deployment.wire import events, translation
 from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, Report, Trouble
 from hansa.deployment.wire.versions import Peer
 from hansa.deployment.wire.worker_messages import Body, Failed
@@ -513,7 +513,7 @@ class Running:
             frame = self._mailbox.frame(body)
             try:
                 self._count(record, party, len(frame))
-                self._report(spec.run, party, frame)
+                self._report(spec.run, party, translation.upgrade_progress(frame))
             except MessageError as error:  # the report includes metrics supplied by other parties
                 self._run_events.log.warning("report rejected", run=spec.run, party=party, reason=str(error))
 

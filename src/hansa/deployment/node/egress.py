@@ -9,7 +9,7 @@ from typing import Final, final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
-from hansa.core.patterns.progress import PooledProgress
+from hansa.core.patterns.progress import REPORTS
 from hansa.core.protocol import Progress
 from hansa.crypto.transparency.update_log import UpdateLog
 from hansa.deployment.audit_log.reader import entries
@@ -187,7 +187,7 @@ class NodeEgress:
             self.trouble(spec, party, Failed("OversizedMessage", reason, "", 0.0), fatal=False)
             return
 
-        kind = PooledProgress if body.tag == PooledProgress.tag else Progress
+        kind = next((kind for kind in REPORTS if kind.tag == body.tag), Progress)
         self._audit.sent(run=spec.run, receiver="observer", tag=body.tag, discloses=kind.discloses, bytes=len(frame))
         self.send_to_hub(Report(spec.run, party, frame))
 

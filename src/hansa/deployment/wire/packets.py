@@ -469,7 +469,7 @@ class Report(Message, frozen=True):
 
     Args:
         run, party: the run and party of the reporting program.
-        progress: an encoded `hansa.progress/1` or `hansa.pooled-progress/1` frame.
+        progress: an encoded `hansa.progress` or `hansa.pooled-progress` frame, of version 1 or 2.
     """
 
     tag = "hansa.control.report/1"

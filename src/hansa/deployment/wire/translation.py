@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 from hansa._compat import sentences
 from hansa.core.codes import decode_code, encode_code
 from hansa.core.message import Message, encode
-from hansa.core.patterns.progress import decode_progress
+from hansa.core.patterns.progress import attach_codes, decode_progress, has_codes, read_codes, remove_codes
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.reasons import PartiesMissing
 from hansa.errors import MessageError
@@ -40,7 +40,7 @@ def upgrade(message: Message) -> Message:
     if type(message) is packets.TroubleV1:
         return packets.Trouble(**asdict(message))  # see `find_missing_parties`
     if type(message) is packets.Report:
-        return replace(message, progress=_upgrade_progress(message.progress))
+        return replace(message, progress=upgrade_progress(message.progress))
     if type(message) is api.EventV1:
         return upgrade_event(message)
     if type(message) is api.RunListV1:
@@ -67,8 +67,30 @@ def upgrade_event(event: api.EventV1) -> api.Event:
     """Return an event that an older hub sent or stored, with its code and those of its verdicts."""
     fields = asdict(event)
     if event.progress is not None:
-        fields["progress"] = _upgrade_progress(event.progress)
+        fields["progress"] = upgrade_progress(event.progress)
     return api.Event(**fields, detail=encode_code(sentences.parse_event(event.kind, event.text)))
+
+
+def upgrade_progress(frame: bytes) -> bytes:
+    """Return a progress report with the codes that its verdicts' sentences state; one that has codes is unchanged.
+
+    An older release reports only the sentences. So does a protocol that builds its own report, as those written for 0.3.0 do.
+    """
+    if not sentences.may_report_quarantine(frame):
+        return frame
+    try:
+        progress = decode_progress(frame, packets.MAX_PROGRESS)
+    except MessageError:
+        return frame  # its reader rejects it, with the same error
+    if has_codes(progress):
+        return frame
+
+    parsed = {party: sentences.parse_verdict(verdict.reason) for party, verdict in progress.verdicts.items()}
+    codes = {party: code for party, code in parsed.items() if code is not None}
+    upgraded = encode(attach_codes(progress, codes))
+
+    # The codes must not make a valid report too large to be accepted.
+    return upgraded if len(upgraded) <= packets.MAX_PROGRESS else frame
 
 
 def find_missing_parties(trouble: packets.Trouble, parties: Collection[str]) -> PartiesMissing:
@@ -94,22 +116,6 @@ def _upgrade_view(view: api.RunViewV1) -> api.RunView:
         for participant in view.participants
     )
     return _convert(view, api.RunView, participants=participants)
-
-
-def _upgrade_progress(frame: bytes) -> bytes:
-    if not sentences.may_report_quarantine(frame):
-        return frame
-    try:
-        progress = decode_progress(frame, packets.MAX_PROGRESS)
-    except MessageError:
-        return frame  # its reader rejects it, with the same error
-
-    verdicts = dict(progress.verdicts)
-    for party, verdict in progress.verdicts.items():
-        code = sentences.parse_verdict(verdict.reason)
-        if code is not None and verdict.detail is msgspec.UNSET:
-            verdicts[party] = replace(verdict, detail=encode_code(code))
-    return encode(replace(progress, verdicts=verdicts))
 
 
 def downgrade(message: Message, protocol: int) -> Message:
@@ -148,14 +154,15 @@ def _downgrade_progress(frame: bytes) -> bytes:
     except MessageError:
         return frame  # the peer rejects it, with the same error
 
-    if all(verdict.detail is msgspec.UNSET for verdict in progress.verdicts.values()):
+    if not has_codes(progress):
         return frame
 
+    codes = read_codes(progress)
     verdicts = {
-        party: replace(verdict.without_code(), reason=sentences.restore_wording(verdict.code, verdict.reason))
+        party: replace(verdict, reason=sentences.restore_wording(codes.get(party), verdict.reason))
         for party, verdict in progress.verdicts.items()
     }
-    return encode(replace(progress, verdicts=verdicts))
+    return encode(replace(remove_codes(progress), verdicts=verdicts))
 
 
 def _convert(value: msgspec.Struct, kind: type[S], **changes: Any) -> S:

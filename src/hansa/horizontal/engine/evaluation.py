@@ -12,12 +12,14 @@ from msgspec.structs import replace
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.codes import Code
 from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learner_note, has_local_statistics
 from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.phase import OFFLINE
+from hansa.core.patterns.progress import attach_codes
 from hansa.core.protocol import GONE, MAX_LISTED_PARTIES, OBSERVER, Progress, Verdict, Withdraw
 from hansa.core.tensor import Tensor
 from hansa.core.update import Credit
@@ -232,6 +234,8 @@ async def report(
     shared: Mapping[str, Tensor] | None = None,
     invited: Mapping[str, str] | None = None,
     credits: Mapping[str, Credit] | None = None,
+    *,
+    verdict_codes: Mapping[str, Code] | None = None,
 ) -> Best:
     """Run the evaluations that are due, report the round to the observer, and return the best result so far.
 
@@ -251,6 +255,7 @@ async def report(
         shared: the broadcast state that clients need to build their personalized models.
         invited: the invited clients, each with the reason why its update was not aggregated; omitted from the report if
             there are too many.
+        verdict_codes: the code of a verdict's reason, for each contributor whose reason has one.
 
     Raises:
         ConfigError: the stopping rule could never trigger.
@@ -323,7 +328,9 @@ async def report(
         model=_hash_model(params),
         credits=dict(credits or {}),
     )
-    await me.send(OBSERVER, attach_counts(progress, counts))
+    progress = attach_counts(progress, counts)
+    progress = attach_codes(progress, verdict_codes or {})
+    await me.send(OBSERVER, progress)
 
     # The current model is not stored a second time as the best one.
     if new_best.model is params:

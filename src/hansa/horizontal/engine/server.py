@@ -428,7 +428,12 @@ async def _train_round(
         return _RoundOutcome(state, metrics, notes, {})
 
     metrics["contributors"] = mean.count
-    client_results = {"verdicts": collected.verdicts, "credits": collected.credits, "invited": outcomes}
+    client_results = {
+        "verdicts": collected.verdicts,
+        "verdict_codes": collected.verdict_codes,
+        "credits": collected.credits,
+        "invited": outcomes,
+    }
     return _RoundOutcome(state, metrics, notes, client_results)
 
 

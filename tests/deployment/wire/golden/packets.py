@@ -53,6 +53,8 @@ PROGRESS: tuple[str, Fields] = (
         "credits": {"hospital-a": {"value": 0.5, "error": 0.25}},
     },
 )
+COUNTS: Fields = {"counts": [2.0, 0.0, 1.0, 3.0]}
+VERDICT_DETAILS: Fields = {"details": {"hospital-a": b'{"code":"quarantined","since_round":1,"strikes":3.5}'}}
 
 PLACES: dict[str, list[tuple[str, Fields]]] = {
     "link": [
@@ -164,7 +166,12 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.node-list/1", {"nodes": [{"name": "hospital-a", "connected": True, "datasets": [DATASET], "complete": True,
                                               "published": 1.75e9}], "more": False}),
     ],
-    "progress": [PROGRESS, ("hansa.pooled-progress/1", PROGRESS[1] | {"counts": [2.0, 0.0, 1.0, 3.0]})],
+    "progress": [
+        PROGRESS,
+        ("hansa.progress/2", PROGRESS[1] | VERDICT_DETAILS),
+        ("hansa.pooled-progress/1", PROGRESS[1] | COUNTS),
+        ("hansa.pooled-progress/2", PROGRESS[1] | COUNTS | VERDICT_DETAILS),
+    ],
 }  # fmt: skip
 """One message of each class, grouped by where in the protocol it is accepted."""
 
