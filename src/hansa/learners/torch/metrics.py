@@ -19,6 +19,8 @@ from hansa.learners.torch.losses.probing import Function, Outputs
 
 _PROBABILITY_TOLERANCE: Final = 1e-3
 """The tolerance on probabilities summing to 1, which allows for 16-bit arithmetic."""
+_MAX_LOGIT: Final = 700.0
+"""Logits are clipped to this magnitude, at which ``exp`` does not yet overflow in float64."""
 
 
 @final
@@ -79,6 +81,7 @@ _PER_EXAMPLE_METRICS: Final[dict[str, dict[str, Function]]] = {
 """By loss kind, the metrics computed batch by batch on the device, without retaining outputs."""
 
 _BY_TASK: Final = {"classes": ("accuracy",), "binary": ("accuracy",), "values": ("mae",), "free": ()}
+"""The default metrics, by loss kind."""
 
 
 def resolve_metrics(metrics: tuple[MetricSpec, ...] | None, loss: Loss) -> tuple[Metric, ...]:
@@ -88,12 +91,13 @@ def resolve_metrics(metrics: tuple[MetricSpec, ...] | None, loss: Loss) -> tuple
         ConfigError: no metric has this name, two have the same, or one does not apply to the loss's task.
     """
     specs = _BY_TASK[loss.kind] if metrics is None else metrics
-    is_regression = None if loss.kind == "free" else loss.kind == "values"
+    is_regression = None if loss.kind == "free" else loss.kind == "values"  # a custom loss does not tell the task
+    standard_metrics = resolved("Torch.metrics", specs, numbers=is_regression)
+    per_example_functions = _PER_EXAMPLE_METRICS.get(loss.kind, {})
+
     chosen = []
-    for (name, metric), spec in zip(
-        resolved("Torch.metrics", specs, numbers=is_regression).items(), specs, strict=True
-    ):
-        each = _PER_EXAMPLE_METRICS.get(loss.kind, {}).get(name) if isinstance(spec, str) else None
+    for (name, metric), spec in zip(standard_metrics.items(), specs, strict=True):
+        each = per_example_functions.get(name) if isinstance(spec, str) else None
         if each is not None:
             chosen.append(Metric(name, each=each))
         elif callable(spec) and not isinstance(spec, measures.Metric):
@@ -109,16 +113,20 @@ def compute_dataset_metrics(
 ) -> dict[str, float]:
     """Compute the metrics that need a party's entire dataset, with their sufficient statistics."""
     results = {m.name: call_metric(m.name, m.on_dataset, output, target) for m in metrics if m.on_dataset is not None}
-    common = {m.name: m.standard for m in metrics if m.standard is not None}
-    if common:
-        kind = loss.outputs(output, target)
-        is_regression = kind == "numbers" or all(metric.reads == "numbers" for metric in common.values())
-        y, score = (
-            _regression_arrays(output, target) if is_regression else _scores(kind, output, target, loss.ignore_index)
-        )
-        results |= measures.measure(common, y, score, numbers=is_regression)
+    standard = {m.name: m.standard for m in metrics if m.standard is not None}
+    if not standard:
+        return results
 
-    return results
+    kind = loss.outputs(output, target)
+    is_regression = kind == "numbers" or all(metric.reads == "numbers" for metric in standard.values())
+    if is_regression:
+        y, score = _regression_arrays(output, target)
+    elif kind == "classes":
+        y, score = _class_scores(output, target, loss.ignore_index)
+    else:
+        y, score = _binary_scores(kind, output, target)
+
+    return results | measures.measure(standard, y, score, numbers=is_regression)
 
 
 def _per_example(values: torch.Tensor) -> torch.Tensor:
@@ -139,25 +147,31 @@ def _regression_arrays(output: torch.Tensor, target: torch.Tensor) -> tuple[Arra
     return y, score
 
 
-def _scores(kind: Outputs, output: torch.Tensor, target: torch.Tensor, ignored: int) -> tuple[Array, Array]:
+def _class_scores(output: torch.Tensor, target: torch.Tensor, ignore_index: int) -> tuple[Array, Array]:
     """Return labels and probabilities at the labelled positions, in the format of :mod:`hansa.learners.metrics`."""
-    if kind == "classes":
-        labels = (target.argmax(1) if target.is_floating_point() else target).reshape(-1).cpu().numpy()
-        score = output.movedim(1, -1).reshape(-1, output.shape[1]).cpu().double().numpy()
-        labelled = labels != ignored
-        if not labelled.all():
-            labels = labels[labelled]
-            score = score[labelled]
+    labels = (target.argmax(1) if target.is_floating_point() else target).reshape(-1).cpu().numpy()
+    score = output.movedim(1, -1).reshape(-1, output.shape[1]).cpu().double().numpy()
+    labelled = labels != ignore_index
+    if not labelled.all():
+        labels = labels[labelled]
+        score = score[labelled]
 
-        # The model may already end in a softmax.
-        if (score >= 0).all() and np.abs(score.sum(axis=1) - 1.0).max(initial=0.0) < _PROBABILITY_TOLERANCE:
-            return labels, score[:, 1] if score.shape[1] == 2 else score
+    # The model may already end in a softmax.
+    is_probability = (score >= 0).all() and np.abs(score.sum(axis=1) - 1.0).max(initial=0.0) < _PROBABILITY_TOLERANCE
+    if not is_probability:
         return labels, measures.probabilities(score)
+    if score.shape[1] == 2:  # for two classes, the metrics take the probability of the second
+        return labels, score[:, 1]
+    return labels, score
 
+
+def _binary_scores(kind: Outputs, output: torch.Tensor, target: torch.Tensor) -> tuple[Array, Array]:
+    """Return binary labels and the probabilities of the label 1, from outputs that are logits or probabilities."""
     y, score = _regression_arrays(output, target)
     if not ((y >= 0) & (y <= 1)).all():
         invalid = y[(y < 0) | (y > 1)].flat[0]
         raise DataError(f"binary targets must be between 0 and 1, got {invalid:g}; encode the labels as 0 and 1")
 
-    score = 1.0 / (1.0 + np.exp(-np.clip(score, -700.0, 700.0))) if kind == "logits" else score
+    if kind == "logits":
+        score = 1.0 / (1.0 + np.exp(-np.clip(score, -_MAX_LOGIT, _MAX_LOGIT)))
     return (y > 0.5).astype(np.int64), score

@@ -38,22 +38,22 @@ def needs_shape_of_output(loss: Function, output: tuple[int, ...], target: tuple
         output, target: the shapes for one example; they differ in axes of length 1 only.
         kind: the targets' dtype.
     """
+    # The two examples have different outputs, and the targets 0 and 1, so that mixing them up changes the loss.
     outputs = torch.linspace(0.2, 0.9, 2 * math.prod(output)).reshape(2, *output)
     targets = (torch.arange(2 * math.prod(target)) // math.prod(target)).reshape(2, *target).to(kind)
 
-    def separate(targets: torch.Tensor) -> bool:
+    def keeps_examples_apart(targets: torch.Tensor) -> bool:
         """Return whether the loss of both examples follows from the loss of each: as their mean, or as their sum."""
         both = _value(loss, outputs, targets)
-        first, second = (_value(loss, outputs[i : i + 1], targets[i : i + 1]) for i in (0, 1))
+        first = _value(loss, outputs[:1], targets[:1])
+        second = _value(loss, outputs[1:], targets[1:])
 
-        return any(
-            math.isclose(both, combined, rel_tol=1e-4, abs_tol=1e-6)
-            for combined in ((first + second) / 2, first + second)
-        )
+        candidates = ((first + second) / 2, first + second)
+        return any(math.isclose(both, combined, rel_tol=1e-4, abs_tol=1e-6) for combined in candidates)
 
-    if separate(targets):
+    if keeps_examples_apart(targets):
         return False
-    if separate(targets.reshape(outputs.shape)):
+    if keeps_examples_apart(targets.reshape(outputs.shape)):
         return True
 
     # Losses such as nn.BCELoss reject integer targets of any shape, so retry with floats.
@@ -72,30 +72,37 @@ def infer_output_kind(loss: Function, output: tuple[int, ...], target: tuple[int
         output, target: the shapes for one example.
         kind: the targets' dtype.
     """
-    if output[1:] == target and output and output[0] > 1 and not kind.is_floating_point:
+    has_several_outputs = bool(output) and output[0] > 1
+    has_class_indices = output[1:] == target and not kind.is_floating_point
+    if has_several_outputs and has_class_indices:
+        return "classes"
+    if has_several_outputs and output == target and _applies_softmax(loss, output, kind):
         return "classes"
 
-    def at(value: float, label: float) -> float:
+    def loss_at(value: float, label: float) -> float:
         return _value(loss, torch.full((2, *output), value), torch.full((2, *target), label).to(kind))
 
-    if output == target and output and output[0] > 1:
-        # The softmax does not change if a number is added to all logits of an example.
-        outputs = torch.linspace(0.0, 1.0, 2 * math.prod(output)).reshape(2, *output)
-        targets = torch.zeros(2, *target)
-        targets[:, 0] = 1.0
-        original, shifted = (_value(loss, outputs + shift, targets.to(kind)) for shift in (0.0, 1.0))
-        if math.isclose(original, shifted, rel_tol=1e-4):
-            return "classes"
-
-    if not math.isfinite(at(0.5, 1.0)):
+    if not math.isfinite(loss_at(0.5, 1.0)):
         return "logits"  # the loss does not take such examples, so nothing can be learned from it
-    if not all(math.isfinite(at(outside, label)) for outside in (-1.0, 2.0) for label in (0.0, 1.0)):
+
+    # A loss on probabilities rejects outputs outside [0, 1].
+    if not all(math.isfinite(loss_at(outside, label)) for outside in (-1.0, 2.0) for label in (0.0, 1.0)):
         return "probabilities"
 
     # At 0.5, a distance is equal for targets 0 and 1; a loss on logits is not.
-    if math.isclose(at(0.5, 0.0), at(0.5, 1.0), rel_tol=1e-4):
+    if math.isclose(loss_at(0.5, 0.0), loss_at(0.5, 1.0), rel_tol=1e-4):
         return "numbers"
     return "logits"
+
+
+def _applies_softmax(loss: Function, shape: tuple[int, ...], kind: torch.dtype) -> bool:
+    """Return whether a loss on one-hot targets stays the same if 1 is added to all outputs, as a softmax does."""
+    outputs = torch.linspace(0.0, 1.0, 2 * math.prod(shape)).reshape(2, *shape)
+    targets = torch.zeros(2, *shape)
+    targets[:, 0] = 1.0
+
+    original, shifted = (_value(loss, outputs + shift, targets.to(kind)) for shift in (0.0, 1.0))
+    return math.isclose(original, shifted, rel_tol=1e-4)
 
 
 def infer_classifier_output_kind(loss: Function, output: tuple[int, ...]) -> Outputs:
@@ -108,6 +115,7 @@ def infer_classifier_output_kind(loss: Function, output: tuple[int, ...]) -> Out
         loss: the loss.
         output: the shape for one example.
     """
+    # Use the first shape and dtype of labels that the loss accepts.
     for target in ((), output):
         for kind in (torch.int64, torch.float32):
             if math.isfinite(_value(loss, torch.full((2, *output), 0.5), torch.ones(2, *target, dtype=kind))):

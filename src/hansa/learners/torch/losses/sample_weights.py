@@ -15,6 +15,7 @@ from hansa.learners.torch.losses.named import Loss
 from hansa.learners.torch.losses.probing import Function
 
 Part = TypeVar("Part", bound=Any)
+"""A loss or a metric: a dataclass with a ``name`` and a per-example function ``each``, which may be None."""
 
 
 def require_per_example(part: Any) -> Function:
@@ -45,41 +46,57 @@ def aggregation_weight(loss: Loss, data: Examples) -> float:
     """
     if not loss.normalizing_weights or not len(data) or data.y.dtype.kind not in "iu":
         return data.total
-    label_weights = np.asarray(loss.normalizing_weights)[np.maximum(data.y, 0)] * (data.y != loss.ignore_index)
-    return float(label_weights.reshape(len(data), -1).mean(axis=1).sum())
+
+    # An unlabelled position has the weight 0. A negative ignore_index is raised to 0 only to be a valid index.
+    class_weights = np.asarray(loss.normalizing_weights)
+    label_weights = class_weights[np.maximum(data.y, 0)] * (data.y != loss.ignore_index)
+    example_weights = label_weights.reshape(len(data), -1).mean(axis=1)
+    return float(example_weights.sum())
 
 
 def with_sample_weights(part: Part, datas: Sequence[Examples]) -> Part:
-    """Return a sample-weighted loss or metric, valid for one pass over ``datas`` in order."""
-    sample_weights = [data.normalized_weights() for data in datas]
-    if all(weights is None for weights in sample_weights):
+    """Return a sample-weighted loss or metric, valid for one pass over ``datas`` in order.
+
+    A loss or metric sees only outputs and targets, not which examples they belong to. The returned functions therefore
+    count the examples that they have been given, and each call takes the next weights. Create new ones for each pass.
+    """
+    party_weights = [data.normalized_weights() for data in datas]
+    if all(weights is None for weights in party_weights):
         return part
 
-    factors = np.concatenate(
-        [np.ones(len(data)) if s is None else s for data, s in zip(datas, sample_weights, strict=True)]
-    )
-    overrides = {"mean": _Mean(_SampleWeighted(require_per_example(part), factors))} if isinstance(part, Loss) else {}
-    return replace(part, each=_SampleWeighted(require_per_example(part), factors), **overrides)
+    filled_weights = [
+        np.ones(len(data)) if weights is None else weights for data, weights in zip(datas, party_weights, strict=True)
+    ]
+    sample_weights = np.concatenate(filled_weights)
+    function = require_per_example(part)
+
+    # A loss's two functions count separately, so each may make its own pass.
+    changes: dict[str, Any] = {"each": _SampleWeighted(function, sample_weights)}
+    if isinstance(part, Loss):
+        changes["mean"] = _Mean(_SampleWeighted(function, sample_weights))
+    return replace(part, **changes)
 
 
 @final
 class _SampleWeighted:
-    """Multiply a per-example function by the sample weights, over consecutive batches."""
+    """A per-example function times the sample weights. Each call consumes the weights of the next batch."""
 
-    def __init__(self, function: Function, factors: Any) -> None:
+    def __init__(self, function: Function, sample_weights: Any) -> None:
         self._function = function
-        self._factors = torch.from_numpy(factors)
-        self._offset = 0
+        self._sample_weights = torch.from_numpy(sample_weights)
+        self._examples_seen = 0
 
     def __call__(self, output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
         values = self._function(output, target)
-        first = self._offset
-        self._offset = self._offset + len(values)
-        return values * self._factors[first : self._offset].to(values.device, values.dtype)
+        batch = slice(self._examples_seen, self._examples_seen + len(values))
+        self._examples_seen = batch.stop
+        return values * self._sample_weights[batch].to(values.device, values.dtype)
 
 
 @final
 class _Mean:
+    """The batch mean of sample-weighted losses."""
+
     def __init__(self, each: _SampleWeighted) -> None:
         self._each = each
 

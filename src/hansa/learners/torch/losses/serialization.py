@@ -73,19 +73,9 @@ def serialize_loss(loss: Any) -> Any:
         ConfigError: a table has no name, or a setting that no plan can hold.
     """
     if isinstance(loss, Mapping):
-        if loss.get("name") == Unnamed.__name__.lower():
-            raise ConfigError(
-                f"Torch.loss {loss.get('of')!r} has no import path, so a plan file cannot store it; define it in a module and refer to it as"
-                " 'package.module:name'"
-            )
-        if not isinstance(loss.get("name"), str):
-            raise ConfigError(
-                f"Torch.loss needs a name in its table, such as {{'name': 'cross_entropy'}}, not {loss!r}"
-            )
+        return _serialize_table(loss)
 
-        table = {str(key): _plain(value) for key, value in loss.items()}
-        return table if len(table) > 1 else table["name"]
-
+    # Names need no conversion, and resolve_loss rejects classes and values that are not callable.
     if isinstance(loss, str | type | Unnamed) or not callable(loss):
         return loss
 
@@ -94,10 +84,27 @@ def serialize_loss(loss: Any) -> Any:
         settings = _settings(loss)
         if name and settings is not None:
             return {"name": name, **settings} if settings else name
-    elif name := _import_path(loss):
-        return name
+    else:
+        name = _import_path(loss)
+        if name:
+            return name
 
-    return Unnamed(loss, str(getattr(loss, "__qualname__", type(loss).__qualname__)), digest_of(loss))
+    display_name = str(getattr(loss, "__qualname__", type(loss).__qualname__))
+    return Unnamed(function=loss, of=display_name, digest=digest_of(loss))
+
+
+def _serialize_table(loss: Mapping[Any, Any]) -> Any:
+    """Check a loss that is given as a table, and return it with plain values, or only its name if it has no settings."""
+    if loss.get("name") == Unnamed.__name__.lower():
+        raise ConfigError(
+            f"Torch.loss {loss.get('of')!r} has no import path, so a plan file cannot store it; define it in a module and refer to it as"
+            " 'package.module:name'"
+        )
+    if not isinstance(loss.get("name"), str):
+        raise ConfigError(f"Torch.loss needs a name in its table, such as {{'name': 'cross_entropy'}}, not {loss!r}")
+
+    table = {str(key): _plain(value) for key, value in loss.items()}
+    return table if len(table) > 1 else table["name"]
 
 
 def build_loss(name: str, settings: Mapping[str, Any]) -> Callable[..., Any]:
@@ -106,20 +113,7 @@ def build_loss(name: str, settings: Mapping[str, Any]) -> Callable[..., Any]:
     Raises:
         ConfigError: no loss has this name, or it has invalid settings.
     """
-    kind: Any = NAMED.get(name)
-    if kind is None:
-        module, _, attribute = name.partition(":")
-        if not attribute:
-            raise ConfigError(f"Torch.loss {name!r} is unknown; {nearest(name, NAMED)}")
-
-        try:
-            kind = vars(registry.module_of(name)).get(attribute)
-        except ImportError as error:
-            raise ConfigError(f"Torch.loss {name!r}: {module} cannot be imported ({error})") from error
-
-        if not callable(kind):
-            raise ConfigError(f"Torch.loss {name!r}: {module} has no loss {attribute!r}")
-
+    kind: Any = NAMED.get(name) or _import_loss(name)
     if not isinstance(kind, type):
         return partial(kind, **to_tensor_settings(settings)) if settings else kind
 
@@ -133,6 +127,22 @@ def build_loss(name: str, settings: Mapping[str, Any]) -> Callable[..., Any]:
     except (TypeError, ValueError, RuntimeError) as error:
         raise ConfigError(f"Torch.loss {name!r} has invalid settings ({error})") from error
 
+    return loss
+
+
+def _import_loss(name: str) -> Any:
+    """Return the function or class with the import path ``name``."""
+    module, _, attribute = name.partition(":")
+    if not attribute:
+        raise ConfigError(f"Torch.loss {name!r} is unknown; {nearest(name, NAMED)}")
+
+    try:
+        loss = vars(registry.module_of(name)).get(attribute)
+    except ImportError as error:
+        raise ConfigError(f"Torch.loss {name!r}: {module} cannot be imported ({error})") from error
+
+    if not callable(loss):
+        raise ConfigError(f"Torch.loss {name!r}: {module} has no loss {attribute!r}")
     return loss
 
 
@@ -172,6 +182,7 @@ def _parts(value: Any, visited: dict[int, Any]) -> Any:
 
 
 def _children(value: Any) -> list[Any]:
+    """Return the values that ``value`` consists of, as far as its digest covers them."""
     if isinstance(value, Mapping):
         return [part for item in value.items() for part in item]
     if isinstance(value, list | tuple):
@@ -183,10 +194,11 @@ def _children(value: Any) -> list[Any]:
 
     if isinstance(value, types.FunctionType):
         cells = [cell.cell_contents for cell in value.__closure__ or ()]
-        reads = [value.__globals__[name] for name in value.__code__.co_names if name in value.__globals__]
-        module_values = [
-            referent for referent in reads if getattr(referent, "__module__", value.__module__) == value.__module__
-        ]
+        globals_read = [value.__globals__[name] for name in value.__code__.co_names if name in value.__globals__]
+
+        # Functions, classes and objects from other modules are left out, so that the digest does not cover libraries.
+        module = value.__module__
+        module_values = [referent for referent in globals_read if getattr(referent, "__module__", module) == module]
         return [value.__code__, value.__defaults__, value.__kwdefaults__, *cells, *module_values]
 
     if isinstance(value, types.MethodType):
@@ -202,14 +214,21 @@ def _import_path(function: Any) -> str:
     """Return a function's import path, ``package.module:name``, or an empty string."""
     module = getattr(function, "__module__", None)
     name = getattr(function, "__qualname__", "")
-    imported = vars(sys.modules.get(str(module), types)).get(name)
-    return f"{module}:{name}" if imported is function and module != "__main__" else ""
+    imported = vars(sys.modules.get(str(module), types)).get(name)  # ``types`` stands in for an unknown module
+    if imported is function and module != "__main__":
+        return f"{module}:{name}"
+    return ""
 
 
 def _class_name(kind: type) -> str:
     """Return the name of a loss's class in a plan; empty where it has none."""
-    short = next((name for name, loss_class in NAMED.items() if loss_class is kind), "")
-    return short or (f"torch.nn:{kind.__name__}" if vars(nn).get(kind.__name__) is kind else _import_path(kind))
+    for short_name, loss_class in NAMED.items():
+        if loss_class is kind:
+            return short_name
+
+    if vars(nn).get(kind.__name__) is kind:
+        return f"torch.nn:{kind.__name__}"
+    return _import_path(kind)
 
 
 def _settings(loss: nn.Module) -> dict[str, Any] | None:
@@ -218,11 +237,8 @@ def _settings(loss: nn.Module) -> dict[str, Any] | None:
     settings = {}
     for name, parameter in inspect.signature(kind).parameters.items():
         value = getattr(loss, name, parameter.default)
-        if (
-            name in _DEPRECATED_ARGS
-            or value is parameter.default
-            or parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
-        ):
+        is_variadic = parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
+        if name in _DEPRECATED_ARGS or value is parameter.default or is_variadic:
             continue
 
         try:
@@ -233,6 +249,7 @@ def _settings(loss: nn.Module) -> dict[str, Any] | None:
         if type(plain) is not type(parameter.default) or plain != parameter.default:
             settings[name] = plain
 
+    # PyTorch's losses store each argument under its name. For any other class, rebuilding the loss has to show that.
     if kind.__module__ == "torch.nn.modules.loss":
         return settings
 
@@ -263,9 +280,12 @@ def _plain(value: Any) -> Any:
 
 def to_tensor_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return settings with each list of numbers, and each weight, as a tensor."""
-    return {
-        name: torch.tensor(value)
-        if isinstance(value, list) or (isinstance(value, int | float) and name in ("weight", "pos_weight"))
-        else value
-        for name, value in settings.items()
-    }
+    converted = {}
+    for name, value in settings.items():
+        is_scalar_weight = isinstance(value, int | float) and name in ("weight", "pos_weight")
+        if isinstance(value, list) or is_scalar_weight:
+            converted[name] = torch.tensor(value)
+        else:
+            converted[name] = value
+
+    return converted

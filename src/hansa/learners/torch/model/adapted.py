@@ -66,10 +66,11 @@ def select_targets(peft: Any, model: Any, targets: Sequence[str]) -> list[str] |
 
     is_multimodal = config.get_text_config() is not config
     scope = model.get_decoder() if is_multimodal else model.base_model
+
+    # The user's names come first, then peft's defaults for the model or its text part, and then a guess.
     names = list(targets) or defaults.get(config.model_type) or defaults.get(config.get_text_config().model_type)
     if not names:
-        linear = {name.rpartition(".")[2] for name, layer in scope.named_modules() if isinstance(layer, nn.Linear)}
-        names = next((list(family) for family in _PROJECTIONS if linear.issuperset(family)), "all-linear")
+        names = _guess_projections(scope)
 
     if isinstance(names, str):
         return names  # "all-linear", which peft resolves itself
@@ -84,6 +85,15 @@ def select_targets(peft: Any, model: Any, targets: Sequence[str]) -> list[str] |
     return f"{starts_in_language_model}{any_parents}(?:{any_name})"
 
 
+def _guess_projections(model: nn.Module) -> list[str] | str:
+    """Return the first family of ``_PROJECTIONS`` that the model's linear layers have, or else ``"all-linear"``."""
+    linear_names = {name.rpartition(".")[2] for name, layer in model.named_modules() if isinstance(layer, nn.Linear)}
+    for family in _PROJECTIONS:
+        if linear_names.issuperset(family):
+            return list(family)
+    return "all-linear"
+
+
 def select_heads(model: Any, stored: Collection[str], is_classifier: bool) -> list[str]:
     """Return the layers to train in full: a classifier, and any head or pooler that the checkpoint lacks.
 
@@ -92,6 +102,7 @@ def select_heads(model: Any, stored: Collection[str], is_classifier: bool) -> li
         stored: the names of the checkpoint's tensors.
         is_classifier: whether the model classifies sequences.
     """
+    # The candidates are the layers that the task adds to the base model, and the base model's pooler.
     prefix = model.base_model_prefix
     layers = {name: layer for name, layer in model.named_children() if layer is not model.base_model}
     pooler = getattr(model.base_model, "pooler", None)
@@ -107,7 +118,8 @@ def select_heads(model: Any, stored: Collection[str], is_classifier: bool) -> li
         # A checkpoint names its tensors with or without the base model's prefix, so only the ends are compared.
         suffixes = [key.removeprefix(f"{prefix}.") for key in untied]
         is_stored = any(key == suffix or key.endswith(f".{suffix}") for suffix in suffixes for key in stored)
-        if untied and ((is_classifier and name in _HEADS) or not is_stored):
+        is_classification_head = is_classifier and name in _HEADS
+        if untied and (is_classification_head or not is_stored):
             heads.append(name)
 
     return sorted(heads)
@@ -128,8 +140,10 @@ def init_adapters(peft: Any, adapted: Any, pretrained_heads: Mapping[str, torch.
     for name in names:
         parent, _, leaf = name.rpartition(".")
         layer = adapted.get_submodule(parent)
-        layer.register_parameter(leaf, nn.Parameter(torch.zeros(layer.get_parameter(leaf).shape, dtype=torch.float32)))
+        zeros = torch.zeros(layer.get_parameter(leaf).shape, dtype=torch.float32)
+        layer.register_parameter(leaf, nn.Parameter(zeros))
 
+    # Fill the new parameters. A head starts at random, except for the values that the checkpoint has.
     base = adapted.get_base_model()
     for name, layer in base.named_modules():
         if isinstance(layer, peft.tuners.lora.LoraLayer):
@@ -147,6 +161,7 @@ def init_adapters(peft: Any, adapted: Any, pretrained_heads: Mapping[str, torch.
 
 
 def _cast_inputs(head: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Convert the outputs of a 16-bit base to the dtype of its float32 head; this is a forward pre-hook."""
     dtype = next(head.parameters()).dtype
     return tuple(x.to(dtype) if isinstance(x, torch.Tensor) and x.is_floating_point() else x for x in inputs)
 

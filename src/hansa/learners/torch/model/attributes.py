@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 from enum import Enum
 from types import BuiltinFunctionType, FunctionType, MethodType
-from typing import Any, final
+from typing import Any, NamedTuple, final
 
 import torch
 from torch import nn
@@ -33,63 +33,100 @@ _ATOMS = (
     MethodType,
     RemovableHandle,
 )
+"""The types whose values are restored by reference, without a copy."""
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
+
+
+class _Namespace(NamedTuple):
+    """A submodule's ``__dict__``, the names that it had, and its values that are restored by reference."""
+
+    attributes: dict[str, Any]
+    names: frozenset[str]
+    references: dict[str, Any]
+
+
+class _SavedTensor(NamedTuple):
+    """A tensor attribute. PyTorch raises a tensor's ``version`` with each change in place."""
+
+    attributes: dict[str, Any]
+    name: str
+    original: torch.Tensor
+    version: int
+    backup: torch.Tensor
+
+
+class _SavedContainer(NamedTuple):
+    """A list, tuple, set or dict of plain values, in which a comparison with ``backup`` shows any change."""
+
+    attributes: dict[str, Any]
+    name: str
+    original: Any
+    backup: Any
 
 
 @final
 class Attributes:
     """A snapshot of every submodule's attributes, excluding parameters, buffers, children and hooks.
 
+    Copying is slow, so each attribute is restored in the cheapest way that is safe for it:
+
+    - Atoms, and references to the module's own parts, are rebound.
+    - Tensors and plain containers are copied back only if they have changed.
+    - Other objects give no sign of a change, so they are copied back every time.
+
     Attributes that cannot be copied, such as open files, are left alone.
     """
 
     def __init__(self, module: nn.Module) -> None:
+        # As the memo of deepcopy, this makes a copy refer to the module's own parts instead of duplicating them.
         self._shared = {id(member): member for member in (*module.modules(), *module.parameters(), *module.buffers())}
-        self._parts: list[tuple[dict[str, Any], frozenset[str], dict[str, Any]]] = []
-        self._compared: list[tuple[dict[str, Any], str, Any, Any]] = []
-        self._tensors: list[tuple[dict[str, Any], str, torch.Tensor, int, torch.Tensor]] = []
-        self._copied: list[tuple[dict[str, Any], str]] = []
+        self._namespaces: list[_Namespace] = []
+        self._tensors: list[_SavedTensor] = []
+        self._containers: list[_SavedContainer] = []
+        self._object_locations: list[tuple[dict[str, Any], str]] = []
 
-        values = []
+        objects = []
         for submodule in module.modules():
             attributes = vars(submodule)
-            fixed = {}
+            references = {}
             for name, value in attributes.items():
-                if name in _MODULE_INTERNALS or id(value) in self._shared or _is_atom(value):
-                    if name not in _MODULE_INTERNALS:
-                        fixed[name] = value
+                if name in _MODULE_INTERNALS:
+                    continue
+
+                if id(value) in self._shared or _is_atom(value):
+                    references[name] = value
                 elif isinstance(value, torch.Tensor):
-                    self._tensors.append((attributes, name, value, value._version, value.detach().clone()))
+                    self._tensors.append(_SavedTensor(attributes, name, value, value._version, value.detach().clone()))
                 elif _is_plain(value):
-                    self._compared.append((attributes, name, value, copy.deepcopy(value)))
+                    self._containers.append(_SavedContainer(attributes, name, value, copy.deepcopy(value)))
                 elif self._can_copy(value):
-                    self._copied.append((attributes, name))
-                    values.append(value)
+                    self._object_locations.append((attributes, name))
+                    objects.append(value)
 
-            self._parts.append((attributes, frozenset(attributes), fixed))
+            self._namespaces.append(_Namespace(attributes, frozenset(attributes), references))
 
-        self._values = copy.deepcopy(values, dict(self._shared))
+        # The objects are copied together, which preserves references between them.
+        self._object_backups = copy.deepcopy(objects, dict(self._shared))
 
     def restore(self) -> None:
         """Restore every submodule's attributes from the snapshot."""
-        for attributes, names, fixed in self._parts:
-            attributes.update(fixed)
-            if len(attributes) > len(names):
+        for attributes, names, references in self._namespaces:
+            attributes.update(references)
+            if len(attributes) > len(names):  # a forward pass has added attributes
                 for name in attributes.keys() - names:
                     del attributes[name]
 
-        for attributes, name, tensor, version, value in self._tensors:
+        for attributes, name, tensor, version, tensor_backup in self._tensors:
             if attributes.get(name) is not tensor or tensor._version != version:
-                attributes[name] = value.clone()
+                attributes[name] = tensor_backup.clone()
 
-        for attributes, name, original, value in self._compared:
-            if attributes.get(name) is not original or original != value:
-                attributes[name] = copy.deepcopy(value)
+        for attributes, name, original, backup in self._containers:
+            if attributes.get(name) is not original or original != backup:
+                attributes[name] = copy.deepcopy(backup)
 
-        if self._values:
-            for (attributes, name), value in zip(
-                self._copied, copy.deepcopy(self._values, dict(self._shared)), strict=True
-            ):
+        if self._object_backups:
+            objects = copy.deepcopy(self._object_backups, dict(self._shared))
+            for (attributes, name), value in zip(self._object_locations, objects, strict=True):
                 attributes[name] = value
 
     def _can_copy(self, value: Any) -> bool:
@@ -101,6 +138,7 @@ class Attributes:
 
 
 def _is_atom(value: Any) -> bool:
+    """Return whether ``value`` is restored by reference, because it is immutable or must not be copied."""
     if type(value).__module__.startswith("bitsandbytes.") and not isinstance(value, torch.Tensor):
         return True  # its state objects hold the quantized weights, which a first forward pass moves there
     if type(value) is list and value and all(isinstance(item, RemovableHandle) for item in value):

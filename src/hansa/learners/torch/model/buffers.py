@@ -17,6 +17,7 @@ from hansa.learners.torch.model.module import CachedModule
 
 _NOTEWORTHY_SIZE: Final = 2**14
 """The number of buffer elements below which their traffic deserves no note."""
+_TRIAL_EXAMPLES: Final = 4
 
 
 def find_running_statistics(cached: CachedModule, example: Examples) -> frozenset[str]:
@@ -43,16 +44,20 @@ def describe_constant_buffers(layout: Layout, list_running: Callable[[], frozens
     They are still exchanged, because no trial proves that training never changes them.
     """
     threshold = max(_NOTEWORTHY_SIZE, layout.size // 10)
-    names = layout.buffers - list_running() if layout.size - layout.trained >= threshold else frozenset()
-    sizes = {
-        name: int(np.prod(shape)) for name, shape in zip(layout.names, layout.shapes, strict=True) if name in names
-    }
-    if sum(sizes.values()) < threshold:
+    buffer_size = layout.size - layout.trained
+    if buffer_size < threshold:  # this spares the trial that list_running runs
+        return ""
+
+    constant_names = layout.buffers - list_running()
+    shapes = dict(zip(layout.names, layout.shapes, strict=True))
+    sizes = {name: int(np.prod(shape)) for name, shape in shapes.items() if name in constant_names}
+    constant_size = sum(sizes.values())
+    if constant_size < threshold:
         return ""
 
     largest = max(sizes, key=sizes.__getitem__)
     return (
-        f"{sum(sizes.values()) / layout.size:.0%} of each message is buffers that seem constant; if they are, stop"
+        f"{constant_size / layout.size:.0%} of each message is buffers that seem constant; if they are, stop"
         f" sending them with roles such as {{{largest!r}: 'constant'}}"
     )
 
@@ -65,9 +70,13 @@ def _tracks_statistics(layer: nn.Module) -> bool:
 
 
 def _run_trial(cached: CachedModule, shape: tuple[int, ...], is_integer: bool) -> frozenset[str]:
+    """Run a training forward pass on random features, and return the buffers that it changes; then undo the changes."""
     rng = Key.root(0).generator()
+    batch_shape = (_TRIAL_EXAMPLES, *shape)
+    features = rng.integers(2, size=batch_shape) if is_integer else rng.random(batch_shape, np.float32)
+    x = cached.features(features)
+
     layout = cached.layout
-    x = cached.features(rng.integers(2, size=(4, *shape)) if is_integer else rng.random((4, *shape), np.float32))
     start = cached.flat.clone()
     cached.set_training(True)
 

@@ -1,4 +1,10 @@
-"""The head and other layer groups of a module, from layer types and from the data flow of its forward pass."""
+"""The head and other layer groups of a module, from layer types and from the data flow of its forward pass.
+
+The *head* is the output layer: the tensors that no other weighted layer follows. To find it, each value of a forward
+pass gets a :class:`~hansa.core.model.layers.Flow`, which names the model's tensors that the value depends on.
+:func:`find_layers` propagates the flows through a real forward pass. :func:`find_head` has no example, so it propagates
+them through the FX graph instead.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +31,7 @@ _ELEMENTWISE: Final = frozenset(
 )
 """Operations that may take a parameter of several dimensions without being a weighted layer."""
 _METADATA: Final = frozenset({"size", "dim", "shape", "ndim", "dtype", "device"})
+"""Methods and attributes of a tensor whose results do not depend on its values."""
 
 
 def find_layers(cached: CachedModule, group: LayerGroup, shape: tuple[int, ...]) -> frozenset[str] | None:
@@ -34,23 +41,31 @@ def find_layers(cached: CachedModule, group: LayerGroup, shape: tuple[int, ...])
     if group == "transposed" or not shape:
         return None
 
-    # Bound to the module, whose graph does not change.
+    # The trace is cached with the module, whose graph does not change.
     trace: _Trace = cached.steps.get(("data flow", shape), lambda: _trace_forward(cached, shape))
-    return (trace.head if group == "head" else frozenset(trace.dense_weights[:1])) or None
+    if group == "head":
+        return trace.head or None
+
+    first_dense_weight = trace.dense_weights[:1]
+    return frozenset(first_dense_weight) or None
 
 
 def find_batch_norm(module: nn.Module) -> frozenset[str]:
     """Return the tensors of the layers that are, or have the interface of, PyTorch's batch normalization."""
-    return frozenset(
-        name
-        for prefix, layer in module.named_modules()
-        if isinstance(layer, _BatchNorm) or isinstance(getattr(layer, "running_mean", None), torch.Tensor)
-        for name, _ in (*layer.named_parameters(prefix, recurse=False), *layer.named_buffers(prefix, recurse=False))
-    )
+    names: set[str] = set()
+    for prefix, layer in module.named_modules():
+        if isinstance(layer, _BatchNorm) or isinstance(getattr(layer, "running_mean", None), torch.Tensor):
+            names.update(name for name, _ in layer.named_parameters(prefix, recurse=False))
+            names.update(name for name, _ in layer.named_buffers(prefix, recurse=False))
+
+    return frozenset(names)
 
 
 def find_head(module: nn.Module, layout: Layout) -> frozenset[str] | None:
-    """Return the output layer's exchanged tensors without an example; None if that is ambiguous. Spoils ``module``."""
+    """Return the output layer's exchanged tensors without an example; None if that is ambiguous.
+
+    Pass a fresh module and discard it afterwards, because tracing changes its mode and may leave proxies in it.
+    """
     head = find_task_head(module, layout)
     if head:
         return head
@@ -58,31 +73,48 @@ def find_head(module: nn.Module, layout: Layout) -> frozenset[str] | None:
     graph = fx_graph.trace_inputs(module.eval())
     if graph is None:
         return None
+    return _find_head_in_graph(graph, module, layout)
 
+
+def _find_head_in_graph(graph: fx.Graph, module: nn.Module, layout: Layout) -> frozenset[str] | None:
+    """Propagate flows through the module's FX graph, and return the head of its output."""
     tensors = dict((*module.named_parameters(), *module.named_buffers()))
-    names = {id(tensors[name]): name for name in layout.names if name in tensors}
+    names_by_id = {id(tensors[name]): name for name in layout.names if name in tensors}
+    matrices = {name for name in names_by_id.values() if tensors[name].ndim > 1 and name not in layout.buffers}
 
-    matrices = {name for name in names.values() if tensors[name].ndim > 1 and name not in layout.buffers}
+    # FX does not enter torch's own blocks, such as a TransformerEncoder, so the order of their layers is unknown.
+    in_opaque_blocks: set[str] = set()
+
     flows: dict[fx.Node, Flow] = {}
-    in_blocks: set[str] = set()
     for node in graph.nodes:
         operands = [flows[operand] for operand in node.all_input_nodes]
-        operation = node.args[1] if node.target is getattr else getattr(node.target, "__name__", node.target)
         if node.op in ("call_module", "get_attr"):
+            # The tensors of the layer, or the tensor that is read, are one more operand.
             part = reduce(getattr, node.target.split("."), module)
-            weights = [*part.parameters(), *part.buffers()] if isinstance(part, nn.Module) else [part]
-            operands.append(Flow(last=frozenset(names[id(tensor)] for tensor in weights if id(tensor) in names)))
-            if isinstance(part, nn.Module) and list(part.children()) and not is_parametrized(part):
-                in_blocks |= operands[-1].last  # FX does not enter torch's own blocks, such as a TransformerEncoder
-            operation = "layer_norm" if isinstance(part, nn.LayerNorm) else ""
+            part_tensors = [*part.parameters(), *part.buffers()] if isinstance(part, nn.Module) else [part]
+            part_names = frozenset(names_by_id[id(tensor)] for tensor in part_tensors if id(tensor) in names_by_id)
+            operands.append(Flow(last=part_names))
 
-        if node.op == "placeholder" or operation in _METADATA:
-            flows[node] = Flow(is_activation=node.op == "placeholder")
+            if isinstance(part, nn.Module) and list(part.children()) and not is_parametrized(part):
+                in_opaque_blocks |= part_names
+            operation = "layer_norm" if isinstance(part, nn.LayerNorm) else ""
+        elif node.target is getattr:
+            operation = node.args[1]  # the attribute's name
+        else:
+            operation = getattr(node.target, "__name__", node.target)
+
+        if node.op == "placeholder":
+            flows[node] = Flow(is_activation=True)
+        elif operation in _METADATA:
+            flows[node] = Flow()
         else:
             flows[node] = _merge_operands(operands, str(operation), matrices)
 
-    head = flows[next(reversed(graph.nodes))].head
-    return None if head & in_blocks else head or None
+    output_node = next(reversed(graph.nodes))
+    head = flows[output_node].head
+    if not head or head & in_opaque_blocks:
+        return None
+    return head
 
 
 def find_task_head(module: nn.Module, layout: Layout) -> frozenset[str] | None:
@@ -91,36 +123,51 @@ def find_task_head(module: nn.Module, layout: Layout) -> frozenset[str] | None:
     The task head is what the model adds to its ``base_model``. Of several layers, the one with ``num_labels`` outputs counts.
     """
     model: Any = next((part for part in module.modules() if hasattr(type(part), "base_model_prefix")), None)
-    names = {id(parameter): name for name, parameter in module.named_parameters() if name in layout.names}
-    if model is None or names.keys() - set(map(id, model.parameters())):  # a wrapper may add a head of its own
+    if model is None:
         return None
 
-    head = (names.keys() & set(map(id, model.parameters()))) - set(map(id, model.base_model.parameters()))
-    outputs = [
-        own
-        for layer in model.modules()
-        if isinstance(layer, nn.Linear) and layer.out_features == getattr(model.config, "num_labels", None)
-        if (own := head & set(map(id, layer.parameters())))
-    ]
-    return frozenset(names[key] for key in (outputs[0] if len(outputs) == 1 else head)) or None
+    names_by_id = {id(parameter): name for name, parameter in module.named_parameters() if name in layout.names}
+    exchanged_ids = set(names_by_id)
+    if not exchanged_ids <= _get_parameter_ids(model):  # a wrapper may add a head of its own
+        return None
+
+    head_ids = exchanged_ids - _get_parameter_ids(model.base_model)
+    output_layers = []
+    for layer in model.modules():
+        if isinstance(layer, nn.Linear) and layer.out_features == getattr(model.config, "num_labels", None):
+            layer_ids = head_ids & _get_parameter_ids(layer)
+            if layer_ids:
+                output_layers.append(layer_ids)
+
+    if len(output_layers) == 1:
+        head_ids = output_layers[0]
+    return frozenset(names_by_id[key] for key in head_ids) or None
+
+
+def _get_parameter_ids(module: nn.Module) -> set[int]:
+    return {id(parameter) for parameter in module.parameters()}
 
 
 def _merge_operands(operands: list[Flow], operation: str, matrices: Set[str]) -> Flow:
+    """Return the flow of an operation's result. It starts a layer if it applies one of ``matrices``, not elementwise."""
     has_matrix = any(not flow.is_activation and flow.last & matrices for flow in operands)
-    return merge_flows(operands, has_matrix and operation.strip("_").removeprefix("native_") not in _ELEMENTWISE)
+    is_elementwise = operation.strip("_").removeprefix("native_") in _ELEMENTWISE
+    return merge_flows(operands, starts_layer=has_matrix and not is_elementwise)
 
 
 def _trace_forward(cached: CachedModule, shape: tuple[int, ...]) -> _Trace:
+    """Run the module on zeros in evaluation mode under a :class:`_Trace`, and return that; its weights stay unchanged."""
     module = cached.module
     is_scripted = any(isinstance(part, torch.jit.ScriptModule) for part in module.modules())
     x = cached.features(np.zeros((2, *shape), np.int64))
     start = cached.flat.clone()
     tensors = dict((*module.named_parameters(), *module.named_buffers()))
     trace = _Trace(x, {name: tensors[name] for name in cached.layout.names})
+    mode = _ScriptTrace(trace) if is_scripted else trace
     cached.set_training(False)
 
     try:
-        with torch.no_grad(), forked(cached.device, user_code=True), _ScriptTrace(trace) if is_scripted else trace:
+        with torch.no_grad(), forked(cached.device, user_code=True), mode:
             output = module(x)
     finally:
         cached.load(start)
@@ -131,7 +178,16 @@ def _trace_forward(cached: CachedModule, shape: tuple[int, ...]) -> _Trace:
 
 @final
 class _Trace(TorchFunctionMode):
-    """Propagates a :class:`Flow` through every operation of a forward pass."""
+    """Propagates a :class:`Flow` through every operation of a forward pass.
+
+    Args:
+        x: the model's input.
+        tensors: the model's exchanged tensors, by name.
+
+    Attributes:
+        head: the output layer's tensors, once :meth:`finish` has run.
+        dense_weights: the weights of the dense layers, in the order of their use.
+    """
 
     def __init__(self, x: torch.Tensor, tensors: Mapping[str, torch.Tensor]) -> None:
         super().__init__()
@@ -162,8 +218,9 @@ class _Trace(TorchFunctionMode):
             self.dense_weights.append(self._names[id(args[1])])
 
         flow = _merge_operands(operands, name, self._matrices)
-        for tensor in _iter_tensors(args[0] if name == "setitem" else result):
-            if id(tensor) not in self._names:
+        written = args[0] if name == "setitem" else result  # x[i] = value changes x, and returns nothing
+        for tensor in _iter_tensors(written):
+            if id(tensor) not in self._names:  # the model's own tensors keep their flows
                 self._flows[id(tensor)] = tensor, flow
 
         return result

@@ -92,7 +92,10 @@ def move_for_float64(tensor: torch.Tensor) -> torch.Tensor:
 def allow_rnn_backward(module: nn.Module, device: torch.device) -> Iterator[None]:
     """Disable cuDNN if a recurrent layer is in evaluation mode, for which cuDNN has no backward pass."""
     enabled = torch.backends.cudnn.enabled
-    if device.type != "cuda" or not any(isinstance(m, nn.RNNBase) and not m.training for m in module.modules()):
+    is_affected = device.type == "cuda" and any(
+        isinstance(layer, nn.RNNBase) and not layer.training for layer in module.modules()
+    )
+    if not is_affected:
         yield
         return
 

@@ -22,7 +22,8 @@ def select_exchanged(module: nn.Module) -> tuple[dict[str, torch.Tensor], dict[s
     """Return the module's trainable parameters and its exchanged buffers, by name."""
     persistent = module.state_dict(keep_vars=True).keys()
     trainable: dict[str, torch.Tensor] = {name: p for name, p in module.named_parameters() if p.requires_grad}
-    return trainable, {name: b for name, b in module.named_buffers() if name in persistent and b.is_floating_point()}
+    buffers = {name: b for name, b in module.named_buffers() if name in persistent and b.is_floating_point()}
+    return trainable, buffers
 
 
 def read_params(module: nn.Module, seed: int) -> Params:
@@ -49,7 +50,7 @@ def read_params(module: nn.Module, seed: int) -> Params:
         raise ConfigError(f"model {name_of(module)} trains {min(unsupported)} tensors; use real floating-point ones")
 
     if len(dtypes) == 1:
-        dtype = min(dtypes)
+        (dtype,) = dtypes
     elif "float64" in dtypes:
         dtype = "float64"
     else:
@@ -92,11 +93,15 @@ def compute_delta(module: nn.Module, params: Params, trainer: str, *, returns_mo
 
     delta = np.empty_like(params.flat)
     for name, view in params.layout.views(delta).items():
+        trained = after[name]
         if returns_model:
-            view[...] = array_of(after[name])
+            view[...] = array_of(trained)
             continue
-        # Subtract the start as the module held it, so that rounding to a narrower dtype is not taken for an update.
-        start = torch.tensor(before[name]).to(after[name].dtype) if after[name].dtype.itemsize == 2 else None
-        np.subtract(array_of(after[name]), before[name] if start is None else array_of(start), out=view)
+
+        # Subtract the start as the module held it, so that rounding to 16 bits is not taken for an update.
+        start = before[name]
+        if trained.dtype.itemsize == 2:
+            start = array_of(torch.tensor(start).to(trained.dtype))
+        np.subtract(array_of(trained), start, out=view)
 
     return delta

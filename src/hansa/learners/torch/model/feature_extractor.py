@@ -58,12 +58,13 @@ class FrozenNetwork:
         self._rows = 1 if isolated else _ROWS
         self._isolated = isolated
         self._snapshot = Snapshot(self.module) if isolated and not is_transformer else None
-        self._takes_token_ids = any(isinstance(part, nn.Embedding | nn.EmbeddingBag) for part in self.module.modules())
-        self._takes_token_ids &= not isinstance(self.module, _ImageEncoder)
+        has_embedding = any(isinstance(part, nn.Embedding | nn.EmbeddingBag) for part in self.module.modules())
+        self._takes_token_ids = has_embedding and not isinstance(self.module, _ImageEncoder)
         self._dtype = next((p.dtype for p in self.module.parameters()), torch.float32)
 
+        trial_example = np.zeros((1, *shape), np.int64 if self._takes_token_ids else np.float32)
         try:
-            self.width = self._block(np.zeros((1, *shape), np.int64 if self._takes_token_ids else np.float32)).shape[1]
+            self.width = self._block(trial_example).shape[1]
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
             cause = str(error).strip().partition("\n")[0]
             raise ConfigError(
@@ -89,6 +90,7 @@ class FrozenNetwork:
             self._snapshot.restore()
             self.module.eval()
 
+        # Copies of the first example fill the batch up to its fixed size.
         padded = np.concatenate([x, np.repeat(x[:1], self._rows - len(x), axis=0)])
         tensor = tensor_of(padded).to(self.device)
         if not isinstance(self.module, _ImageEncoder):

@@ -42,8 +42,13 @@ def verify_frozen(model: ModelSpec, module: nn.Module, layout: Layout) -> None:
         ConfigError: they differ.
     """
     frozen = {name: p for name, p in module.named_parameters() if not p.requires_grad}
-    if not layout.omits_base and (not layout.frozen or not frozen or not frozen.keys().isdisjoint(layout.names)):
-        return  # nothing is frozen, or the parameters bring their own frozen values
+    if not layout.omits_base:
+        nothing_is_frozen = not layout.frozen or not frozen
+        brings_frozen_values = not frozen.keys().isdisjoint(layout.names)  # as a full model does
+        if nothing_is_frozen or brings_frozen_values:
+            return
+
+    # A lazy parameter has no values to compare yet.
     if any(isinstance(p, nn.UninitializedParameter) for p in frozen.values()):
         return
 

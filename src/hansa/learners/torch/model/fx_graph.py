@@ -41,6 +41,7 @@ _REDUCING: Final = frozenset(
         "unique",
     )
 )
+"""Operations that reduce the given axes, and all axes if none is given."""
 _AXISWISE: Final = frozenset(
     (
         "softmax",
@@ -56,6 +57,7 @@ _AXISWISE: Final = frozenset(
         "normalize",
     )
 )
+"""Operations whose result at one position depends on the other positions along an axis."""
 
 
 def trace(module: nn.Module) -> tuple[fx.Graph, nn.Module] | str:
@@ -101,26 +103,37 @@ def find_batch_mixing(graph: fx.Graph, root: nn.Module) -> str:
 
 
 def _over_batch(name: str, node: fx.Node) -> bool:
+    """Return whether the call ``node`` of the operation ``name`` may act along axis 0 of an activation."""
     if name not in _REDUCING and name not in _AXISWISE:
         return False
+    if not node.args:
+        return False
 
-    first, *rest = node.args or (None,)
-    if (
-        not isinstance(first, fx.Node)
-        or first.op == "get_attr"
-        or any(isinstance(argument, fx.Node) for argument in rest)
-    ):
-        return False  # a parameter, or two tensors elementwise
+    operand, *rest = node.args
+    is_activation = isinstance(operand, fx.Node) and operand.op != "get_attr"
+    is_elementwise = any(isinstance(argument, fx.Node) for argument in rest)  # as in torch.max(x, y)
+    if not is_activation or is_elementwise:
+        return False
 
-    dim: Any = node.kwargs.get(
-        "dim", node.kwargs.get("axis", [argument for argument in rest if not isinstance(argument, bool)])
-    )
+    axes = _list_axes(node)
+    reduces_all_axes = name in _REDUCING and not axes
+    return 0 in axes or reduces_all_axes
+
+
+def _list_axes(node: fx.Node) -> list[Any]:
+    """Return the axes of a call: its ``dim`` or ``axis``, or else its further positional arguments, except flags."""
+    positional = [argument for argument in node.args[1:] if not isinstance(argument, bool)]
+    dim: Any = node.kwargs.get("dim", node.kwargs.get("axis", positional))
     if isinstance(dim, int):
-        axes = [dim]
-    elif isinstance(dim, list | tuple):
-        axes = list(dim)
-    else:
-        axes = []
+        return [dim]
+    if not isinstance(dim, list | tuple):
+        return []
 
-    flat = [axis for argument in axes for axis in (argument if isinstance(argument, list | tuple) else [argument])]
-    return 0 in flat or (name in _REDUCING and not flat)
+    axes: list[Any] = []
+    for argument in dim:
+        if isinstance(argument, list | tuple):
+            axes.extend(argument)
+        else:
+            axes.append(argument)
+
+    return axes

@@ -87,7 +87,8 @@ class Checkpoint:
                 attn_implementation=None,  # config.json could otherwise name a kernel to fetch from the Hub
             )
 
-        return model, sorted({*loading_info["missing_keys"], *(key for key, *_ in loading_info["mismatched_keys"])})
+        mismatched_keys = [key for key, *_ in loading_info["mismatched_keys"]]
+        return model, sorted({*loading_info["missing_keys"], *mismatched_keys})
 
     def build_on_meta(self, kind: str, config: Any) -> Any:
         """Return the model that :meth:`load` would, on the meta device, where it takes no memory."""
@@ -118,18 +119,23 @@ class Checkpoint:
             if shapes:
                 return shapes
 
-            config = self.config(attn_implementation=None)
-            architecture = getattr(self.library(), (config.architectures or [""])[0], None)
-            if isinstance(architecture, type) and issubclass(architecture, self.library().PreTrainedModel):
-                with torch.device("meta"):
-                    model = architecture(config)
-            else:
-                is_causal = type(config) in self.library().MODEL_FOR_CAUSAL_LM_MAPPING and not hasattr(
-                    config, "is_decoder"
-                )
-                model = self.build_on_meta("AutoModelForCausalLM" if is_causal else "AutoModel", config)
+            model = self._build_stored_architecture()
 
         return {key: tuple(value.shape) for key, value in model.state_dict().items()}
+
+    def _build_stored_architecture(self) -> Any:
+        """Return, on the meta device, the class of model that ``config.json`` names, or else the likeliest one."""
+        transformers = self.library()
+        config = self.config(attn_implementation=None)
+        class_name = config.architectures[0] if config.architectures else ""
+        architecture = getattr(transformers, class_name, None)
+        if isinstance(architecture, type) and issubclass(architecture, transformers.PreTrainedModel):
+            with torch.device("meta"):
+                return architecture(config)
+
+        # Encoders such as BERT have a causal variant too, which their setting is_decoder selects.
+        is_causal = type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING and not hasattr(config, "is_decoder")
+        return self.build_on_meta("AutoModelForCausalLM" if is_causal else "AutoModel", config)
 
     def read_tensors(self, names: Sequence[str]) -> dict[str, torch.Tensor]:
         """Read a few tensors, without loading the model; none from a folder without weights."""
@@ -153,8 +159,10 @@ class Checkpoint:
         digests = []
         with self._translate_errors():
             for file, path in self._locate_weights(download).items():
-                digest = None if path else self._request_digest(file)
-                digests.append(digest or _hash_file(path or self._download(file)))
+                if path is None:
+                    digests.append(self._request_digest(file) or _hash_file(self._download(file)))
+                else:
+                    digests.append(_hash_file(path))
 
         if len(digests) > 1:
             return sha256(b"".join(digests)).digest()
@@ -175,16 +183,31 @@ class Checkpoint:
             return {}
 
         self._require_own_weights()
-        entry = json.loads(self.file("config.json")).get("transformers_weights")  # from_pretrained prefers this file
-        entry = entry or (_WEIGHTS if self.library().utils.has_file(name, _WEIGHTS, revision=revision) else _INDEX)
-        files = sorted(set(json.loads(self.file(entry))["weight_map"].values())) if entry.endswith(".json") else [entry]
+        files = self._list_weight_files()
         if download or is_folder:
             return {file: self._download(file) for file in files}
 
         cached = {file: _import_hub().try_to_load_from_cache(name, file, revision=revision) for file in files}
         return {file: Path(path) if isinstance(path, str) else None for file, path in cached.items()}
 
+    def _list_weight_files(self) -> list[str]:
+        """Return the name of the single weight file, or the sorted names of the shards that an index file lists."""
+        name, revision = self.split_name()
+        entry: str = json.loads(self.file("config.json")).get(
+            "transformers_weights"
+        )  # from_pretrained prefers this file
+        if not entry:
+            has_single_file = self.library().utils.has_file(name, _WEIGHTS, revision=revision)
+            entry = _WEIGHTS if has_single_file else _INDEX
+
+        if not entry.endswith(".json"):
+            return [entry]
+
+        file_by_tensor = json.loads(self.file(entry))["weight_map"]
+        return sorted(set(file_by_tensor.values()))
+
     def _download(self, file: str) -> Path:
+        """Return a file's local path; a file on the Hub is downloaded unless it is cached."""
         name, revision = self.split_name()
         return Path(self.library().utils.cached_file(name, file, revision=revision))
 
@@ -245,6 +268,7 @@ class Checkpoint:
             )
 
     def _source(self) -> dict[str, Any]:
+        """Return the arguments by which ``from_pretrained`` finds the checkpoint, and runs none of its code."""
         name, revision = self.split_name()
         return {"pretrained_model_name_or_path": name, "revision": revision, "trust_remote_code": False}
 
@@ -293,6 +317,7 @@ def _hash_file(path: Path) -> bytes:
 
 @lru_cache(maxsize=1024)
 def _hash_file_version(path: Path, *_version: int) -> bytes:
+    """Return a file's SHA-256. ``_version`` is only part of the cache key, so that a changed file is hashed again."""
     with path.open("rb") as file:
         return file_digest(file, "sha256").digest()
 

@@ -56,15 +56,25 @@ def save_pretrained(
         transformer = transformer.merge_and_unload()
 
     if lora is not None:
-        if len(classes) == lora.classes > 0:
-            transformer.config.id2label = dict(enumerate(classes))
-            transformer.config.label2id = {name: index for index, name in enumerate(classes)}
-        with contextlib.suppress(ConfigError):  # a base need not have a tokenizer
-            source = Checkpoint(lora.base)
-            source.file("tokenizer_config.json")
-            source.load_tokenizer().save_pretrained(str(folder))
+        _name_classes(transformer, lora, classes)
+        _save_tokenizer(lora, folder)
 
     transformer.save_pretrained(str(folder))
+
+
+def _name_classes(transformer: Any, lora: LoRA, classes: Sequence[str]) -> None:
+    """Put the class names in a classifier's config, if there is one name for each of its outputs."""
+    if lora.classes > 0 and len(classes) == lora.classes:
+        transformer.config.id2label = dict(enumerate(classes))
+        transformer.config.label2id = {name: index for index, name in enumerate(classes)}
+
+
+def _save_tokenizer(lora: LoRA, folder: Path) -> None:
+    """Write the base's tokenizer to ``folder``, if it has one."""
+    with contextlib.suppress(ConfigError):
+        source = Checkpoint(lora.base)
+        source.file("tokenizer_config.json")  # raises if there is no tokenizer
+        source.load_tokenizer().save_pretrained(str(folder))
 
 
 def _restore_adapters(lora: LoRA, params: Params, load_base: bool) -> nn.Module:
@@ -86,17 +96,19 @@ def _find_transformer(module: object, params: Params) -> Any:
     """Return the outermost ``PeftModel`` or ``PreTrainedModel`` in a module, which must hold all trained tensors."""
     libraries = (("peft", "PeftModel"), ("transformers", "PreTrainedModel"))
     kinds = tuple(getattr(sys.modules[library], kind) for library, kind in libraries if library in sys.modules)
-    if isinstance(module, nn.Module):
-        for name, submodule in module.named_modules():
-            if isinstance(submodule, kinds):
-                trained = [key for key in params.layout.names if key not in params.layout.buffers]
-                outside = [key for key in trained if name and not key.startswith(f"{name}.")]
-                if outside:
-                    raise ConfigError(
-                        f"{outside[0]!r} was trained but lies outside the {name_of(submodule)} at {name!r}, so the folder"
-                        " would lack it; export a .safetensors file instead"
-                    )
-                return submodule
+    submodules = module.named_modules() if isinstance(module, nn.Module) else ()
+    for name, submodule in submodules:
+        if not isinstance(submodule, kinds):
+            continue
+
+        trained = [key for key in params.layout.names if key not in params.layout.buffers]
+        outside = [key for key in trained if name and not key.startswith(f"{name}.")]  # the root has an empty name
+        if outside:
+            raise ConfigError(
+                f"{outside[0]!r} was trained but lies outside the {name_of(submodule)} at {name!r}, so the folder"
+                " would lack it; export a .safetensors file instead"
+            )
+        return submodule
 
     raise ConfigError(
         f"the model, a {type(module).__name__}, contains no peft or transformers model; export a .safetensors file instead"
@@ -107,10 +119,12 @@ def _require_adapters_only(model: Any) -> None:
     """Check that ``peft`` saves every trainable parameter; it omits base layers that the user unfroze by hand."""
     trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
     saved = sys.modules["peft"].get_peft_model_state_dict(model, save_embedding_layers=False)
-    pointers = {tensor.data_ptr() for tensor in saved.values()}
-    if len(model.peft_config) == 1 and (
-        lost := [name for name, p in trainable.items() if p.data_ptr() not in pointers]
-    ):
+    saved_pointers = {tensor.data_ptr() for tensor in saved.values()}
+    if len(model.peft_config) != 1:  # ``saved`` holds only the default adapter, so it says nothing about the others
+        return
+
+    lost = [name for name, p in trainable.items() if p.data_ptr() not in saved_pointers]
+    if lost:
         raise ConfigError(
             f"{lost[0]!r} was trained but is not part of the adapter; export the merged model, with merge=True or"
             " --format transformers"

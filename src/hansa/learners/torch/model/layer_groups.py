@@ -81,15 +81,21 @@ def apply_unfreezing(
         return works
 
     names = [name for name in layout.names if name not in layout.buffers]
-    rate = resolve_per_tensor(names, rates, 1.0)
-    first_round = resolve_per_tensor(names, unfreezes, 0)
-    cache: dict[int, LocalWork] = {}
-    for work in works:
-        if id(work) not in cache:
-            trains = frozenset(
-                name for name in names if rate[name] and (first_round[name] <= work.round or not work.round)
-            )
-            trains = trains if work.trainable is None else trains & work.trainable
-            cache[id(work)] = work if len(trains) == len(names) else replace(work, trainable=trains)
+    lr_scales = resolve_per_tensor(names, rates, 1.0)
+    first_rounds = resolve_per_tensor(names, unfreezes, 0)
 
-    return [cache[id(work)] for work in works]
+    def restrict(work: LocalWork) -> LocalWork:
+        # A learning rate of 0 freezes a tensor too. Outside any round (round 0), the schedule does not apply.
+        unfrozen = [name for name in names if not work.round or first_rounds[name] <= work.round]
+        trainable = frozenset(name for name in unfrozen if lr_scales[name])
+        if work.trainable is not None:
+            trainable &= work.trainable
+        return work if len(trainable) == len(names) else replace(work, trainable=trainable)
+
+    # Parties that share a work object also share its result, because the engines recognize equal works by identity.
+    restricted: dict[int, LocalWork] = {}
+    for work in works:
+        if id(work) not in restricted:
+            restricted[id(work)] = restrict(work)
+
+    return [restricted[id(work)] for work in works]

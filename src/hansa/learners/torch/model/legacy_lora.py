@@ -27,6 +27,8 @@ class LegacyLoRA:
         model, missing = source.load(*lora.read_config())
         pretrained_ids = {id(parameter) for name, parameter in model.named_parameters() if name not in missing}
         digest = source.digest(model, missing)
+
+        # The layers that the checkpoint lacks are trained in full.
         adapters = import_peft().LoraConfig(
             r=lora.rank,
             lora_alpha=lora.alpha,

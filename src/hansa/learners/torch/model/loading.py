@@ -28,6 +28,8 @@ _HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_
 @final
 @dataclass(frozen=True)
 class _WithRoles:
+    """A model with the user's tensor roles, which :func:`build` applies to each new module."""
+
     model: ModelSpec
     roles: tuple[tuple[str, TensorRole], ...]
 
@@ -56,20 +58,10 @@ def build(
     """
     if isinstance(model, _WithRoles):
         return apply_roles(build(model.model, x_shape, seed, finish=finish), dict(model.roles))
+
     with forked(torch.device("cpu"), user_code=True) as set_seed:
         set_seed(seed)
-        if isinstance(model, nn.Module):
-            module: Any = _copy_module(model)
-        else:
-            factory = import_object(model) if isinstance(model, str) else model
-            try:
-                module = factory() if not isinstance(factory, nn.Module) else _copy_module(factory)
-            except TypeError as error:
-                raise ConfigError(f"Torch.model {model!r} must be callable with no arguments ({error})") from error
-
-        if not isinstance(module, nn.Module):
-            raise ConfigError(f"Torch.model {model!r} must return a torch.nn.Module, not {type(module).__name__}")
-
+        module = _instantiate(model)
         if finish is not None:
             finish(module)
 
@@ -80,6 +72,22 @@ def build(
             _materialize_lazy(module, x_shape)
 
         return module
+
+
+def _instantiate(model: ModelSpec) -> nn.Module:
+    """Copy an instance or call a factory; either may be given by its import path."""
+    if isinstance(model, nn.Module):
+        return _copy_module(model)
+
+    factory = import_object(model) if isinstance(model, str) else model
+    try:
+        module = _copy_module(factory) if isinstance(factory, nn.Module) else factory()
+    except TypeError as error:
+        raise ConfigError(f"Torch.model {model!r} must be callable with no arguments ({error})") from error
+
+    if not isinstance(module, nn.Module):
+        raise ConfigError(f"Torch.model {model!r} must return a torch.nn.Module, not {type(module).__name__}")
+    return module
 
 
 def _reject_keras(module: nn.Module) -> None:
@@ -110,6 +118,7 @@ def _copy_module(module: nn.Module) -> nn.Module:
             f"Torch.model: {name_of(module)} cannot be copied ({cause}); pass a factory function instead"
         ) from error
 
+    # deepcopy does not copy closures, so such a hook would still act on the original module.
     for hook in _hooks(module):
         captured = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
         if any(id(member) in member_ids for member in captured):
@@ -118,6 +127,7 @@ def _copy_module(module: nn.Module) -> nn.Module:
                 f" pass a factory function that builds the module and its hooks"
             )
 
+    # Nor does it copy the gradient hooks of parameters.
     for old, new in zip(module.parameters(), clone.parameters(), strict=True):
         for hook in (old._backward_hooks or {}).values():
             new.register_hook(copy.deepcopy(hook, memo))  # type: ignore[no-untyped-call]
@@ -126,6 +136,7 @@ def _copy_module(module: nn.Module) -> nn.Module:
 
 
 def _check_hooks(module: nn.Module) -> None:
+    """Reject post-accumulate-grad hooks, which would never run: training uses ``autograd.grad``, not ``backward``."""
     for name, parameter in module.named_parameters():
         if getattr(parameter, "_post_accumulate_grad_hooks", None):
             raise ConfigError(
@@ -158,6 +169,7 @@ def _materialize_lazy(module: nn.Module, x_shape: tuple[int, ...]) -> None:
     parts = [(part, part.training) for part in module.modules()]
     module.eval()  # training mode would update the running statistics
 
+    # A forward pass initializes the lazy parameters. The model takes either floats or integers, such as token ids.
     dtype = next(module.parameters()).dtype
     errors = []
     for kind in (dtype, torch.int64):
@@ -198,7 +210,7 @@ def import_object(name: str, setting: str = "Torch.model") -> Any:
         ) from error
 
     names = vars(module)
-    if "<" in attribute:
+    if "<" in attribute:  # the name of a lambda or of a local definition, such as "f.<locals>.Net"
         raise ConfigError(f"{setting} {name!r} is not importable; define the function or class at module level")
 
     if attribute not in names:

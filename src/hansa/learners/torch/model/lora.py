@@ -12,7 +12,7 @@ Finetuning of Quantized LLMs", NeurIPS 2023 (2305.14314).
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from importlib.util import find_spec
@@ -134,25 +134,23 @@ class LoRA:
         return self._build(load_base=self.exchange_base_weights)
 
     def _build(self, load_base: bool) -> Adapted:
+        """Return the adapted model. Its adapters and heads get the same values with and without ``load_base``."""
         source = Checkpoint(self.base)
         kind, config = self.read_config()
         peft = import_peft()
         rng_state = torch.get_rng_state()
-        model = source.build_on_meta(kind, config)
-        stored = source.list_tensors(download=load_base)
-        heads = select_heads(model, stored, bool(self.classes))
-        targets = select_targets(peft, model, self.target_modules)
-        shapes = {key: tuple(p.shape) for name in heads for key, p in model.get_submodule(name).named_parameters(name)}
 
-        # A head for other classes is replaced as a whole, even if some of its layers have matching shapes.
-        is_pretrained = {
-            name: all(stored.get(k) == v for k, v in shapes.items() if k.startswith(f"{name}.")) for name in heads
-        }
-        pretrained_heads = source.read_tensors([key for key in shapes if is_pretrained.get(key.partition(".")[0])])
+        # Choose the layers to train on a model without weights.
+        model = source.build_on_meta(kind, config)
+        stored_shapes = source.list_tensors(download=load_base)
+        heads = select_heads(model, stored_shapes, is_classifier=bool(self.classes))
+        targets = select_targets(peft, model, self.target_modules)
+        pretrained_heads = source.read_tensors(_list_reusable_tensors(model, heads, stored_shapes))
+
         if load_base:
             model = self._load_base(source, kind, config, heads)
-
         digest = sha256(source.file("config.json")).digest() + self._get_weights_digest(source, load_base)
+
         adapters = peft.LoraConfig(
             r=self.rank,
             lora_alpha=self.alpha,
@@ -162,25 +160,31 @@ class LoRA:
             task_type="SEQ_CLS" if self.classes else "CAUSAL_LM",
         )
         adapted = self.add_adapters(model, adapters)
-        adapters.base_model_name_or_path, revision = source.split_name()
+
+        # Saved adapters name their base, from which peft loads it.
+        base_name, revision = source.split_name()
+        adapters.base_model_name_or_path = base_name
         adapters.revision = None if revision == "main" else revision
-        torch.set_rng_state(rng_state)  # loading draws random values for missing layers, and the meta device does not
-        fresh = init_adapters(peft, adapted, pretrained_heads)
-        base_names = frozenset(name for name, _ in adapted.named_parameters()) - fresh
+
+        # Loading draws random values for missing layers, and the meta device does not, so the generator is rewound.
+        torch.set_rng_state(rng_state)
+        adapter_names = init_adapters(peft, adapted, pretrained_heads)
+        base_names = frozenset(name for name, _ in adapted.named_parameters()) - adapter_names
 
         return self.wrap(adapted, digest, base_names)
 
     def read_config(self) -> tuple[str, Any]:
         """Return the name of the ``transformers`` class for the task, and the base's config, set up for it."""
         source = Checkpoint(self.base)
-        config = source.config(**({"num_labels": self.classes} if self.classes else {}))
+        config = source.config(num_labels=self.classes) if self.classes else source.config()
         if not self.classes and _is_bidirectional(source.library(), config):
             raise ConfigError(
                 f"{self.base!r} is bidirectional, not a causal language model; set LoRA.classes or use another base"
             )
 
         config.pad_token_id = config.get_text_config().pad_token_id = get_pad_token_id(config)
-        return "AutoModelForSequenceClassification" if self.classes else "AutoModelForCausalLM", config
+        kind = "AutoModelForSequenceClassification" if self.classes else "AutoModelForCausalLM"
+        return kind, config
 
     def add_adapters(self, model: Any, adapters: Any) -> Any:
         """Return ``model`` as a ``PeftModel`` with the ``LoraConfig`` ``adapters``."""
@@ -197,48 +201,51 @@ class LoRA:
             freeze_a(adapted)
         if self.exchange_base_weights:
             unfreeze_base_layers(adapted, self.base)
-        return Adapted(adapted, digest, digested, get_pad_token_id(adapted.config) if self.classes else None)
+
+        padding = get_pad_token_id(adapted.config) if self.classes else None
+        return Adapted(adapted, digest, digested, padding)
 
     def _load_base(self, source: Checkpoint, kind: str, config: Any, heads: Sequence[str]) -> Any:
+        """Load the base's weights, of which only those of ``heads`` may be missing or have another shape."""
         settings: dict[str, Any] = {
             "dtype": "float32" if self.exchange_base_weights else self.dtype,
             "ignore_mismatched_sizes": True,
         }
         if self.quantized:
-            if find_spec("bitsandbytes") is None:
-                raise MissingExtra("LoRA.quantized", "qlora")
-
-            stored_dtype = config.dtype or config.get_text_config().dtype or "float32"
-            quantization = source.library().BitsAndBytesConfig(
-                load_in_8bit=self.quantized == 8,
-                load_in_4bit=self.quantized == 4,
-                bnb_4bit_quant_type="nf4",
-                bnb_4bit_compute_dtype=stored_dtype if self.dtype == "auto" else self.dtype,
-                llm_int8_skip_modules=[*heads, "lm_head"],
-                llm_int8_threshold=0.0,  # outlier columns are chosen per batch, which would let examples affect each other
-            )
-            settings |= {"quantization_config": quantization, "device_map": {"": "cpu"}}
+            settings["quantization_config"] = self._make_quantization_config(source, config, heads)
+            settings["device_map"] = {"": "cpu"}
 
         model, missing = source.load(kind, config, **settings)
-        unloaded = [name for name in missing if not name.startswith(tuple(f"{head}." for head in heads))]
+        head_prefixes = tuple(f"{head}." for head in heads)
+        unloaded = [name for name in missing if not name.startswith(head_prefixes)]
         if unloaded:
             raise ConfigError(
                 f"the weights of {self.base!r} do not match its config.json: {unloaded[0]!r} is missing or has another shape"
             )
 
         if self.gradient_checkpointing:
-            if not model.supports_gradient_checkpointing:
-                raise ConfigError(
-                    f"{type(model).__name__} does not support gradient checkpointing; remove LoRA.gradient_checkpointing"
-                )
-            # Later releases of transformers 5 deprecate the second name.
-            enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
-            enable({"use_reentrant": False})  # the reentrant kind rejects autograd.grad
+            _enable_gradient_checkpointing(model)
 
         disable_cpu_repacking(model)
         return model
 
+    def _make_quantization_config(self, source: Checkpoint, config: Any, heads: Sequence[str]) -> Any:
+        """Return the ``bitsandbytes`` settings, which leave the output layers unquantized."""
+        if find_spec("bitsandbytes") is None:
+            raise MissingExtra("LoRA.quantized", "qlora")
+
+        stored_dtype = config.dtype or config.get_text_config().dtype or "float32"
+        return source.library().BitsAndBytesConfig(
+            load_in_8bit=self.quantized == 8,
+            load_in_4bit=self.quantized == 4,
+            bnb_4bit_quant_type="nf4",
+            bnb_4bit_compute_dtype=stored_dtype if self.dtype == "auto" else self.dtype,
+            llm_int8_skip_modules=[*heads, "lm_head"],
+            llm_int8_threshold=0.0,  # outlier columns are chosen per batch, which would let examples affect each other
+        )
+
     def _get_weights_digest(self, source: Checkpoint, is_loaded: bool) -> bytes:
+        """Return the digest of the base's weights. The setting ``digest`` stands in for it unless the base is loaded."""
         if self.digest and not is_loaded:
             return bytes.fromhex(self.digest)
 
@@ -293,6 +300,36 @@ def import_peft() -> Any:
     except ModuleNotFoundError as error:
         raise MissingExtra("LoRA", "lora") from error
     return peft
+
+
+def _list_reusable_tensors(model: Any, heads: Sequence[str], stored_shapes: Mapping[str, tuple[int, ...]]) -> list[str]:
+    """Return the names of the heads' tensors that start from the checkpoint's values.
+
+    A head for other classes is replaced as a whole, even if some of its layers have matching shapes.
+    """
+    shapes = {}
+    for head in heads:
+        for name, parameter in model.get_submodule(head).named_parameters(head):
+            shapes[name] = tuple(parameter.shape)
+
+    pretrained_heads = set()
+    for head in heads:
+        head_tensors = [name for name in shapes if name.startswith(f"{head}.")]
+        if all(stored_shapes.get(name) == shapes[name] for name in head_tensors):
+            pretrained_heads.add(head)
+
+    return [name for name in shapes if name.partition(".")[0] in pretrained_heads]
+
+
+def _enable_gradient_checkpointing(model: Any) -> None:
+    if not model.supports_gradient_checkpointing:
+        raise ConfigError(
+            f"{type(model).__name__} does not support gradient checkpointing; remove LoRA.gradient_checkpointing"
+        )
+
+    # Later releases of transformers 5 deprecate the second name.
+    enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
+    enable({"use_reentrant": False})  # the reentrant kind rejects autograd.grad
 
 
 def _is_bidirectional(transformers: Any, config: Any) -> bool:

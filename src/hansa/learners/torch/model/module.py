@@ -4,10 +4,12 @@ Building a module costs more than training a small one, so each process keeps on
 parties in it. Loading a party's model is a single copy.
 
 Frozen parameters (``requires_grad=False``) are outside that buffer and are never sent. They may have any dtype.
-Each party builds them itself, and verifies them against the fingerprint in ``Layout.frozen``.
+Each party builds them itself, and verifies them against the fingerprint in ``Layout.frozen``. A *full model*, such as a
+run's result, is the exception: it has the values of the frozen parameters after those of the flat buffer.
 
 A forward pass may mutate the module's attributes, buffers or parameters. Attributes are restored before each local
-training, and rebound tensors are copied back into the flat buffer.
+training, and rebound tensors are copied back into the flat buffer. DP-SGD needs more, since no example may affect
+another: an *isolated* module keeps a snapshot, from which :meth:`CachedModule.restore` undoes every change.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, TypeVar, final
+from typing import Any, NamedTuple, TypeVar, final
 from zlib import crc32
 
 import numpy as np
@@ -50,6 +52,14 @@ _MAX_TRIAL_EXAMPLES = 8
 """The size range of a trial batch; BatchNorm rejects a single example."""
 
 
+class _LayerCall(NamedTuple):
+    """One call of a layer in a trial forward pass."""
+
+    name: str
+    layer: nn.Module
+    input_shape: tuple[int, ...]
+
+
 @final
 class CachedModule:
     """A module whose trained parameters and buffers are views of one flat buffer, in this order.
@@ -59,6 +69,18 @@ class CachedModule:
         device: the device that holds it.
         seed: the seed of its random values.
         isolated: whether to keep a snapshot for :meth:`restore`, which includes a copy of the frozen parameters.
+
+    Attributes:
+        flat: the flat buffer, shape (layout.size,).
+        layout: the names and shapes of its tensors.
+        trained, trained_size: the trainable parameters, and their number of elements at the start of ``flat``.
+        dtype: the dtype of the trainable parameters.
+        loss_dtype: the dtype of losses and outputs, at least float32, because sums lose too much in 16 bits.
+        runs_user_code: whether the forward pass runs code outside ``torch.nn``.
+        embeds: whether the model has an embedding layer.
+        mode_note: a note for the user on the training modes of the model's layers; empty if there is none.
+        mixes_rows_cache: whether an example's output in evaluation depends on others, by the shape of an example.
+        steps: a cache of compiled steps and trial results, which hold only for this instance.
     """
 
     def __init__(self, module: nn.Module, device: torch.device, seed: int, *, isolated: bool = False) -> None:
@@ -66,59 +88,41 @@ class CachedModule:
             raise ConfigError(f"model {name_of(module)} has float64 tensors, which device 'mps' lacks; use float32")
 
         module = module.to(device)
-        named = list(module.named_parameters())
-        saved = set(module.state_dict())
-        trained = [(name, p) for name, p in named if p.requires_grad]
-        frozen = [(name, p) for name, p in named if not p.requires_grad]
-        dtypes = {p.dtype for _, p in trained}
-        if not trained:
-            raise ConfigError(f"model {name_of(module)} has no parameters to train")
-
-        if len(dtypes) > 1 or trained[0][1].dtype not in _DTYPES:
-            dtype_names = ", ".join(sorted(str(dtype) for dtype in dtypes))
-            raise ConfigError(
-                f"model {name_of(module)} must have trainable parameters of one dtype, {_SUPPORTED_DTYPES}, not {dtype_names}"
-            )
-
         self.module = module
         self.device = device
         self.seed = seed
-        self.dtype = trained[0][1].dtype
-        self.loss_dtype = torch.float32 if self.dtype.itemsize == 2 else self.dtype
-        """The dtype of losses and outputs, at least float32, because sums lose too much in 16 bits."""
-        state = [(n, b) for n, b in module.named_buffers() if n in saved and b.dtype == self.dtype]
-        tensors = trained + state
-        self.layout = Layout(
-            names=tuple(name for name, _ in tensors),
-            shapes=tuple(tuple(t.shape) for _, t in tensors),
-            dtype=_DTYPES[self.dtype],
-            buffers=frozenset(name for name, _ in state),
-            frozen=compute_fingerprint(module, seed),
-        )
-        self.flat = torch.cat([t.detach().reshape(-1) for _, t in tensors])
-        for (_, t), shape, start in zip(tensors, self.layout.shapes, self.layout.offsets, strict=False):
-            t.data = self.flat[start : start + t.numel()].view(shape)
 
-        self.trained: list[torch.Tensor] = [p for _, p in trained]
+        # Sort the module's tensors: trained parameters and persistent buffers of their dtype are exchanged.
+        persistent_names = set(module.state_dict())
+        trained = {name: p for name, p in module.named_parameters() if p.requires_grad}
+        self.trained: list[torch.Tensor] = list(trained.values())
         self.trained_size = sum(p.numel() for p in self.trained)
-        self._frozen = frozen
+        self.dtype = _require_single_dtype(module, self.trained)
+        self.loss_dtype = torch.float32 if self.dtype.itemsize == 2 else self.dtype
+        buffers = {name: b for name, b in module.named_buffers() if name in persistent_names and b.dtype == self.dtype}
+        exchanged: dict[str, torch.Tensor] = {**trained, **buffers}
+
+        self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
         self._frozen_backup: list[torch.Tensor] | None = None
         """A backup of the frozen parameters while a full model's values replace them."""
-        buffer_ids = {id(b) for _, b in state}
-        self._constants = [(b, b.clone()) for _, b in module.named_buffers() if id(b) not in buffer_ids]
-        submodules = list(module.modules())
-        self.runs_user_code = find_hook(module) != "" or any(
-            not type(submodule).__module__.startswith("torch.nn.") for submodule in submodules
+
+        self.layout = Layout(
+            names=tuple(exchanged),
+            shapes=tuple(tuple(tensor.shape) for tensor in exchanged.values()),
+            dtype=_DTYPES[self.dtype],
+            buffers=frozenset(buffers),
+            frozen=compute_fingerprint(module, seed),
         )
-        """Whether the forward pass runs code outside ``torch.nn``."""
+        self.flat = _move_into_flat_buffer(list(exchanged.values()))
+
+        # Record what load(), reset() and sync_storage() need in order to undo a forward pass.
+        self._constants = [(b, b.clone()) for name, b in module.named_buffers() if name not in buffers]
+        self.runs_user_code = _runs_user_code(module)
         self._attributes = Attributes(module) if self.runs_user_code else None
         self._views = [(p, p.data, p.data_ptr()) for p in self.trained]
-        self._buffer_bindings = [
-            (submodule._buffers, name, b)
-            for submodule in submodules
-            for name, b in submodule._buffers.items()
-            if b is not None
-        ]
+        self._buffer_bindings = _list_buffer_bindings(module)
+
+        # The modes in which the user left the layers are read before the module is switched to training.
         self._pinned_to_eval = [
             part for layer in find_pinned_layers(module).values() for part in layer.modules() if not part.training
         ]
@@ -126,19 +130,19 @@ class CachedModule:
         self.mode_note = "" if isinstance(module, Adapted) else describe_modes(module)
         module.training = False  # makes set_training reach every submodule
         self.set_training(True)
+
+        # The results of trials, which are filled in on first use.
         self.embeds = has_embedding_layer(module)
-        self._dtypes: dict[tuple[tuple[int, ...], bool], torch.dtype] = {}
-        self._outputs: dict[tuple[int, ...], tuple[int, ...]] = {}
+        self._input_dtypes: dict[tuple[tuple[int, ...], bool], torch.dtype] = {}
+        self._output_shapes: dict[tuple[int, ...], tuple[int, ...]] = {}
         self._float_targets: dict[tuple[Loss, tuple[int, ...], tuple[int, ...]], bool] = {}
         self._is_reproducible = False
         self.mixes_rows_cache: dict[tuple[int, ...], bool] = {}
-        """Whether an example's output in evaluation depends on others, by the shape of an example."""
         self.steps = LRUCache(32)
-        """Compiled steps, specific to this instance because they capture its frozen parameters."""
 
         # A LoRA base is too large to copy, and runs only library code, which does not write to it.
-        base = [p for _, p in frozen] if isinstance(module, Adapted) else []
-        self._snapshot = Snapshot(module, [*(t for _, t in tensors), *base]) if isolated else None
+        base = [p for _, p in self._frozen] if isinstance(module, Adapted) else []
+        self._snapshot = Snapshot(module, [*exchanged.values(), *base]) if isolated else None
 
     def restore(self, flat: torch.Tensor, training: bool) -> None:
         """Load ``flat`` into an isolated module, and undo everything else that any forward pass did to it."""
@@ -217,9 +221,8 @@ class CachedModule:
         if self._attributes is None or self._is_reproducible or len(data) < _MIN_TRIAL_EXAMPLES:
             return
 
-        x = self.features(
-            data.base[0][:_MAX_TRIAL_EXAMPLES] if data.rows is None else data.base[0][data.rows[:_MAX_TRIAL_EXAMPLES]]
-        )
+        rows = slice(_MAX_TRIAL_EXAMPLES) if data.rows is None else data.rows[:_MAX_TRIAL_EXAMPLES]
+        x = self.features(data.base[0][rows])
         start = self.flat.clone()
         checksums = self._checksum_frozen()
         outputs = []
@@ -232,9 +235,8 @@ class CachedModule:
                 outputs.append(self.module(x).cpu().double())
 
         self.load(start)
-        if not torch.allclose(
-            outputs[0], outputs[1], rtol=RTOL, atol=RTOL * float(outputs[0].abs().max()), equal_nan=True
-        ):
+        first, second = outputs
+        if not torch.allclose(first, second, rtol=RTOL, atol=RTOL * float(first.abs().max()), equal_nan=True):
             raise ConfigError(
                 f"model {name_of(self.module)} is not reproducible: its forward changes state outside the module;"
                 f" keep that state in the module's attributes or buffers"
@@ -265,34 +267,51 @@ class CachedModule:
         if self._snapshot is not None:  # an evaluation may have written to the frozen parameters
             self._snapshot.restore()
 
-        local_layout = self.layout
-        received_layout = params.layout
-        full_layout = (
-            self._full_layout() if self._frozen and len(received_layout.names) > len(local_layout.names) else None
-        )
-        if full_layout is not None and _differ_in_buffer_order(received_layout, full_layout):
-            params = Params(np.concatenate([params[name].ravel() for name in full_layout.names]), full_layout)
-            received_layout = full_layout
+        full_model = self._as_full_model(params)
+        if full_model is not None:
+            # The module's own frozen values are kept for the next model that brings none.
+            if self._frozen_backup is None:
+                self._frozen_backup = [p.detach().clone() for _, p in self._frozen]
 
-        if full_layout is not None and replace(received_layout, frozen=local_layout.frozen) == full_layout:
-            self._frozen_backup = self._frozen_backup or [p.detach().clone() for _, p in self._frozen]
-            values = torch.split(tensor_of(params.flat[local_layout.size :]), [p.numel() for _, p in self._frozen])
-            self._load_frozen(values)
-            return Params(params.flat[: local_layout.size], local_layout)
+            size = self.layout.size
+            frozen_values = torch.split(tensor_of(full_model.flat[size:]), [p.numel() for _, p in self._frozen])
+            self._load_frozen(frozen_values)
+            return Params(full_model.flat[:size], self.layout)
 
-        if received_layout != local_layout:
-            if replace(received_layout, frozen=local_layout.frozen) != local_layout:
-                raise ConfigError(
-                    f"the parameters ({len(received_layout.names)} tensors, {params.size} values) do not match Torch.model"
-                    f" ({len(local_layout.names)} tensors, {local_layout.size} values)"
-                )
-            require_same_frozen(self.module, local_layout.frozen, received_layout.frozen)
-
+        self._check_layout(params)
         if self._frozen_backup is not None:
             self._load_frozen(self._frozen_backup)
             self._frozen_backup = None
 
         return params
+
+    def _as_full_model(self, params: Params) -> Params | None:
+        """Return ``params`` in the order of the full layout if they include the frozen values; otherwise None."""
+        if not self._frozen or len(params.layout.names) <= len(self.layout.names):
+            return None
+
+        full_layout = self._full_layout()
+        if _differ_in_buffer_order(params.layout, full_layout):
+            return Params(np.concatenate([params[name].ravel() for name in full_layout.names]), full_layout)
+
+        # The fingerprint does not matter for a model that brings its own frozen values.
+        if replace(params.layout, frozen=full_layout.frozen) == full_layout:
+            return params
+        return None
+
+    def _check_layout(self, params: Params) -> None:
+        """Check that ``params`` have the flat buffer's tensors, and were trained with the same frozen parameters."""
+        local_layout = self.layout
+        received_layout = params.layout
+        if received_layout == local_layout:
+            return
+
+        if replace(received_layout, frozen=local_layout.frozen) != local_layout:
+            raise ConfigError(
+                f"the parameters ({len(received_layout.names)} tensors, {params.size} values) do not match Torch.model"
+                f" ({len(local_layout.names)} tensors, {local_layout.size} values)"
+            )
+        require_same_frozen(self.module, local_layout.frozen, received_layout.frozen)
 
     def append_frozen(self, params: Params) -> Params:
         """Return ``params``, loaded, followed by the frozen parameters unless results omit them."""
@@ -302,6 +321,7 @@ class CachedModule:
         return Params(np.concatenate([params.flat, *frozen]), self._full_layout())
 
     def _full_layout(self) -> Layout:
+        """Return the layout of a full model, in which the frozen parameters follow as further buffers."""
         names = tuple(name for name, _ in self._frozen)
         return replace(
             self.layout,
@@ -334,10 +354,10 @@ class CachedModule:
             DataError: the model takes only integers, and ``x`` has fractional values.
         """
         tensor = tensor_of(x)
-        key = tuple(x.shape[1:]), x.dtype.kind in "iub"
-        dtype = self._dtypes.get(key)
+        key = tuple(x.shape[1:]), x.dtype.kind in "iub"  # an example's shape, and whether the features are integers
+        dtype = self._input_dtypes.get(key)
         if dtype is None:
-            dtype = self._dtypes[key] = self._infer_input_dtype(*key)
+            dtype = self._input_dtypes[key] = self._infer_input_dtype(*key)
 
         if not dtype.is_floating_point and tensor.is_floating_point() and not torch.equal(tensor, tensor.trunc()):
             raise DataError(
@@ -375,9 +395,9 @@ class CachedModule:
         Raises:
             ConfigError: the model does not accept features of this shape.
         """
-        if x_shape not in self._outputs:
-            self._infer_input_dtype(x_shape, is_integer=False)
-        return self._outputs[x_shape]
+        if x_shape not in self._output_shapes:
+            self._infer_input_dtype(x_shape, is_integer=False)  # its trial records the output shape
+        return self._output_shapes[x_shape]
 
     def traced_output(self, x_shape: tuple[int, ...]) -> torch.Tensor:
         """Return the model's outputs for two examples of zeros in evaluation, with their graph."""
@@ -391,32 +411,33 @@ class CachedModule:
         return output
 
     def _infer_input_dtype(self, x_shape: tuple[int, ...], is_integer: bool) -> torch.dtype:
-        """Return the input dtype that the model accepts, for integer or floating-point features."""
-        dtypes = [self.dtype, torch.int64]
-        if self.embeds and is_integer:
-            dtypes.reverse()
+        """Return the input dtype that the model accepts for integer or floating-point features; record its output shape."""
+        dtypes = [torch.int64, self.dtype] if self.embeds and is_integer else [self.dtype, torch.int64]
 
         # A frozen first layer may have another dtype than the trainable ones.
         dtypes += dict.fromkeys(p.dtype for _, p in self._frozen if p.is_floating_point() and p.dtype != self.dtype)
-        errors = []
+        errors = {}
         for dtype in dtypes:
             try:
-                self._outputs[x_shape] = self._probe_output_shape(x_shape, dtype)
+                self._output_shapes[x_shape] = self._probe_output_shape(x_shape, dtype)
             except ConfigError as error:
-                errors.append(error)
+                errors[dtype] = error
             else:
                 return dtype
 
-        raise errors[dtypes.index(torch.int64 if self.embeds else self.dtype)]
+        # The most telling error is the one for the dtype that the model was probably written for.
+        likeliest_dtype = torch.int64 if self.embeds else self.dtype
+        raise errors[likeliest_dtype]
 
     def _probe_output_shape(self, x_shape: tuple[int, ...], dtype: torch.dtype) -> tuple[int, ...]:
         """Return the shape of the model's output for one example of zeros."""
-        calls: list[tuple[str, nn.Module, tuple[int, ...]]] = []
+        # The layers' calls are recorded, so that an error can name the layer that failed.
+        calls: list[_LayerCall] = []
 
         def watch(name: str) -> Callable[[nn.Module, tuple[Any, ...]], None]:
             def hook(module: nn.Module, inputs: tuple[Any, ...]) -> None:
                 if inputs and isinstance(inputs[0], torch.Tensor):
-                    calls.append((name, module, tuple(inputs[0].shape)))
+                    calls.append(_LayerCall(name, module, tuple(inputs[0].shape)))
 
             return hook
 
@@ -434,20 +455,7 @@ class CachedModule:
             with torch.no_grad(), forked(self.device, self.runs_user_code):
                 output = self.module(x)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
-            location = ""
-            if calls:
-                name, part, shape = calls[-1]
-                location = f": its layer {name or 'itself'!r}, {part}, received shape (n{format_trailing_dims(shape)})"
-
-            cause = str(error).strip().partition("\n")[0]
-            if "positional argument" in cause:
-                hint = "; forward receives a single tensor, so split multiple inputs inside it"
-            else:
-                hint = ""
-
-            raise ConfigError(
-                f"model {name_of(self.module)} does not accept inputs of shape (n{format_trailing_dims((2, *x_shape))}){location} ({cause}){hint}"
-            ) from error
+            raise ConfigError(_describe_rejected_input(self.module, x_shape, calls, error)) from error
         finally:
             self.set_training(was_training)
             for hook in hooks:
@@ -464,6 +472,68 @@ class CachedModule:
             )
 
         return tuple(output.shape[1:])
+
+
+def _require_single_dtype(module: nn.Module, trained: Sequence[torch.Tensor]) -> torch.dtype:
+    """Return the dtype of the trainable parameters, which must all have the same, since they share one buffer."""
+    if not trained:
+        raise ConfigError(f"model {name_of(module)} has no parameters to train")
+
+    dtypes = {parameter.dtype for parameter in trained}
+    if len(dtypes) > 1 or trained[0].dtype not in _DTYPES:
+        dtype_names = ", ".join(sorted(str(dtype) for dtype in dtypes))
+        raise ConfigError(
+            f"model {name_of(module)} must have trainable parameters of one dtype, {_SUPPORTED_DTYPES}, not {dtype_names}"
+        )
+
+    return trained[0].dtype
+
+
+def _move_into_flat_buffer(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Copy the tensors into a new flat buffer, make each a view of its part, and return the buffer."""
+    flat = torch.cat([tensor.detach().reshape(-1) for tensor in tensors])
+    start = 0
+    for tensor in tensors:
+        end = start + tensor.numel()
+        tensor.data = flat[start:end].view(tensor.shape)
+        start = end
+
+    return flat
+
+
+def _runs_user_code(module: nn.Module) -> bool:
+    """Return whether the module has a hook, or a layer whose class is not one of ``torch.nn``."""
+    if find_hook(module):
+        return True
+    return any(not type(submodule).__module__.startswith("torch.nn.") for submodule in module.modules())
+
+
+def _list_buffer_bindings(module: nn.Module) -> list[tuple[dict[str, torch.Tensor | None], str, torch.Tensor]]:
+    """Return each buffer with the dict that holds it and its key there, to which a forward pass may bind another tensor."""
+    bindings = []
+    for submodule in module.modules():
+        for name, buffer in submodule._buffers.items():
+            if buffer is not None:
+                bindings.append((submodule._buffers, name, buffer))
+
+    return bindings
+
+
+def _describe_rejected_input(
+    module: nn.Module, x_shape: tuple[int, ...], calls: Sequence[_LayerCall], error: Exception
+) -> str:
+    """Return the message for a trial forward pass that raised ``error`` after these layer calls."""
+    message = f"model {name_of(module)} does not accept inputs of shape (n{format_trailing_dims((2, *x_shape))})"
+    if calls:
+        last = calls[-1]
+        received_dims = format_trailing_dims(last.input_shape)
+        message += f": its layer {last.name or 'itself'!r}, {last.layer}, received shape (n{received_dims})"
+
+    cause = str(error).strip().partition("\n")[0]
+    message += f" ({cause})"
+    if "positional argument" in cause:
+        message += "; forward receives a single tensor, so split multiple inputs inside it"
+    return message
 
 
 def init_params(model: ModelSpec, x_shape: tuple[int, ...] | None, rng: Key, *, trial: bool = True) -> Params:
