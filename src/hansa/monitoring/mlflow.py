@@ -22,6 +22,9 @@ _STATUS: Final = {"completed": "FINISHED", "stopped": "FINISHED", "interrupted":
 _MAX_VALUE_LENGTH: Final = 500
 _MAX_KEY_BYTES: Final = 240
 _BATCH: Final = 100
+"""The number of parameters or metrics in one request."""
+_MIN_SECRET_LENGTH: Final = 8
+"""A shorter value in a URI's query is not masked, because masking one such as that of ssl=1 would garble the message."""
 _FILE_STORE: Final = "MLFLOW_ALLOW_FILE_STORE"
 
 
@@ -56,15 +59,20 @@ class MLflow:
             os.environ.setdefault(_FILE_STORE, "true")
 
         self._secrets = _list_secrets(uri)
-        self._metric: Any = Metric
-        self._param: Any = Param
-        self._tag: Any = RunTag
         self._clock = clock
-        self._run = ""
-        self._last_round = 0
         self._names_by_key: dict[str, str] = {}
-        self._already_logged = -1  # the last round that an earlier tracker logged
+
+        # MLflow is optional, so its classes are imported here and kept for the other methods.
+        self._make_metric: Any = Metric
+        self._make_param: Any = Param
+        self._make_tag: Any = RunTag
+
+        # This is the state of the current run. A networked run outlives the process that follows it, so an earlier
+        # tracker may have logged a part of it, which ``_reopen`` reads back.
+        self._run = ""  # the ID of the MLflow run
         self._is_remote = False
+        self._last_round = 0
+        self._already_logged = -1  # the last round that an earlier tracker logged
         self._has_traffic = False  # whether an earlier tracker logged the traffic up to the last round
 
         try:
@@ -108,13 +116,18 @@ class MLflow:
         identity = {"hansa.run": info.run_id} if info.run_id else None
         run = self._client.create_run(self._experiment, tags=identity, run_name=info.name or None)
         self._run = run.info.run_id
+        self._log_plan(info)
 
+    def _log_plan(self, info: RunInfo) -> None:
+        """Log the plan's settings as parameters, its digest as a tag, and its text as a file."""
         settings = {**flat(tables_of(info.plan)), "parties": info.parties, "parameters": info.parameters}
-        params = [self._param(self._assign_key(key), str(value)[:_MAX_VALUE_LENGTH]) for key, value in settings.items()]
-        tags = [self._tag("hansa.digest", info.digest), self._tag("hansa.first_round", str(info.first_round))]
+        params = [
+            self._make_param(self._assign_key(key), str(value)[:_MAX_VALUE_LENGTH]) for key, value in settings.items()
+        ]
         for start in range(0, len(params), _BATCH):
             self._client.log_batch(self._run, params=params[start : start + _BATCH])
 
+        tags = [self._make_tag("hansa.digest", info.digest), self._make_tag("hansa.first_round", str(info.first_round))]
         self._client.log_batch(self._run, tags=tags)
         self._client.log_text(self._run, respell_text(info.plan, "standard"), "plan.toml")
 
@@ -157,20 +170,25 @@ class MLflow:
 
         with self._masking_errors():
             self._client.set_tag(self._run, "hansa.status", end.status)
-            if end.cause or self._already_logged >= 0:  # a resumed run no longer has its earlier cause
+            was_reopened = self._already_logged >= 0
+            if end.cause or was_reopened:  # an empty cause replaces that of a run's earlier end
                 self._client.set_tag(self._run, "hansa.cause", end.cause[:_MAX_VALUE_LENGTH])
             self._client.set_terminated(self._run, _STATUS[end.status])
 
     def _assign_key(self, name: str) -> str:
         """Return the key of a metric or parameter, with a digest appended if another name has the same one."""
         key = _sanitize_key(name)
-        if self._names_by_key.setdefault(key, name) == name:
+        first_name = self._names_by_key.setdefault(key, name)
+        if first_name == name:
             return key
         return f"{key}-{sha256(name.encode(errors='replace')).hexdigest()[:6]}"
 
     def _log(self, values: Mapping[str, float], step: int) -> None:
-        now = int(self._clock() * 1000)
-        metrics = [self._metric(self._assign_key(name), float(value), now, step) for name, value in values.items()]
+        """Log metrics at the round ``step``."""
+        now_ms = int(self._clock() * 1000)
+        metrics = [
+            self._make_metric(self._assign_key(name), float(value), now_ms, step) for name, value in values.items()
+        ]
         with self._masking_errors():
             for start in range(0, len(metrics), _BATCH):
                 self._client.log_batch(self._run, metrics=metrics[start : start + _BATCH])
@@ -198,7 +216,7 @@ def _list_secrets(uri: str) -> list[str]:
 
     for pair in query.split("&"):
         value = pair.partition("=")[2]
-        if len(value) >= 8:  # masking a short value, as in ssl=1, would garble the message
+        if len(value) >= _MIN_SECRET_LENGTH:
             secrets.append(value)
 
     spellings = set()

@@ -4,6 +4,10 @@ The default method composes privacy loss distributions (PLD) [1]. Rényi DP (RDP
 without replacement [3], and when epsilon is so large that the PLD would need too much memory. Both accountants come
 from Google's ``dp_accounting``.
 
+An *event* (:mod:`hansa.core.privacy.events`) describes a whole run in layers: a noise mechanism, optionally inside
+``LocalDPEvent``, inside a kind of sampling, inside ``SelfComposed`` for the rounds. A *release* is one output of the
+mechanism. :func:`_to_dp_event` translates an event for the library, whose module the helpers receive as ``dp``.
+
 References:
     [1] Koskela, Jälkö and Honkela, AISTATS 2020.
     [2] Mironov, CSF 2017.
@@ -47,6 +51,11 @@ _REPLACE_ONE_SCALE: Final = 0.5
 _ADD_OR_REMOVE_SCALE: Final = 1.0
 INTEGER_ORDERS: Final = (*range(2, 65), 80, 96, 128, 192, 256, 512)
 """The orders at which an RDP curve is evaluated where its bound holds only for integers."""
+_SCREENING_ORDERS: Final = range(2, 65)
+"""The RDP orders for deciding whether a PLD is affordable. They cost a tenth of the default ones, and usually suffice."""
+_MAX_PLD_MECHANISMS: Final = 8
+_MAX_PLD_RELEASES: Final = 10**6
+"""The limits on what :func:`account_sampled` composes."""
 
 
 @final
@@ -104,8 +113,11 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
 
     release = _unwrap_mechanism(event)
     mechanism = release.event if isinstance(release, LocalDPEvent) else release
+
+    # Pure DP and some Skellam noise have bounds of their own.
     if isinstance(mechanism, PureDPEvent) and method == "pld":
-        return Guarantee(_compose_pure(mechanism.epsilon, _count_releases(event), delta), delta, "replace")
+        epsilon = _compose_pure(mechanism.epsilon, _count_releases(event), delta)
+        return Guarantee(epsilon, delta, "replace")
     if isinstance(mechanism, SkellamEvent) and mechanism.rdp_only:
         return Guarantee(_compute_skellam_epsilon(event, delta), delta, "add or remove")
 
@@ -150,10 +162,12 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
     if guarantee.relation == "replace":
         return guarantee
 
+    # ``steps`` is the sensitivity in integer units. Doubling it halves the multiplier, and leaves the noise the same.
     noise = _unwrap_mechanism(event)
     if isinstance(noise, SkellamEvent) and noise.rdp_only:
         doubled = replace(noise, multiplier=noise.multiplier / 2, steps=2 * noise.steps)
-        return replace(account(SelfComposed(doubled, _count_releases(event)), delta), relation="replace")
+        guarantee = account(SelfComposed(doubled, _count_releases(event)), delta)
+        return replace(guarantee, relation="replace")
 
     dp = _import_dp_accounting()
     unamplified = _to_dp_event(remove_sampling(event), dp, _REPLACE_ONE_SCALE)
@@ -162,9 +176,10 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
     is_sampled_gaussian = isinstance(release, PoissonSampled) and isinstance(release.event, GaussianEvent)
     if is_sampled_gaussian and guarantee.epsilon < _MAX_PLD_EPSILON:
         # This accountant uses the dominating pair above, so the multiplier is not scaled.
-        accountant = dp.pld.PLDAccountant(dp.NeighboringRelation.REPLACE_ONE, _choose_interval(event))
+        interval = _choose_interval(_count_releases(event))
+        accountant = dp.pld.PLDAccountant(dp.NeighboringRelation.REPLACE_ONE, interval)
         epsilon = _compute_epsilon(accountant, _to_dp_event(event, dp, scale=1.0), delta)
-    else:
+    else:  # the bound without amplification by sampling always holds
         epsilon = _compute_tightest_epsilon(event, unamplified, delta, "pld")
 
     if delta < _MIN_PLD_DELTA:
@@ -203,10 +218,11 @@ def reduce_to_gaussian(event: Event) -> GaussianReleases | None:
         case _:
             return None
 
-    usable = 1e-9 <= multiplier <= 1e12 and probability >= 1e-9 and count > 0
-    if usable:
-        return GaussianReleases(float(multiplier), count, float(probability), rdp_only)
-    return None
+    # These are the ranges that ``GaussianReleases`` accepts when a stored claim is decoded.
+    is_in_range = 1e-9 <= multiplier <= 1e12 and probability >= 1e-9 and count > 0
+    if not is_in_range:
+        return None
+    return GaussianReleases(float(multiplier), count, float(probability), rdp_only)
 
 
 def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, replace: bool) -> float:
@@ -226,13 +242,13 @@ def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, 
         dp_events.append(dp.SelfComposedDpEvent(sampled, count))
     composed = dp.ComposedDpEvent(dp_events)
 
-    if len(releases) > 8 or total_count > 10**6:
+    if len(releases) > _MAX_PLD_MECHANISMS or total_count > _MAX_PLD_RELEASES:
         return math.inf
-    if _compute_epsilon(dp.rdp.RdpAccountant(range(2, 65)), composed, delta) >= _MAX_PLD_EPSILON:
+    if _compute_epsilon(dp.rdp.RdpAccountant(_SCREENING_ORDERS), composed, delta) >= _MAX_PLD_EPSILON:
         return math.inf
 
     relation = dp.NeighboringRelation.REPLACE_ONE if replace else dp.NeighboringRelation.ADD_OR_REMOVE_ONE
-    interval = _choose_interval(SelfComposed(GaussianEvent(1.0), total_count))
+    interval = _choose_interval(total_count)
     return _compute_epsilon(dp.pld.PLDAccountant(relation, interval), composed, delta)
 
 
@@ -302,15 +318,15 @@ def _compute_skellam_epsilon(event: Event, delta: float) -> float:
 
     per_release = divergences(_unwrap_mechanism(event), INTEGER_ORDERS)
     curve = [_count_releases(event) * divergence for divergence in per_release]
-    return float(rdp.compute_epsilon(INTEGER_ORDERS, curve, delta)[0])
+    epsilon, _ = rdp.compute_epsilon(INTEGER_ORDERS, curve, delta)
+    return float(epsilon)
 
 
 def _compute_tightest_epsilon(event: Event, dp_event: Any, delta: float, method: Literal["pld", "rdp"]) -> float:
     """Return the epsilon of ``dp_event``, the converted ``event``, by RDP if the PLD would be too large."""
     from dp_accounting import pld, rdp
 
-    # Integer orders cost a tenth of the default orders and usually suffice for this screening.
-    coarse = rdp.RdpAccountant(range(2, 65))
+    coarse = rdp.RdpAccountant(_SCREENING_ORDERS)
     rdp_supported = coarse.supports(dp_event)
     if method == "rdp":
         if not rdp_supported:
@@ -323,7 +339,7 @@ def _compute_tightest_epsilon(event: Event, dp_event: Any, delta: float, method:
         if rdp_epsilon >= _MAX_PLD_EPSILON:
             return rdp_epsilon
 
-    accountant = pld.PLDAccountant(value_discretization_interval=_choose_interval(event))
+    accountant = pld.PLDAccountant(value_discretization_interval=_choose_interval(_count_releases(event)))
     return _compute_epsilon(accountant, dp_event, delta)
 
 
@@ -352,9 +368,10 @@ def _compose_pure(epsilon: float, times: int, delta: float) -> float:
     return min(float(pld.self_compose(times).get_epsilon_for_delta(delta)), times * epsilon)
 
 
-def _choose_interval(event: Event) -> float:
+def _choose_interval(releases: int) -> float:
     """Return the PLD discretization interval. The error grows with its square and with the number of releases."""
-    return min(_MAX_INTERVAL, max(_MIN_INTERVAL, 0.01 / math.sqrt(_count_releases(event))))
+    interval = 0.01 / math.sqrt(releases)
+    return min(_MAX_INTERVAL, max(_MIN_INTERVAL, interval))
 
 
 def _count_releases(event: Event) -> int:
@@ -424,4 +441,5 @@ def _equivalent_gaussian_multiplier(noise: SkellamEvent | DiscreteGaussianEvent)
     rounding is post-processing. The rounding kernel's characteristic function is the quotient of those of the two
     noises; the tests compute it.
     """
-    return noise.multiplier * math.sqrt(max(1 - 7 / (noise.multiplier * noise.steps), 0.0))
+    sigma = noise.multiplier * noise.steps  # in integer units
+    return noise.multiplier * math.sqrt(max(1 - 7 / sigma, 0.0))

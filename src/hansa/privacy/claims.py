@@ -1,4 +1,11 @@
-"""The DP claims of a plan, derived from its noise stages, its learner and its protocol."""
+"""The DP claims of a plan, derived from its noise stages, its learner and its protocol.
+
+A *claim* is one (epsilon, delta) guarantee as data, with its unit, assumptions and exclusions. Noise stages give
+client-level claims, DP-SGD gives an example-level one, and a protocol may declare its own.
+
+A plan with a ``[privacy]`` budget has an *allowance*. If ``allowance.release`` is set, the budget is client-level and
+that is the event of one round. Otherwise it is example-level, and each party calibrates its own DP-SGD noise to it.
+"""
 
 from __future__ import annotations
 
@@ -78,12 +85,13 @@ def needs_client_metrics(plan: Plan) -> bool:
     evaluation = getattr(plan.protocol, "evaluation", None)
     if evaluation is None:
         return plan.protocol.allowance is None
-    return bool(
-        evaluation.held_out_clients or (evaluation.parties and (evaluation.parties_every or evaluation.compare))
-    )
+
+    asks_for_more = evaluation.parties and (evaluation.parties_every or evaluation.compare)
+    return bool(evaluation.held_out_clients or asks_for_more)
 
 
 def _list_metric_exclusions(plan: Plan) -> tuple[str, ...]:
+    """Return what the guarantees of a training plan do not cover because test metrics are computed without noise."""
     if "learner" not in plan.protocol.uses:
         return ()
     if not needs_client_metrics(plan):
@@ -98,6 +106,7 @@ def _list_metric_exclusions(plan: Plan) -> tuple[str, ...]:
 
 
 def _list_client_claims(plan: Plan, terms: Terms, population: int | None) -> list[DPClaim]:
+    """Return the client-level claim of the plan's budget or, without a budget, one for each noise stage."""
     parts = stages(plan.aggregation) if "aggregation" in plan.protocol.uses else []
     releases = [stage.guarantee() for stage in parts if isinstance(stage, events.Mechanism)]
     if not releases:
@@ -106,11 +115,14 @@ def _list_client_claims(plan: Plan, terms: Terms, population: int | None) -> lis
     clip_norm = Pipeline(tuple(parts)).bound
     allowance = plan.protocol.allowance
     if allowance is not None and allowance.release is not None:
-        planned = plan.protocol.within(None).terms().rounds
+        planned_rounds = plan.protocol.within(None).terms().rounds  # those of the protocol without its budget
         rounds = terms.rounds or 1
         claim = _account_clients(allowance.after(rounds), allowance.delta, clip_norm, rounds)
-        early = f"the budget ends the run after {rounds} of {planned} rounds" if rounds != planned else ""
-        return [structs.replace(claim, budget=allowance.epsilon, note=claim.note or early)]
+
+        note = claim.note
+        if not note and rounds != planned_rounds:
+            note = f"the budget ends the run after {rounds} of {planned_rounds} rounds"
+        return [structs.replace(claim, budget=allowance.epsilon, note=note)]
 
     # Without the population, account as if every party took part in every round: an upper bound.
     claims = [
@@ -126,55 +138,63 @@ def _list_client_claims(plan: Plan, terms: Terms, population: int | None) -> lis
 @lru_cache(maxsize=256)
 def _account_clients(event: events.Event, delta: float, clip_norm: float | None, rounds: int | None) -> DPClaim:
     """Return the client-level claim of a whole run's event."""
-    release = event
-    sampling = ""
-    replaces = False
+    release, sampling = _split_sampling(event, rounds)
 
-    if isinstance(release, events.SelfComposed):
-        if rounds is not None and release.times < rounds:
-            sampling = f"round-robin, each client in at most {release.times} of the rounds"
-        release = release.event
+    # The bounds for sampling without replacement and for local DP hold only under replace-one adjacency.
+    round_event = event.event if isinstance(event, events.SelfComposed) else event
+    is_local = isinstance(release, events.LocalDPEvent | events.PureDPEvent)
+    uses_replace_one = is_local or isinstance(round_event, events.SampledWithoutReplacement)
 
-    if isinstance(release, events.PoissonSampled):
-        sampling = f"Poisson, rate {release.probability:g}"
-        release = release.event
-    elif isinstance(release, events.SampledWithoutReplacement):
-        sampling = f"{release.cohort} of {release.population} clients, without replacement"
-        release = release.event
-        replaces = True
-    elif isinstance(release, events.Correlated) and release.separation > 1:
-        sampling = f"round-robin, minimum separation {release.separation}"
-
-    replaces = replaces or isinstance(release, events.LocalDPEvent | events.PureDPEvent)
+    is_distributed = isinstance(release, events.SkellamEvent | events.DiscreteGaussianEvent)
     noise = release.event if isinstance(release, events.LocalDPEvent) else release
-    multiplier = getattr(noise, "multiplier", None)
-
     claim = DPClaim(
         unit="client",
-        adjacency="replace-one" if replaces else "add/remove",
+        adjacency="replace-one" if uses_replace_one else "add/remove",
         mechanism=_name_mechanism(release),
         epsilon=None,
         delta=delta,
-        noise_multiplier=multiplier,
+        noise_multiplier=getattr(noise, "multiplier", None),
         clip_norm=clip_norm,
         rounds=rounds,
         sampling=sampling,
-        assumptions=(_REAL_PEERS,) if isinstance(release, events.SkellamEvent | events.DiscreteGaussianEvent) else (),
+        assumptions=(_REAL_PEERS,) if is_distributed else (),
     )
+
+    # Without the accountant, the claim still describes the mechanism.
     try:
         epsilon = account(event, delta).epsilon
     except MissingExtra as missing:
         return structs.replace(claim, note=missing.reason)
 
-    if not replaces:
+    if not uses_replace_one:
         claim = structs.replace(claim, replace_epsilon=account_replacement(event, delta).epsilon)
-    if remove_sampling(event) != event:
+
+    is_amplified = remove_sampling(event) != event
+    if is_amplified:
         claim = structs.replace(claim, assumptions=(_describe_secret_cohorts(claim, release),))
 
     if not rounds:
         note = f"{phrases.PER_ROUND}; the run has no round limit"
         return structs.replace(claim, epsilon=epsilon, note=note)
     return structs.replace(claim, epsilon=epsilon, releases=reduce_to_gaussian(event))
+
+
+def _split_sampling(event: events.Event, rounds: int | None) -> tuple[events.Event, str]:
+    """Return a run's mechanism without composition and sampling, and a description of the sampling, if there is any."""
+    release = event
+    sampling = ""
+    if isinstance(release, events.SelfComposed):
+        if rounds is not None and release.times < rounds:
+            sampling = f"round-robin, each client in at most {release.times} of the rounds"
+        release = release.event
+
+    if isinstance(release, events.PoissonSampled):
+        return release.event, f"Poisson, rate {release.probability:g}"
+    if isinstance(release, events.SampledWithoutReplacement):
+        return release.event, f"{release.cohort} of {release.population} clients, without replacement"
+    if isinstance(release, events.Correlated) and release.separation > 1:
+        return release, f"round-robin, minimum separation {release.separation}"
+    return release, sampling
 
 
 def _describe_secret_cohorts(claim: DPClaim, release: events.Event) -> str:
@@ -241,13 +261,13 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
     if not releases:
         return [structs.replace(claim, note="ε depends on each party's number of examples")]
 
-    size = max(releases, key=lambda size: estimate_exposure(releases[size]))
+    worst_size = max(releases, key=lambda size: estimate_exposure(releases[size]))
     try:
-        epsilon = account(terms.event(releases[size], len(sizes))).epsilon
+        epsilon = account(terms.event(releases[worst_size], len(sizes))).epsilon
     except MissingExtra as missing:
         return [structs.replace(claim, note=missing.reason)]
 
-    note = f"for the least protected party, which has {size} examples, if it trains in every round"
+    note = f"for the least protected party, which has {worst_size} examples, if it trains in every round"
     return [structs.replace(claim, epsilon=epsilon, note=note)]
 
 
@@ -262,5 +282,8 @@ def list_example_events(learner: Learner, sizes: Collection[int]) -> dict[int, e
 
 
 def estimate_exposure(event: events.DPSGDEvent) -> float:
-    """Return q sqrt(steps), with which epsilon grows. It is not monotone in the dataset size, since steps is an integer."""
+    """Return q sqrt(steps) for the sampling rate q, a cheap proxy with which epsilon grows.
+
+    It is not monotone in the dataset size, since the number of steps is an integer.
+    """
     return event.probability * event.steps**0.5

@@ -34,7 +34,7 @@ def describe_guarantee(
         sizes: each party's number of training examples, if known.
     """
     example_dp = _describe_example_dp(plan, terms, sizes)
-    if plan.protocol.promise:
+    if plan.protocol.promise:  # the protocol states its own guarantee
         return plan.protocol.promise
 
     noise_events = [stage.guarantee() for stage in stages if isinstance(stage, Mechanism)]
@@ -52,6 +52,7 @@ def describe_guarantee(
     if "learner" not in plan.protocol.uses:
         return _describe_protocol_without_learner(plan)
 
+    # No stage adds noise, so only DP-SGD and secure aggregation are left to protect anything.
     is_secure = bool(stages) and plan.aggregation.is_secure
     if example_dp:
         view = _describe_aggregator_view(plan, stages) if is_secure else _SEES_UPDATES
@@ -97,6 +98,7 @@ def describe_visibility(plan: Plan, stages: Sequence[Any], claims: Sequence[DPCl
 
 
 def _describe_protocol_without_learner(plan: Plan) -> str:
+    """Describe the guarantee of a protocol that trains no learner, with its label DP if it has any."""
     view = "each role sees only the messages listed for it, and can infer what the threat model describes"
     for claim in plan.protocol.dp_claims:
         if claim.unit == "label":
@@ -109,7 +111,8 @@ def _describe_protocol_without_learner(plan: Plan) -> str:
 
 
 def _describe_aggregator_view(plan: Plan, stages: Sequence[Any]) -> str:
-    if plan.protocol.exposes:
+    """Describe what the aggregating party sees of single updates."""
+    if plan.protocol.exposes:  # the protocol reveals something about single parties, whatever the aggregation
         view = plan.protocol.exposes
     elif stages and plan.aggregation.is_secure:
         view = "no party sees a single update"
@@ -123,6 +126,7 @@ def _describe_aggregator_view(plan: Plan, stages: Sequence[Any]) -> str:
 
 
 def _describe_client_dp(plan: Plan, noise_events: Sequence[Event], terms: Terms, population: int | None) -> str:
+    """Describe the client-level guarantee: that of the plan's budget, or else that of each noise stage."""
     if plan.protocol.allowance is not None:
         return _describe_budget(plan, plan.protocol.allowance)
     return "; ".join(_describe_mechanism(event, terms, population) for event in noise_events)
@@ -134,7 +138,7 @@ def _describe_budget(plan: Plan, allowance: Allowance) -> str:
     event = allowance.after(rounds)
     text = f"{event}: {account(event, allowance.delta)}. The budget is epsilon {allowance.epsilon:g}"
 
-    planned = plan.protocol.within(None).terms().rounds
+    planned = plan.protocol.within(None).terms().rounds  # those of the protocol without its budget
     if rounds != planned:
         text += f"; the run ends there, after {rounds} of {planned} rounds"
     return text
@@ -159,7 +163,7 @@ def _describe_example_dp(plan: Plan, terms: Terms, sizes: Collection[int]) -> st
 
     prefix = "Example-level differential privacy by DP-SGD at each party"
     allowance = plan.protocol.allowance
-    if allowance is not None and allowance.release is None:
+    if allowance is not None and allowance.release is None:  # an example-level budget
         return (
             f"{prefix}: epsilon {allowance.epsilon:g} at most for each party, at delta {allowance.delta:g}, when one"
             " example is added or removed; a party trains no more often than the budget allows"

@@ -28,6 +28,8 @@ _ID_INPUTS: Final = ("alignment", "ids")
 """Inputs that hold the result of PSI, which reads no feature or label."""
 _MAX_NAMES: Final = 5
 _MAX_LINEAGE_CHARS: Final = 1 << 20
+_SHORT_DIGEST: Final = len("sha256:") + 12
+"""The number of characters that are shown of a code bundle's digest."""
 _RECORDED: Final = " (as its model file records)"
 """Marks an ancestor that is known only from a file's metadata, which nothing authenticates."""
 
@@ -52,7 +54,9 @@ class Ancestor(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def describe(self) -> str:
         """Describe the ancestor and its own guarantee."""
-        name = f"{self.name} with the code bundle {printable(self.code[:19])}" if self.code else self.name
+        name = self.name
+        if self.code:
+            name += f" with the code bundle {printable(self.code[:_SHORT_DIGEST])}"
         if self.claims is None:
             return f"{name}, of unknown origin"
         if not self.claims:
@@ -131,16 +135,10 @@ def dump_lineage(ancestors: Iterable[Ancestor]) -> str:
         note = phrases.PER_ROUND if _is_per_round(claim) else ""
         return msgspec.structs.replace(claim, assumptions=(), note=note)
 
-    entries = [
-        Ancestor(
-            name=item.name,
-            key="",
-            claims=item.claims and tuple(map(shorten, item.claims)),
-            fingerprints=item.fingerprints,
-            code=item.code,
-        )
-        for item in ancestors
-    ]
+    entries = []
+    for ancestor in ancestors:
+        claims = None if ancestor.claims is None else tuple(map(shorten, ancestor.claims))
+        entries.append(msgspec.structs.replace(ancestor, key="", claims=claims))
     return msgspec.json.encode(entries).decode()
 
 
@@ -169,10 +167,12 @@ def load_lineage(text: str, reference: str) -> tuple[Ancestor, ...]:
 
 
 def _is_out_of_range(claim: DPClaim) -> bool:
+    """Return whether a claim from a model file has a delta outside [0, 1] or a negative epsilon."""
     return not 0 <= claim.delta <= 1 or min(claim.epsilon or 0, claim.replace_epsilon or 0) < 0
 
 
 def _is_per_round(claim: DPClaim) -> bool:
+    """Return whether a claim's epsilon covers only one round, because its run had no round limit."""
     return phrases.PER_ROUND in claim.note
 
 
@@ -200,13 +200,7 @@ def compose(claim: DPClaim, ancestors: Sequence[Ancestor], fingerprints: Collect
     voided_by = list[str]()
     not_covered = list[str]()
     for ancestor in ancestors:
-        # These are the ancestor's claims that imply a guarantee under the target relation, each with (epsilon, delta).
-        bounds = {}
-        for ancestor_claim in ancestor.claims or ():
-            bound = _convert(ancestor_claim, target)
-            if bound is not None:
-                bounds[ancestor_claim] = bound
-
+        bounds = _convert_all(ancestor.claims or (), target)
         if bounds:
             tightest = min(bounds, key=lambda candidate: bounds[candidate])
             epsilon, _ = bounds[tightest]
@@ -244,15 +238,21 @@ def compose_claims(claims: Sequence[DPClaim], target: Relation) -> PrivacyLoss:
         losses.append(PrivacyLoss(epsilon, delta, replace_epsilon))
 
     # Gaussian mechanisms under the target relation are composed tightly, and then count as one run.
-    gaussian = {
-        index: claim.releases
-        for index, claim in enumerate(claims)
-        if claim.releases is not None and (claim.unit, claim.adjacency) == target and 0 < claim.delta < 1
-    }
-    if len(gaussian) > 1:
-        tight = _compose_gaussian(list(gaussian.values()), [losses[index] for index in gaussian])
+    gaussian_releases = []
+    gaussian_losses = []
+    other_losses = []
+    for claim, loss in zip(claims, losses, strict=True):
+        has_target_relation = (claim.unit, claim.adjacency) == target
+        if claim.releases is not None and has_target_relation and 0 < claim.delta < 1:
+            gaussian_releases.append(claim.releases)
+            gaussian_losses.append(loss)
+        else:
+            other_losses.append(loss)
+
+    if len(gaussian_releases) > 1:
+        tight = _compose_gaussian(gaussian_releases, gaussian_losses)
         if tight is not None:
-            losses = [tight, *(loss for index, loss in enumerate(losses) if index not in gaussian)]
+            losses = [tight, *other_losses]
 
     # Basic composition adds the rest.
     epsilon = sum(loss.epsilon for loss in losses)
@@ -274,18 +274,30 @@ def _compose_gaussian(releases: Sequence[GaussianReleases], losses: Sequence[Pri
     return PrivacyLoss(epsilon, delta, replace_epsilon)
 
 
+def _convert_all(claims: Iterable[DPClaim], target: Relation) -> dict[DPClaim, tuple[float, float]]:
+    """Return the claims that imply a guarantee under ``target``, each with that (epsilon, delta)."""
+    bounds = {}
+    for claim in claims:
+        bound = _convert(claim, target)
+        if bound is not None:
+            bounds[claim] = bound
+    return bounds
+
+
 def _convert(claim: DPClaim, target: Relation) -> tuple[float, float] | None:
     """Return a whole run's (epsilon, delta) under ``target``, or None if the claim implies none. Unknown is infinite."""
+    # Two datasets that are neighbours under ``target`` are one or two steps apart under the claim's own relation.
     steps = count_steps(Relation(claim.unit, claim.adjacency), target)
     if steps is None:
         return None
     if claim.epsilon is None or _is_per_round(claim):
         return math.inf, claim.delta
-    if steps == 2 and claim.replace_epsilon is not None:
-        return claim.replace_epsilon, claim.delta
     if steps == 1:
-        return (claim.epsilon, claim.delta)
+        return claim.epsilon, claim.delta
 
+    # Two steps are a replacement, for which a claim may have a direct bound. Otherwise group privacy applies.
+    if claim.replace_epsilon is not None:
+        return claim.replace_epsilon, claim.delta
     return apply_group_privacy(claim.epsilon, claim.delta)
 
 

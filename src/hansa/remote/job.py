@@ -30,6 +30,7 @@ from hansa.remote.run import RemoteRun, build_error
 from hansa.remote.tracking import ENDINGS, TrackerFeed
 
 HEADS: Final = ("run", "name", "status", "round", "owner", "detail")
+"""The column headings for the rows of :meth:`Job.to_row`."""
 _POLL_INTERVAL: Final = 1.0
 """Seconds between a node's requests for a run's status; a node may not stream events."""
 
@@ -117,7 +118,9 @@ class Job:
             Unreachable: the hub did not answer for two minutes.
         """
         try:
-            if self.refresh().status not in ENDINGS or trackers or on_event:
+            # The events of a run that has ended are replayed only if somebody listens to them.
+            has_ended = self.refresh().status in ENDINGS
+            if not has_ended or trackers or on_event:
                 self._follow(timeout, trackers, on_event, progress)
         except KeyboardInterrupt:
             notify(self._explain_reattaching())
@@ -138,6 +141,7 @@ class Job:
         on_event: Callable[[api.Event], object] | None,
         progress: bool | None,
     ) -> None:
+        """Pass the run's events to the trackers, the progress display and ``on_event``, until the run ends."""
         credentials = self._credentials
         if credentials.identity.kind == "node" and not (trackers or on_event):
             self._poll(timeout)
@@ -161,6 +165,7 @@ class Job:
                 feed.leave()
 
     def _poll(self, timeout: float | None) -> None:
+        """Wait for the run to end by asking for its status repeatedly."""
         started = time.monotonic()
         while self.status not in ENDINGS:
             if timeout is not None and time.monotonic() - started >= timeout:
@@ -175,26 +180,34 @@ class Job:
         """
         credentials = self._credentials
         view = self.refresh()
-        scratch = Path(tempfile.mkdtemp(prefix="hansa-")) if folder is None else None
-        target = numbered(Path(folder or "")) if scratch is None else scratch / view.run
+        scratch = None
+        if folder is None:
+            scratch = Path(tempfile.mkdtemp(prefix="hansa-"))
+            target = scratch / view.run
+        else:
+            target = numbered(Path(folder))
+
+        def warn(text: str) -> None:
+            warnings.warn(text, stacklevel=4)  # it points at the caller of ``fetch``
+
         try:
-            fetched = download(
-                self._home, credentials, view.run, target, lambda text: warnings.warn(text, stacklevel=4)
-            )
+            fetched = download(self._home, credentials, view.run, target, warn)
+
+            # Some results never leave the nodes, so the run says where they are.
             located = locate_results(credentials, view.run) if view.status == "completed" else ()
             elsewhere = [printable(sentence, 1000) for sentence in describe_remainder(located, view.run, fetched.here)]
             if joint_prediction.is_split_model(located):
                 elsewhere.append("Job.predict(NAME) predicts the rows that the guest binds as NAME")
 
             saved = read_run(target.absolute(), trust_code=self._trust_code)
-            run = RemoteRun(view, saved, fetched=fetched, elsewhere=elsewhere, is_kept=not scratch, plan=self._plan)
+            run = RemoteRun(view, saved, fetched=fetched, elsewhere=elsewhere, is_kept=scratch is None, plan=self._plan)
         except BaseException:
             if scratch is not None:
                 shutil.rmtree(scratch, ignore_errors=True)
             raise
 
         if scratch is not None:
-            weakref.finalize(saved, shutil.rmtree, scratch, True)
+            weakref.finalize(saved, shutil.rmtree, scratch, ignore_errors=True)
 
         return run
 
@@ -214,7 +227,8 @@ class Job:
                 returns the rounds so far.
             TimeoutError, Unreachable: as for :meth:`wait`.
         """
-        if self.wait(timeout=timeout, trackers=trackers, on_event=on_event, progress=progress) != "completed":
+        status = self.wait(timeout=timeout, trackers=trackers, on_event=on_event, progress=progress)
+        if status != "completed":
             raise build_error(self.view)
         return self.fetch(folder)
 
@@ -228,7 +242,8 @@ class Job:
             ConfigError: the run is not a completed vertical training.
         """
         credentials = self._credentials
-        run = client.submit(credentials, joint_prediction.build_request(credentials, self.refresh(), data), {})
+        request = joint_prediction.build_request(credentials, self.refresh(), data)
+        run = client.submit(credentials, request, {})
         return Job(self._home, client.find_run(credentials, run))
 
     def to_row(self) -> tuple[str, ...]:
@@ -246,8 +261,12 @@ class Job:
 
     def __repr__(self) -> str:
         run, name, status, progress, _, detail = self.to_row()
-        parts = [status, f"round {progress}" if progress else "", detail]
-        return f"<Job {run} {name}: {'; '.join(filter(None, parts))}>"
+        parts = [status]
+        if progress:
+            parts.append(f"round {progress}")
+        if detail:
+            parts.append(detail)
+        return f"<Job {run} {name}: {'; '.join(parts)}>"
 
     def _repr_html_(self) -> str:
         return render_table(HEADS, [self.to_row()])
@@ -260,12 +279,13 @@ class _Display:
     def __init__(self, job: Job, bars: Sequence[Tracker]) -> None:
         self._job = job
         self._bars = bars
-        self._shown = ""
+        self._last_line = ""
         self._has_begun = False
         self._previous_time = job.view.started or job.view.created
         self._show(describe_wait(job.view))
 
     def event(self, event: api.Event) -> None:
+        """Advance the bars for a round's event, or show whom the run now waits for."""
         if not self._bars:
             return
 
@@ -282,6 +302,7 @@ class _Display:
             bar.round(build_round_record(decode_progress(event.progress), event.time - started, duration))
 
     def end(self) -> None:
+        """Close the bars with the run's final status."""
         view = self._job.view
         self._begin()
         seconds = (view.ended or self._previous_time) - (view.started or view.created)
@@ -292,6 +313,7 @@ class _Display:
         self._show(f"the hub is unreachable ({reason}); retrying")
 
     def _begin(self) -> None:
+        """Start the bars, unless they have been started."""
         if self._has_begun:
             return
 
@@ -301,6 +323,7 @@ class _Display:
         self._has_begun = True
 
     def _show(self, line: str) -> None:
-        if self._bars and line and line != self._shown:
+        """Print a status line, unless it repeats the previous one."""
+        if self._bars and line and line != self._last_line:
             notify(f"run {self._job.id}: {printable(line, 1000)}")
-        self._shown = line
+        self._last_line = line

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import numpy as np
 
@@ -45,8 +45,15 @@ class Findings:
 
 @final
 @dataclass(frozen=True)
-class _Seat:
-    """A node in a role that owns data, and the name of the dataset that it is asked for."""
+class _DataOwner:
+    """A node in a role that owns data.
+
+    Args:
+        node: the node's entry in the catalogue.
+        role: the role; empty if the plan could not be parsed.
+        data: the name of the dataset that the node is asked for.
+        is_named_in_role: whether that name comes from the role's placement, rather than from the run's ``data``.
+    """
 
     node: NodeEntry
     role: str
@@ -55,11 +62,16 @@ class _Seat:
 
     @property
     def dataset(self) -> DatasetEntry | None:
+        """The published dataset of that name, if there is one."""
         return next((dataset for dataset in self.node.datasets if dataset.name == self.data), None)
 
 
-_Fault = tuple[_Seat, str, bool]
-"""A seat, its fault, and whether the node is certain to refuse the run or fail."""
+class _Fault(NamedTuple):
+    """A fault at one node. ``is_certain`` says whether the node is sure to refuse the run or fail because of it."""
+
+    owner: _DataOwner
+    message: str
+    is_certain: bool
 
 
 def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *, is_default_data: bool) -> Findings:
@@ -72,30 +84,33 @@ def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *
         is_default_data: whether the dataset name is the plan's name, because none was given.
     """
     by_name = {node.name: node for node in nodes}
-    named = [*request.parties, request.server, *(name for role in request.roles.values() for name in role.nodes)]
+    named = [*request.parties, request.server]
+    for placement in request.roles.values():
+        named += placement.nodes
     unknown = [name for name in dict.fromkeys(named) if name not in by_name and name != HUB]
     if nodes and unknown:
         return Findings([f"unknown node {name!r}; {nearest(name, by_name)}" for name in unknown])
 
-    seats = _assign_seats(plan, request, by_name)
-    faults = list(_check_names(seats, is_default_data))
-    tables = [(seat, seat.dataset) for seat in seats if seat.dataset is not None and seat.dataset.columns]
+    owners = _list_data_owners(plan, request, by_name)
+    faults = list(_check_names(owners, is_default_data))
+    tables = [(owner, owner.dataset) for owner in owners if owner.dataset is not None and owner.dataset.columns]
     if plan is not None:
         faults += _check_tables(plan, tables)
 
     # With min_parties, the run can start without some of the nodes that would refuse it.
-    refusing = {seat.node.name for seat, _, is_certain in faults if is_certain}
-    has_one_role = len({seat.role for seat in seats}) == 1
-    is_tolerated = has_one_role and 0 < request.least <= len(seats) - len(refusing)
+    min_parties = request.least
+    refusing = {fault.owner.node.name for fault in faults if fault.is_certain}
+    has_one_role = len({owner.role for owner in owners}) == 1
+    is_tolerated = has_one_role and 0 < min_parties <= len(owners) - len(refusing)
     return _group_faults(faults, is_tolerated)
 
 
 def _group_faults(faults: Sequence[_Fault], is_tolerated: bool) -> Findings:
     """Report each fault once, with all the nodes that have it. If ``is_tolerated``, all are only warnings."""
     grouped: dict[tuple[str, bool], list[str]] = {}
-    for seat, message, is_certain in faults:
-        is_error = is_certain and not is_tolerated
-        grouped.setdefault((message, is_error), []).append(seat.node.name)
+    for fault in faults:
+        is_error = fault.is_certain and not is_tolerated
+        grouped.setdefault((fault.message, is_error), []).append(fault.owner.node.name)
 
     findings = Findings()
     for (message, is_error), names in grouped.items():
@@ -108,18 +123,25 @@ def _group_faults(faults: Sequence[_Fault], is_tolerated: bool) -> Findings:
     return findings
 
 
-def _assign_seats(plan: Plan | None, request: Submit, nodes: Mapping[str, NodeEntry]) -> list[_Seat]:
+def _list_data_owners(plan: Plan | None, request: Submit, nodes: Mapping[str, NodeEntry]) -> list[_DataOwner]:
     """Return the data owners, as :func:`hansa.deployment.hub.placement.place` will choose them."""
     named = {name for role in request.roles.values() for name in role.nodes}
     unassigned = [name for name in dict.fromkeys(request.parties or nodes) if name not in named]
+
+    # Without the plan, nothing says which roles own data. Only a run without named roles can then be checked.
     if plan is None:
         if request.roles:
             return []
-        return [_Seat(nodes[name], "", request.data, is_named_in_role=False) for name in unassigned if name in nodes]
+        return [
+            _DataOwner(nodes[name], role="", data=request.data, is_named_in_role=False)
+            for name in unassigned
+            if name in nodes
+        ]
 
-    seats = []
-    for name, role in plan.protocol.roles(plan.learner, plan.aggregation).items():
-        placement = request.roles.get(name, RolePlacement())
+    owners = []
+    for role_name, role in plan.protocol.roles(plan.learner, plan.aggregation).items():
+        # The first role for many parties that names no nodes takes all that are unassigned.
+        placement = request.roles.get(role_name, RolePlacement())
         hosts = list(dict.fromkeys(placement.nodes))
         if role.multi_party and not hosts:
             hosts = unassigned
@@ -127,60 +149,80 @@ def _assign_seats(plan: Plan | None, request: Submit, nodes: Mapping[str, NodeEn
 
         if role.owns_data:
             data = placement.data or request.data
-            seats += [_Seat(nodes[host], name, data, bool(placement.data)) for host in hosts if host in nodes]
+            owners += [
+                _DataOwner(nodes[host], role=role_name, data=data, is_named_in_role=bool(placement.data))
+                for host in hosts
+                if host in nodes
+            ]
 
-    return seats
+    return owners
 
 
-def _check_names(seats: Sequence[_Seat], is_default_data: bool) -> Iterator[_Fault]:
-    published = {
-        seat.node.name: {dataset.name for dataset in seat.node.datasets} for seat in seats if seat.node.datasets
-    }
-    for seat in seats:
-        if not seat.node.datasets or seat.dataset is not None:
+def _check_names(owners: Sequence[_DataOwner], is_default_data: bool) -> Iterator[_Fault]:
+    """Yield a fault for each node that publishes datasets, but none of the name that it is asked for."""
+    publishers = [owner for owner in owners if owner.node.datasets]
+    published = {owner.node.name: {dataset.name for dataset in owner.node.datasets} for owner in publishers}
+    for owner in publishers:
+        if owner.dataset is not None:
             continue
 
         # The remedy must suit every node that is asked for the same name.
-        peers = [published[other.node.name] for other in seats if other.data == seat.data and other.node.datasets]
-        names = set.intersection(*peers) or published[seat.node.name]
-        fault = f"no {'' if seat.node.complete else 'published '}dataset {seat.data!r}"
-        option = f"data in [deployment.roles] {seat.role}" if seat.is_named_in_role else "--data (data= in Python)"
+        peers = [published[other.node.name] for other in publishers if other.data == owner.data]
+        candidates = set.intersection(*peers) or published[owner.node.name]
 
-        remedy = f"name one with {option}; {nearest(seat.data, names)}"
-        if is_default_data and not seat.is_named_in_role:
-            fault += " (the plan's name, which is the default)"
-            if len(names) == 1:
-                (name,) = names
-                remedy = f"the only one that fits is {name!r}: pass --data {name} (data={name!r} in Python)"
-
-        yield seat, f"{fault}; {remedy}", seat.node.complete
+        # A node whose catalogue is not complete may have the dataset without publishing it.
+        message = _describe_missing_dataset(owner, candidates, is_default_data)
+        yield _Fault(owner, message, is_certain=owner.node.complete)
 
 
-def _check_tables(plan: Plan, tables: Sequence[tuple[_Seat, DatasetEntry]]) -> Iterator[_Fault]:
+def _describe_missing_dataset(owner: _DataOwner, candidates: set[str], is_default_data: bool) -> str:
+    """Say that a node lacks its dataset, and how to choose one of the ``candidates`` instead."""
+    noun = "dataset" if owner.node.complete else "published dataset"
+    problem = f"no {noun} {owner.data!r}"
+    option = f"data in [deployment.roles] {owner.role}" if owner.is_named_in_role else "--data (data= in Python)"
+    remedy = f"name one with {option}; {nearest(owner.data, candidates)}"
+
+    if is_default_data and not owner.is_named_in_role:
+        problem += " (the plan's name, which is the default)"
+        if len(candidates) == 1:
+            (name,) = candidates
+            remedy = f"the only one that fits is {name!r}: pass --data {name} (data={name!r} in Python)"
+
+    return f"{problem}; {remedy}"
+
+
+def _check_tables(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]]) -> Iterator[_Fault]:
+    """Yield the faults of the datasets whose columns are published."""
     is_vertical = type(plan.protocol).__module__.startswith("hansa.vertical.")
-    trains = "learner" in plan.protocol.uses and not is_vertical
-    for seat, dataset in tables:
-        if is_vertical:
-            yield from ((seat, fault, True) for fault in _check_vertical(plan, seat.role, dataset))
-            continue
+    if is_vertical:
+        for owner, dataset in tables:
+            for message in _check_vertical(plan, owner.role, dataset):
+                yield _Fault(owner, message, is_certain=True)
+        return
 
-        yield from ((seat, fault, is_certain) for fault, is_certain in _check_codebook(plan, dataset))
+    trains = "learner" in plan.protocol.uses
+    for owner, dataset in tables:
+        yield from _check_codebook(plan, owner, dataset)
         if plan.protocol.question is not None:
-            yield from ((seat, fault, True) for fault in _check_query(plan, dataset))
+            for message in _check_query(plan, dataset):
+                yield _Fault(owner, message, is_certain=True)
         elif trains and not dataset.target:
-            yield seat, f"{dataset.name!r} has no target column; its owner must set the option target", not dataset.ids
+            message = f"{dataset.name!r} has no target column; its owner must set the option target"
+            yield _Fault(owner, message, is_certain=not dataset.ids)
 
     if trains:
-        yield from _compare_features(plan, [(seat, dataset) for seat, dataset in tables if dataset.target])
+        yield from _compare_features(plan, [(owner, dataset) for owner, dataset in tables if dataset.target])
 
 
 def _check_vertical(plan: Plan, role: str, dataset: DatasetEntry) -> Iterator[str]:
+    """Yield the faults of a dataset in vertical FL, where rows need IDs and only the guest holds labels."""
     from hansa.vertical import JointCorrelation
 
     if not dataset.ids:
         yield f"{dataset.name!r} has no ID column, on which vertical FL aligns rows; its owner must set the option ids"
 
-    if getattr(plan.protocol, "reads_source", False) or isinstance(plan.protocol, JointCorrelation):
+    needs_no_labels = getattr(plan.protocol, "reads_source", False) or isinstance(plan.protocol, JointCorrelation)
+    if needs_no_labels:
         return
 
     if role == "guest" and not dataset.target:
@@ -189,8 +231,8 @@ def _check_vertical(plan: Plan, role: str, dataset: DatasetEntry) -> Iterator[st
         yield f"{dataset.name!r} has the target {dataset.target!r}, but only the guest may hold labels"
 
 
-def _check_codebook(plan: Plan, dataset: DatasetEntry) -> Iterator[tuple[str, bool]]:
-    """Yield each fault of the plan's codebook for a dataset without its own, and whether it is certain."""
+def _check_codebook(plan: Plan, owner: _DataOwner, dataset: DatasetEntry) -> Iterator[_Fault]:
+    """Yield the faults of the plan's codebook for a dataset that has no codebook of its own."""
     if dataset.has_codebook:
         return
 
@@ -199,22 +241,24 @@ def _check_codebook(plan: Plan, dataset: DatasetEntry) -> Iterator[tuple[str, bo
         column = columns.get(fold(name))
         if column is None:
             hint = nearest(name, [column.name for column in dataset.columns])
-            yield f"[codebook] {dataset.name!r} has no column {name!r}; {hint}", not dataset.hides_columns
+            message = f"[codebook] {dataset.name!r} has no column {name!r}; {hint}"
+            yield _Fault(owner, message, is_certain=not dataset.hides_columns)
         elif column.type == "string" and code and not code.get("categories"):
-            fault = (
+            message = (
                 f"[codebook] the column {name!r} of {dataset.name!r} holds strings, not numbers; list its categories"
             )
-            yield fault, plan.protocol.question is None and column.role == "feature"
+            is_training_feature = plan.protocol.question is None and column.role == "feature"
+            yield _Fault(owner, message, is_certain=is_training_feature)
 
 
 def _check_query(plan: Plan, dataset: DatasetEntry) -> Iterator[str]:
     """Run the query's own check, which a node runs too, on an empty table with the published columns."""
     coded = {fold(name) for name, code in plan.codebook.items() if code.get("categories")}
-    readable = [column for column in dataset.columns if column.role != "id"]
-
-    columns = {
-        column.name: _make_column("category" if fold(column.name) in coded else column.type) for column in readable
-    }
+    columns = {}
+    for column in dataset.columns:
+        if column.role != "id":
+            column_type = "category" if fold(column.name) in coded else column.type
+            columns[column.name] = _make_empty_column(column_type)
     empty = Examples(np.zeros((0, 0), np.float32), np.zeros(0, np.int64))
     try:
         check_shard(plan, Shard(empty, empty, table=Table(columns, 0, target=dataset.target)))
@@ -224,44 +268,48 @@ def _check_query(plan: Plan, dataset: DatasetEntry) -> Iterator[str]:
         return
 
 
-def _make_column(column_type: ColumnType) -> Column:
+def _make_empty_column(column_type: ColumnType) -> Column:
     valid = np.zeros(0, bool)
     if column_type in _PLACEHOLDERS:
         return Column("string", np.zeros(0, np.int32), valid, _PLACEHOLDERS[column_type])
     return Column("date" if column_type == "date" else "real", np.zeros(0), valid)
 
 
-def _compare_features(plan: Plan, tables: Sequence[tuple[_Seat, DatasetEntry]]) -> Iterator[_Fault]:
+def _compare_features(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]]) -> Iterator[_Fault]:
     """Compare each party's feature columns with those that most parties have."""
-    schemas = [
-        tuple((fold(column.name), column.type) for column in dataset.columns if column.role == "feature")
-        for _, dataset in tables
-    ]
-    if not schemas:
+    if not tables:
         return
 
-    usual, _ = Counter(schemas).most_common(1)[0]
-    reference_seat, _ = tables[schemas.index(usual)]
-    reference = reference_seat.node.name
-    expected = dict(usual)
+    schemas = [_list_features(dataset) for _, dataset in tables]
+    usual_schema, _ = Counter(schemas).most_common(1)[0]
+    reference, _ = tables[schemas.index(usual_schema)]
+    expected = dict(usual_schema)
     coded = {fold(name) for name in plan.codebook}
-    for (seat, dataset), schema in zip(tables, schemas, strict=True):
+
+    for (owner, dataset), schema in zip(tables, schemas, strict=True):
         types = dict(schema)
-        prefix = f"{dataset.name!r} differs from that of {reference}"
+        prefix = f"{dataset.name!r} differs from that of {reference.node.name}"
+
         differences = _describe_differences(types, expected)
         if differences:
             remedy = "horizontal training needs the same features at all parties: drop the others in node.toml"
-            yield seat, f"{prefix}: it {', and '.join(differences)}; {remedy}", True
+            yield _Fault(owner, f"{prefix}: it {', and '.join(differences)}; {remedy}", is_certain=True)
         elif list(types) != list(expected):
-            yield seat, f"{prefix} in the order of its columns", False
+            yield _Fault(owner, f"{prefix} in the order of its columns", is_certain=False)
 
+        # A codebook decides how a column is read, so only the types of the other columns must agree.
         if dataset.has_codebook:
             continue
-
         uncoded = [name for name in types if name in expected and name not in coded]
         for name in uncoded:
             if {types[name], expected[name]} == {"number", "string"}:
-                yield seat, f"{prefix}: its column {name!r} holds {types[name]}s, not {expected[name]}s", True
+                message = f"{prefix}: its column {name!r} holds {types[name]}s, not {expected[name]}s"
+                yield _Fault(owner, message, is_certain=True)
+
+
+def _list_features(dataset: DatasetEntry) -> tuple[tuple[str, ColumnType], ...]:
+    """Return the normalized name and the type of each feature column, in order."""
+    return tuple((fold(column.name), column.type) for column in dataset.columns if column.role == "feature")
 
 
 def _describe_differences(actual: Collection[str], expected: Collection[str]) -> list[str]:

@@ -74,30 +74,39 @@ class PlanSource:
         if not isinstance(data, str | None):
             raise ConfigError(f"data must be the name under which the nodes bind their dataset, not {shown(data)}")
 
-        given = {
+        arguments = {
             "data": data,
             "parties": None if parties is None else _list_names(parties),
             "min_parties": min_parties,
             "server": server,
             "join_timeout": join_timeout,
         }
-        table = {key: value for key, value in given.items() if value is not None}
+
+        # The arguments are validated as a ``[deployment]`` table, but its defaults must not replace the plan's settings.
+        table = {key: value for key, value in arguments.items() if value is not None}
         parsed: Deployment = schema.read(Deployment, table, "deployment", _reject_setting)
+        changes = {key: getattr(parsed, key) for key in table}
 
-        placed = dict(self.deployment.roles)
-        for role, value in (roles or {}).items():
-            fields = dict(value) if isinstance(value, Mapping) else {"nodes": value}
-            if "nodes" in fields:
-                fields["nodes"] = _list_names(fields["nodes"])
-            read: Placement = schema.read(Placement, fields, f"roles.{role}", _reject_setting)
-            changes = {key: getattr(read, key) for key in fields}
-            placed[role] = replace(placed.get(role, read), **changes)
+        placements = _override_roles(self.deployment.roles, roles or {})
+        return replace(self, deployment=replace(self.deployment, roles=placements, **changes))
 
-        settings = {key: getattr(parsed, key) for key in table}
-        return replace(self, deployment=replace(self.deployment, roles=placed, **settings))
+
+def _override_roles(placements: Mapping[str, Placement], overrides: Roles) -> dict[str, Placement]:
+    """Return the roles' placements, changed only in the fields that ``overrides`` gives."""
+    result = dict(placements)
+    for role, value in overrides.items():
+        table = dict(value) if isinstance(value, Mapping) else {"nodes": value}
+        if "nodes" in table:
+            table["nodes"] = _list_names(table["nodes"])
+
+        parsed: Placement = schema.read(Placement, table, f"roles.{role}", _reject_setting)
+        changes = {key: getattr(parsed, key) for key in table}
+        result[role] = replace(result.get(role, parsed), **changes)
+    return result
 
 
 def _list_names(names: Any) -> Any:
+    """Return a sequence or a comma-separated string as a list. Any other value is left for the schema to reject."""
     if isinstance(names, str):
         return [name.strip() for name in names.split(",") if name.strip()]
     return list(names) if isinstance(names, Sequence) else names
@@ -134,29 +143,52 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
         raise ConfigError(f"{label}: [{key}] {message}")
 
     deployment: Deployment = schema.read(Deployment, table.get("deployment", {}), "deployment", reject)
-    plan = None
-    others: dict[str, Any] = {}
-    missing = None
-    try:
-        plan, others = plans.parse(text, {"simulation": Simulation} if table.get("code") else {}, label, folder)
-    except PlanError:
-        try:
-            require(label, plan_needs({key: table[key] for key in table.keys() - {"data", "simulation"}}))
-        except MissingExtra as error:
-            if table.get("code"):
-                raise
-            # This machine may lack a part of the plan that the parties have; a party that lacks it refuses.
-            notify(f"plan not validated locally: {error}")
-            missing = error
-        else:
-            raise
 
+    plan = None
+    other_tables: dict[str, Any] = {}
+    missing = None
+    extra_schemas = {"simulation": Simulation} if table.get("code") else {}
+    try:
+        plan, other_tables = plans.parse(text, extra_schemas, label, folder)
+    except PlanError:
+        # This machine may lack a library that the parties have, so such a plan goes on; a party that lacks it refuses.
+        missing = _find_missing_extra(label, table)
+        if missing is None:
+            raise
+        notify(f"plan not validated locally: {missing}")
+
+    # The text holds only the digest of a ``Plan``'s code bundle.
     if isinstance(given, Plan) and plan is not None and plan.code and plan.code == given.code:
         plan = replace(plan, bundle=given.bundle)
 
     schema.read(dict[str, str], table.get("inputs", {}), "inputs", reject)
-    name = str(table.get("name") or name)
-    return PlanSource(text, table, label, folder, name, deployment, plan, build_settings(others), missing)
+    return PlanSource(
+        text=text,
+        table=table,
+        label=label,
+        folder=folder,
+        name=str(table.get("name") or name),
+        deployment=deployment,
+        plan=plan,
+        settings=build_settings(other_tables),
+        missing=missing,
+    )
+
+
+def _find_missing_extra(label: str, table: Mapping[str, Any]) -> MissingExtra | None:
+    """Return the error for a library that the plan needs and this machine lacks; None if it has them all.
+
+    Raises:
+        MissingExtra: the plan also has ``code``, whose bundle can be packed only from a parsed plan.
+    """
+    submitted_tables = {key: table[key] for key in table.keys() - {"data", "simulation"}}
+    try:
+        require(label, plan_needs(submitted_tables))
+    except MissingExtra as error:
+        if table.get("code"):
+            raise
+        return error
+    return None
 
 
 def _to_tables(plan: Plan) -> dict[str, Any]:
@@ -166,7 +198,8 @@ def _to_tables(plan: Plan) -> dict[str, Any]:
         ConfigError: the plan names code that no other machine can import.
     """
     table = tables_of(plan.to_toml())
-    local = next(_find_main_references([table.get(key) for key in ("protocol", "learner", "aggregation")]), "")
+    components = [table.get(key) for key in ("protocol", "learner", "aggregation")]
+    local = next(_find_main_references(components), "")
     if local:
         raise ConfigError(
             f"the plan uses {local!r} from this notebook or script, which no node can import; move it into a module, and"
@@ -180,6 +213,7 @@ def _to_tables(plan: Plan) -> dict[str, Any]:
 
 
 def _find_main_references(value: Any) -> Iterator[str]:
+    """Yield the names that nested tables and lists import from ``__main__``."""
     if isinstance(value, Mapping):
         yield from _find_main_references(list(value.values()))
     elif isinstance(value, list):
@@ -209,7 +243,7 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
             bundled = _write_bundle(plan, source.settings, scratch, notify)
             if "model" in bundled:
                 inputs["model"] = f"file:{bundled.pop('model')}"
-        elif "model" not in inputs and (build_model or not getattr(plan.learner, "server_builds", True)):
+        elif "model" not in inputs and _builds_model_here(plan, build_model):
             notify("building the initial model")
             initial_model = scratch / "initial.safetensors"
             save_initial_model(plan, source.label, initial_model)
@@ -217,17 +251,31 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
 
     inputs, files = replace_files_by_digest(inputs, source.folder)
     for path in files.values():
-        model_file.load_initial_model(path)
+        model_file.load_initial_model(path)  # this rejects an invalid file before it is uploaded
 
+    return _format_for_hub(source, inputs if files else None), files | bundled
+
+
+def _builds_model_here(plan: Plan, build_model: bool) -> bool:
+    """Return whether the submitter builds the initial model: on request, or because the server may not."""
+    return build_model or not getattr(plan.learner, "server_builds", True)
+
+
+def _format_for_hub(source: PlanSource, inputs: Mapping[str, str] | None) -> str:
+    """Return the plan's text for the hub, with ``inputs``, if given, in place of its own.
+
+    If nothing has to change, this is the submitter's text, with its comments.
+    """
     # A hub of an older release reads only the canonical spelling.
-    canonical = to_canonical(source.table) | ({"inputs": inputs} if files else {})
-    if plan and plan.code:
-        canonical["code"] = plan.code
+    canonical = dict(to_canonical(source.table))
+    if inputs is not None:
+        canonical["inputs"] = inputs
+    if source.plan and source.plan.code:
+        canonical["code"] = source.plan.code
     if "programs" in canonical.get("simulation", {}):  # command lines and their environment stay on this machine
         canonical["simulation"] = {key: value for key, value in canonical["simulation"].items() if key != "programs"}
 
-    text = source.text if canonical == source.table else plans.to_toml(canonical)
-    return text, files | bundled
+    return source.text if canonical == source.table else plans.to_toml(canonical)
 
 
 def _write_bundle(plan: Plan, settings: Simulation, scratch: Path, notify: Notify) -> dict[str, Path]:
@@ -240,7 +288,8 @@ def _write_bundle(plan: Plan, settings: Simulation, scratch: Path, notify: Notif
     files[UPLOAD].write_bytes(plan.bundle.encoded)
 
     # Only a wrapped learner converts a model file; a script or a Flower app takes it as it is.
-    if "model" not in plan.inputs or ("model" in plan.files and hasattr(plan.learner, "table")):
+    needs_conversion = "model" in plan.files and hasattr(plan.learner, "table")
+    if "model" not in plan.inputs or needs_conversion:
         notify("building the initial model")
         files["model"] = scratch / "initial.safetensors"
         save_bundle_model(plan, settings, files["model"])

@@ -55,7 +55,15 @@ QUESTIONS: Final[Mapping[str, str]] = {
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """A query's answer as a run's status stores it; see :class:`hansa.analytics.Answer`. Null stands for NaN."""
+    """A query's answer as a run's status stores it; see :class:`hansa.analytics.Answer`. Null stands for NaN.
+
+    Args:
+        rows, names: the labels of the table's rows and of its columns.
+        values: the numbers, as one list per column.
+        notes: single figures about the whole answer, by name.
+        remarks: sentences to show with it.
+        texts: for some columns, the text of each cell, such as a date.
+    """
 
     rows: list[str]
     names: list[str]
@@ -115,8 +123,8 @@ def format_setting(value: object) -> str:
         if len(value) > _MAX_LISTED_ITEMS:
             items.append(f"{len(value) - _MAX_LISTED_ITEMS} more")
 
-        # "a, b and c"; a list of one item has nothing before the "and".
-        halves = [", ".join(items[:-1]), *items[-1:]]
+        *leading, last = items or [""]
+        halves = [", ".join(leading), last]  # "a, b and c"; a list of one item has nothing before the "and"
         return " and ".join(half for half in halves if half)
 
     return f"{value:.12g}" if isinstance(value, float) else str(value)
@@ -174,6 +182,7 @@ def _explain_absence(run: SavedRun) -> str:
 
 
 def _render_table(answer: Answer) -> str:
+    """Render the answer as a table, with notes on suppressed cells and omitted rows."""
     columns = []
     for name, values in zip(answer.names, answer.values, strict=True):
         # A cell's own text, such as a date, takes the place of its number.
@@ -192,9 +201,13 @@ def _render_table(answer: Answer) -> str:
 
 
 def _format_cell(value: float | None) -> str:
+    """Format a number with six significant digits, or a large one in full, and a missing one as a dash."""
     if value is None or math.isnan(value):
         return "–"
     return f"{value:,.0f}" if 1e5 <= abs(value) < 1e16 else f"{value:.6g}"
+
+
+# Each ``_plot_`` function takes an answer and its query's settings, and returns SVG charts; see ``PLOTS``.
 
 
 def _plot_columns(answer: Answer, _: Mapping[str, Any]) -> list[str]:
@@ -215,7 +228,8 @@ def _plot_histogram(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
 
 
 def _plot_statistics(answer: Answer, _: Mapping[str, Any]) -> list[str]:
-    """Plot each column on its own axis, since their units differ."""
+    """Plot each of the data's columns, which is a row of the answer, on its own axis, since their units differ."""
+    # If the query asked for histograms, their bins are the columns with a slash in their name.
     bins = [name for name in answer.names if "/" in name]
     if bins:
         return [
@@ -239,6 +253,7 @@ def _get_unit(answer: Answer, row: int) -> str:
 
 
 def _plot_quantiles(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    """Plot each row's quantiles as dots, which are intervals without ends."""
     plots = []
     for index, (row, quantiles) in enumerate(zip(answer.rows, answer.get_matrix(), strict=True)):
         dots = {name: (math.nan, value, math.nan) for name, value in zip(answer.names, quantiles, strict=True)}
@@ -257,6 +272,7 @@ def _plot_contingency(answer: Answer, _: Mapping[str, Any]) -> list[str]:
 
 
 def _plot_components(answer: Answer, _: Mapping[str, Any]) -> list[str]:
+    """Plot the explained variance, which is the answer's last row, and the loadings in the rows before it."""
     *loadings, ratios = answer.get_matrix()
     names = [name.replace("component ", "PC") for name in answer.names]
 
@@ -267,7 +283,9 @@ def _plot_components(answer: Answer, _: Mapping[str, Any]) -> list[str]:
 
 
 def _plot_quality(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
-    return [plot for name, plot in zip(answer.names, _plot_columns(answer, settings), strict=True) if name != "rows"]
+    """Plot every column but the total number of rows."""
+    plots = _plot_columns(answer, settings)
+    return [plot for name, plot in zip(answer.names, plots, strict=True) if name != "rows"]
 
 
 def _plot_comparison(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
@@ -295,6 +313,7 @@ def _plot_hazards(answer: Answer, _: Mapping[str, Any]) -> list[str]:
 
 
 def _plot_survival(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
+    """Plot a Kaplan-Meier curve for each group, whose name is the prefix of its columns. The rows are the times."""
     try:
         times = [float(row) for row in answer.rows]
     except ValueError:
@@ -308,7 +327,7 @@ def _plot_survival(answer: Answer, settings: Mapping[str, Any]) -> list[str]:
         low = _make_steps(times, answer.get_column(f"{group}low"))
         high = _make_steps(times, answer.get_column(f"{group}high"))
         series.append(Series(group.strip(" :_") or "all rows", curve))
-        bands.append([*low, *reversed(high)])
+        bands.append([*low, *reversed(high)])  # the outline of a polygon
 
     title = "Kaplan-Meier estimate with 95% confidence band"
     axes = (str(settings.get("time", "time")), "survival probability")

@@ -69,6 +69,7 @@ def _describe_evaluation(run: SavedRun, result: Classification) -> str:
 
 
 def _draw_roc(result: Classification, classes: Sequence[str]) -> str:
+    """Return the ROC chart with its caption. If there are more classes than line styles, it shows the worst."""
     if not result.curves:
         return paragraph("There is no ROC curve, because all test examples have the same class.", "faint")
 
@@ -100,33 +101,40 @@ def _describe_rates(result: Classification, classes: Sequence[str]) -> str:
 
 def explain_absence(run: SavedRun) -> str:
     """Return why a classifier has no ROC curve and confusion matrix; empty if it has them, or is no classifier."""
-    metrics = run.metrics
-    kind = facts.get_kind(run)
-    statement = run.statement
-    is_classifier = any(strip_split(name) in _CLASSIFIER_METRICS for name in metrics)
+    is_classifier = any(strip_split(name) in _CLASSIFIER_METRICS for name in run.metrics)
     if select_result(run) is not None or not is_classifier:
         return ""
 
-    central = any(name.startswith("test_") for name in metrics)
-    obstacle = next((result.obstacle for result in read_results(run.status) if result.obstacle), "")
-    if obstacle:
-        reason = obstacle
-    elif kind.layout == "vertical":
+    layout = facts.get_kind(run).layout
+    has_central_test_set = any(name.startswith("test_") for name in run.metrics)
+    recorded_reason = next((result.obstacle for result in read_results(run.status) if result.obstacle), "")
+
+    if recorded_reason:
+        reason = recorded_reason
+    elif layout == "vertical":
         reason = "the guest keeps the labels and scores of its test rows, and reports only their metrics"
-    elif central and facts.get_status(run) not in facts.ENDED:
+    elif not has_central_test_set:
+        reason = _explain_missing_party_counts(run, layout)
+    elif facts.get_status(run) not in facts.ENDED:
         return "The ROC curve and the confusion matrix are computed when the run completes."
-    elif central and facts.get_status(run) != "completed":
+    elif facts.get_status(run) != "completed":
         reason = "they are computed from the final model, and the run did not complete"
-    elif central:
-        reason = "the run did not record the scores of the central test set, or they stay on the server's node"
-    elif statement is not None and statement.dp:
-        reason = "under differential privacy no counts leave the parties; give the server a test set"
     else:
-        reason = (
-            'the parties report only their metrics. Add "pooled_roc_auc" to the learner\'s metrics to have them send'
-            " score histograms"
-        )
-        if kind.layout == "horizontal":
-            reason += ", or give the server a test set"
+        reason = "the run did not record the scores of the central test set, or they stay on the server's node"
 
     return f"There is no ROC curve or confusion matrix: {reason}."
+
+
+def _explain_missing_party_counts(run: SavedRun, layout: str) -> str:
+    """Return why a run without a central test set has no counts from its parties, and how to get some."""
+    statement = run.statement
+    if statement is not None and statement.dp:
+        return "under differential privacy no counts leave the parties; give the server a test set"
+
+    reason = (
+        'the parties report only their metrics. Add "pooled_roc_auc" to the learner\'s metrics to have them send'
+        " score histograms"
+    )
+    if layout == "horizontal":
+        reason += ", or give the server a test set"
+    return reason

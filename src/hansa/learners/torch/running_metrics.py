@@ -16,7 +16,9 @@ from hansa.learners.torch.metrics import Metric, compute_dataset_metrics
 class RunningMetrics:
     """Running means of a loss and of per-example metrics, over the labelled positions.
 
-    Outputs are retained, on the CPU, only if a metric needs the entire dataset, as ``roc_auc`` does.
+    A *position* is one entry of a target, such as an example's class or one token of a sequence. A metric with ``each``
+    gives a value per example, and needs only a running sum. Outputs are retained, on the CPU, only if another metric
+    needs the entire dataset, as ``roc_auc`` does.
 
     Args:
         loss: the loss, which determines how the outputs are read.
@@ -26,7 +28,9 @@ class RunningMetrics:
     def __init__(self, loss: Loss, metrics: Sequence[Metric]) -> None:
         self._loss = loss
         self._metrics = metrics
-        self._loss_sum = self._terms = self._positions = 0.0
+        self._loss_sum = 0.0
+        self._terms = 0.0
+        self._positions = 0.0
         self._sums = {metric.name: 0.0 for metric in metrics if metric.each is not None}
         self._retained: list[tuple[torch.Tensor, torch.Tensor]] = []
 
@@ -37,13 +41,14 @@ class RunningMetrics:
 
     def add_outputs(self, output: torch.Tensor, target: torch.Tensor) -> None:
         """Add a batch's outputs and targets to the metrics."""
-        positions = target[0].numel()
-        self._positions += positions * float(labelled_fraction(self._loss, target).sum())
+        positions_per_example = target[0].numel()
+        self._positions += positions_per_example * float(labelled_fraction(self._loss, target).sum())
         for metric in self._metrics:
             if metric.each is not None:
-                self._sums[metric.name] += positions * float(metric.each(output, target).sum())
+                self._sums[metric.name] += positions_per_example * float(metric.each(output, target).sum())
 
-        if len(self._sums) < len(self._metrics):
+        needs_all_outputs = len(self._sums) < len(self._metrics)
+        if needs_all_outputs:
             self._retained.append((output.cpu(), target.cpu()))
 
     def compute(self) -> dict[str, float]:
@@ -65,10 +70,18 @@ class RunningMetrics:
 
     def _concatenate(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Concatenate the retained batches; if their shapes differ, each position becomes an example."""
-        pairs = self._retained
-        if len({target.shape[1:] for _, target in pairs}) > 1:
-            pairs = [
-                (o.movedim(1, -1).flatten(0, -2) if o.ndim > t.ndim else o.flatten(), t.flatten()) for o, t in pairs
-            ]
+        batches = self._retained
+        if len({target.shape[1:] for _, target in batches}) > 1:
+            batches = [_flatten_positions(output, target) for output, target in batches]
 
-        return torch.cat([output for output, _ in pairs]), torch.cat([target for _, target in pairs])
+        outputs = torch.cat([output for output, _ in batches])
+        targets = torch.cat([target for _, target in batches])
+        return outputs, targets
+
+
+def _flatten_positions(output: torch.Tensor, target: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return a batch with one row per position. Class scores of shape (n, classes, ...) become (positions, classes)."""
+    has_class_axis = output.ndim > target.ndim
+    if has_class_axis:
+        return output.movedim(1, -1).flatten(0, -2), target.flatten()
+    return output.flatten(), target.flatten()

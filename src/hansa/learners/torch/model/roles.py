@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Final
 
 import torch
 from torch import nn
@@ -16,6 +17,8 @@ from torch.nn.modules.batchnorm import _NormBase
 from hansa.core.model.roles import TensorRole, TensorSpec, list_tensors, override_roles
 from hansa.core.params import Layout, Params
 from hansa.errors import ConfigError
+
+_MAX_LISTED_LAYERS: Final = 3
 
 
 def describe_tensors(module: nn.Module) -> list[TensorSpec]:
@@ -33,19 +36,16 @@ def describe_tensors(module: nn.Module) -> list[TensorSpec]:
             return "constant"
         return "statistic" if tensor.is_floating_point() else "counter"
 
-    return [
-        TensorSpec(
-            name,
-            () if nn.parameter.is_lazy(tensor) else tuple(tensor.shape),
-            str(tensor.dtype).removeprefix("torch."),
-            get_role(name, tensor),
-        )
-        for name, tensor in (*module.named_parameters(), *module.named_buffers())
-    ]
+    specs = []
+    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+        shape = () if nn.parameter.is_lazy(tensor) else tuple(tensor.shape)
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        specs.append(TensorSpec(name, shape, dtype, get_role(name, tensor)))
+    return specs
 
 
 def list_module_tensors(module: nn.Module, roles: Mapping[str, TensorRole], layout: Layout) -> list[TensorSpec]:
-    """Return the tensors of a module with the roles that they have in a run."""
+    """Return the tensors of a module with their roles in a run. A statistic that ``layout`` omits is a constant."""
     specs = override_roles(describe_tensors(module), roles)
     unsent = {spec.name for spec in specs if spec.role == "statistic"} - set(layout.names)
     return [replace(spec, role="constant") if spec.name in unsent else spec for spec in specs]
@@ -67,26 +67,30 @@ def apply_roles(module: nn.Module, roles: Mapping[str, TensorRole]) -> nn.Module
     """
     declared = describe_tensors(module) if roles else []
     for before, after in zip(declared, override_roles(declared, roles), strict=True):
-        if after.role == before.role:
-            continue
-
-        path, _, name = after.name.rpartition(".")
-        owner = module.get_submodule(path)
-        tensor: torch.Tensor = getattr(owner, name)
-        is_parameter = after.role in ("trainable", "frozen", "constant")
-        if is_parameter and isinstance(tensor, nn.Parameter):
-            tensor.requires_grad_(after.role == "trainable")
-        elif after.role == "trainable" or (is_parameter and before.role == "statistic"):
-            # A constant becomes a frozen parameter, so that the parties compare its fingerprint.
-            delattr(owner, name)
-            owner.register_parameter(name, nn.Parameter(tensor, requires_grad=after.role == "trainable"))
-            if isinstance(owner, _NormBase):
-                owner.eval()
-        elif not is_parameter:
-            delattr(owner, name)
-            owner.register_buffer(name, tensor.detach(), persistent=after.role == "statistic")
+        if after.role != before.role:
+            path, _, name = after.name.rpartition(".")
+            _change_role(module.get_submodule(path), name, before.role, after.role)
 
     return module
+
+
+def _change_role(owner: nn.Module, name: str, old_role: TensorRole, new_role: TensorRole) -> None:
+    """Register a layer's tensor again, as the kind of parameter or buffer that has ``new_role``."""
+    tensor: torch.Tensor = getattr(owner, name)
+    is_trainable = new_role == "trainable"
+
+    if new_role not in ("trainable", "frozen", "constant"):
+        delattr(owner, name)
+        owner.register_buffer(name, tensor.detach(), persistent=new_role == "statistic")
+    elif isinstance(tensor, nn.Parameter):
+        tensor.requires_grad_(is_trainable)
+    elif is_trainable or old_role == "statistic":
+        # A statistic that is held constant becomes a frozen parameter, so that the parties compare its fingerprint.
+        # Any other buffer is not averaged anyway, and stays as it is.
+        delattr(owner, name)
+        owner.register_parameter(name, nn.Parameter(tensor, requires_grad=is_trainable))
+        if isinstance(owner, _NormBase):
+            owner.eval()  # in training mode it would still update the tensor
 
 
 def find_pinned_layers(module: nn.Module, prefix: str = "") -> dict[str, nn.Module]:
@@ -96,47 +100,68 @@ def find_pinned_layers(module: nn.Module, prefix: str = "") -> dict[str, nn.Modu
     evaluation mode is what ``from_pretrained`` and most checkpoint loaders return, so it is trained in training mode.
 
     >>> block = nn.Sequential(nn.Linear(2, 2), nn.Dropout()).eval()
-    >>> [*find_pinned_layers(nn.Sequential(block, nn.BatchNorm1d(2).eval()))]
+    >>> list(find_pinned_layers(nn.Sequential(block, nn.BatchNorm1d(2).eval())))
     ['1']
     """
-    pinned: dict[str, nn.Module] = {}
-    if module.training:
-        for name, child in module.named_children():
-            is_layer = isinstance(child, _NormBase) or not list(child.children())
-            if not child.training and (is_layer or not any(p.requires_grad for p in child.parameters())):
-                pinned[f"{prefix}{name}"] = child
-            else:
-                pinned |= find_pinned_layers(child, f"{prefix}{name}.")
+    if not module.training:
+        return {}
 
+    pinned: dict[str, nn.Module] = {}
+    for name, child in module.named_children():
+        if not child.training and _is_layer_or_frozen(child):
+            pinned[f"{prefix}{name}"] = child
+        else:
+            pinned |= find_pinned_layers(child, f"{prefix}{name}.")
     return pinned
+
+
+def _is_layer_or_frozen(module: nn.Module) -> bool:
+    is_layer = isinstance(module, _NormBase) or not list(module.children())
+    return is_layer or not any(parameter.requires_grad for parameter in module.parameters())
 
 
 def describe_modes(module: nn.Module) -> str:
     """Return a note on the submodules that a freshly built module has in evaluation mode; empty if there are none."""
-
-    def depends_on_mode(block: nn.Module) -> bool:
-        return any(isinstance(part, _NormBase | nn.modules.dropout._DropoutNd) for part in block.modules())
-
-    def abbreviate(names: list[str]) -> str:
-        return ", ".join(map(repr, names[:3])) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
-
     pinned = find_pinned_layers(module)
-    parts = dict(module.named_modules())
-    kept = [name for name, part in pinned.items() if depends_on_mode(part)]
+    notes = []
 
-    released = [
-        name
-        for name, part in parts.items()
-        if module.training and not part.training and parts[name.rpartition(".")[0]].training
-        if name not in pinned and depends_on_mode(part)
-    ]
-    notes = [f"the model keeps {abbreviate(kept)} in evaluation mode; call .train() on a layer to update it"] * bool(
-        kept
-    )
-    if released:
+    kept = [name for name, submodule in pinned.items() if _depends_on_mode(submodule)]
+    if kept:
+        notes.append(f"the model keeps {_abbreviate(kept)} in evaluation mode; call .train() on a layer to update it")
+
+    # These blocks are built in evaluation mode too, but are not pinned, so training switches them to training mode.
+    blocks = _find_evaluation_blocks(module)
+    switched = [name for name, block in blocks.items() if name not in pinned and _depends_on_mode(block)]
+    if switched:
         notes.append(
-            f"the model builds {abbreviate(released)} in evaluation mode, but trainable blocks train with dropout and"
+            f"the model builds {_abbreviate(switched)} in evaluation mode, but trainable blocks train with dropout and"
             " BatchNorm; to hold layers still, call .train() on the block and .eval() on each of them"
         )
 
     return "; ".join(notes)
+
+
+def _find_evaluation_blocks(module: nn.Module) -> dict[str, nn.Module]:
+    """Return the submodules in evaluation mode whose parent is in training mode; none if the whole module evaluates."""
+    if not module.training:
+        return {}
+
+    submodules = dict(module.named_modules())
+    blocks = {}
+    for name, submodule in submodules.items():
+        parent_name, _, _ = name.rpartition(".")
+        if not submodule.training and submodules[parent_name].training:
+            blocks[name] = submodule
+    return blocks
+
+
+def _depends_on_mode(module: nn.Module) -> bool:
+    """Return whether a module has dropout or normalization layers, which behave differently in training."""
+    return any(isinstance(layer, _NormBase | nn.modules.dropout._DropoutNd) for layer in module.modules())
+
+
+def _abbreviate(names: list[str]) -> str:
+    listed = ", ".join(map(repr, names[:_MAX_LISTED_LAYERS]))
+    if len(names) > _MAX_LISTED_LAYERS:
+        listed += f" and {len(names) - _MAX_LISTED_LAYERS} more"
+    return listed

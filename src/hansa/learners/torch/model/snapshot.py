@@ -28,13 +28,24 @@ class Snapshot:
 
     def __init__(self, module: nn.Module, skip_values: Iterable[torch.Tensor] = ()) -> None:
         namespaces = [vars(submodule) for submodule in module.modules()]
-        registries = [namespace.get(name) for namespace in namespaces for name in _REGISTRIES]
-        self._registries: list[tuple[dict[Any, Any], dict[Any, Any]]] = [
-            (registry, dict(registry)) for registry in registries if isinstance(registry, dict)
-        ]
+
+        # Each registry is kept with a copy of its entries.
+        self._registries: list[tuple[dict[Any, Any], dict[Any, Any]]] = []
+        for namespace in namespaces:
+            for name in _REGISTRIES:
+                registry = namespace.get(name)
+                if isinstance(registry, dict):
+                    self._registries.append((registry, dict(registry)))
         self._attributes = Attributes(module)
-        loose = [value for namespace in namespaces for value in namespace.values() if isinstance(value, torch.Tensor)]
-        tensors = {id(tensor): tensor for tensor in (*module.parameters(), *module.buffers(), *loose)}
+
+        # A tensor can be a plain attribute too, and several layers can share one.
+        unregistered = []
+        for namespace in namespaces:
+            unregistered += [value for value in namespace.values() if isinstance(value, torch.Tensor)]
+        tensors = {id(tensor): tensor for tensor in (*module.parameters(), *module.buffers(), *unregistered)}
+
+        # A forward pass can assign other memory to a tensor's ``data``, which ``_bindings`` undoes. It can also write
+        # into the tensor's memory, which is undone by copying ``_values`` back to ``_storages``.
         self._bindings = [(tensor, tensor.data, tensor.requires_grad) for tensor in tensors.values()]
         skipped = set(map(id, skip_values))
         self._storages = [_unexpand(data) for tensor, data, _ in self._bindings if id(tensor) not in skipped]
@@ -67,4 +78,7 @@ def _unexpand(tensor: torch.Tensor) -> torch.Tensor:
     """Return a view without broadcast dimensions, to which ``copy_`` refuses to write."""
     if tensor.layout != torch.strided:
         return tensor
-    return tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())]
+
+    # A broadcast dimension has the stride 0, so its first entry covers all of its memory.
+    index = tuple(slice(None) if stride else slice(1) for stride in tensor.stride())
+    return tensor[index]
