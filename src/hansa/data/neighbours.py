@@ -76,6 +76,7 @@ def split_for_unit(data: FederatedData, unit: str, *, secret: bytes = b"") -> Fe
 
 
 def _needs_split(origin: Origin, unit: str) -> bool:
+    """Return whether the data has a random split that this DP unit requires to be redrawn by hash."""
     if not origin.test or origin.unit == unit:
         return False
     if unit == "example":
@@ -126,7 +127,7 @@ def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
     """Return the rows with each party's training rows first, and each party's number of training rows."""
     origin = data.origin
     sizes = np.diff(data.offsets)
-    owner = np.repeat(np.arange(len(sizes)), sizes)
+    owner = np.repeat(np.arange(len(sizes)), sizes)  # the party of each row
 
     # The hash reads the unscaled features, because standardized ones depend on the party's other rows.
     x = data.x if origin.unscaled is None else origin.unscaled.x
@@ -146,7 +147,7 @@ def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
     # Descending scores put the training rows first, in an order that does not depend on the other rows.
     order = np.lexsort((np.where(is_fixed, 0.0, -score), is_test, owner))
     rows = data.rows[order]
-    if unit != "example":
+    if unit != "example":  # each party keeps its number of training rows
         return rows, data.train.astype(np.int64)
 
     train = np.bincount(owner[~is_test], minlength=len(sizes))
@@ -155,7 +156,7 @@ def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
             f"split_by=group holds out every group of party '{data.names[int(train.argmin())]}'; lower test, "
             "or use split_by=column:COLUMN"
         )
-    return rows, np.maximum(train, 1)
+    return rows, np.maximum(train, 1)  # every party keeps a training row
 
 
 def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, counts_classes: bool = True) -> str:
@@ -175,19 +176,11 @@ def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, coun
         return ""
 
     data = data.as_arrays()
-    origin = data.origin
-    uses_split = trains and bool(origin.test)
+    uses_split = trains and bool(data.origin.test)
     if unit == "example":
-        step = data.mixed_by
-        if not step and uses_split:
-            step = origin.unstable_split
+        step = _find_example_dependence(data, uses_split)
     elif unit == "client" and len(data) > 1:
-        step = "standardize=global" if data.standardize == "global" else origin.pooled_by
-
-        # Without the unscaled source, the parties' moments cannot be computed again for the new split.
-        has_stale_moments = origin.natural and data.standardize == "party" and origin.unscaled is None
-        if not step and uses_split and has_stale_moments:
-            step = "standardize=party in a stored population"
+        step = _find_client_dependence(data, uses_split)
     else:
         return ""
 
@@ -198,10 +191,34 @@ def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, coun
     for vocabulary in _list_vocabularies(packed):
         if vocabulary.only_largest and not counts_classes:
             continue
-        holder = unit if origin.natural and vocabulary.description != _INFERRED_CLASSES else "example"
+
+        # Classes, and the parties that a partitioner made up, are judged by single rows under either unit.
+        holder = unit if data.origin.natural and vocabulary.description != _INFERRED_CLASSES else "example"
         if _has_rare_value(packed, vocabulary.codes, holder, vocabulary.only_largest):
             return vocabulary.description
 
+    return ""
+
+
+def _find_example_dependence(data: FederatedData, uses_split: bool) -> str:
+    """Return the preprocessing step or the split through which one row changes other examples, or an empty string."""
+    if data.mixed_by:
+        return data.mixed_by
+    return data.origin.unstable_split if uses_split else ""
+
+
+def _find_client_dependence(data: FederatedData, uses_split: bool) -> str:
+    """Return the preprocessing step through which one client changes the examples of others, or an empty string."""
+    origin = data.origin
+    if data.standardize == "global":
+        return "standardize=global"
+    if origin.pooled_by:
+        return origin.pooled_by
+
+    # Without the unscaled source, the parties' moments cannot be computed again for the new split.
+    has_stale_moments = origin.natural and data.standardize == "party" and origin.unscaled is None
+    if uses_split and has_stale_moments:
+        return "standardize=party in a stored population"
     return ""
 
 
@@ -239,6 +256,7 @@ class _Vocabulary(NamedTuple):
 
 
 def _list_vocabularies(data: Packed) -> Iterator[_Vocabulary]:
+    """Yield the inferred categories of each column, and then the inferred classes."""
     origin = data.origin
     x = data.x if origin.unscaled is None else origin.unscaled.x
     for column, start, end in origin.inferred_categories:
@@ -250,9 +268,18 @@ def _list_vocabularies(data: Packed) -> Iterator[_Vocabulary]:
 
 
 def _has_rare_value(data: Packed, values: Array, unit: str, only_largest: bool) -> bool:
-    """Return whether a single row or client holds all occurrences of some value."""
+    """Return whether a single row or client holds all occurrences of some value.
+
+    Args:
+        data: the parties' data.
+        values: the code of each row.
+        unit: what counts as a holder of a value: ``"example"`` or ``"client"``.
+        only_largest: whether only the largest value matters.
+    """
     distinct = np.unique(values)
     watched = slice(-1, None) if only_largest else slice(None)
+
+    # A large table is searched twice: first only its prefix, which ends the search if it shows two holders of each value.
     total = len(values) if unit == "example" else len(data.rows)
     counts = [_PREFIX_ROWS, total] if total > _PREFIX_ROWS else [total]
 

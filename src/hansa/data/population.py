@@ -1,7 +1,13 @@
 """Federated data built from one dataset per party.
 
-Data that a learner can read lazily stays lazy; see :mod:`hansa.data.lazy`. Any other is pooled into shared arrays. In
-this module, a party's *parts* are its examples as [all], or as [train, test] if its split is not random.
+:func:`from_parties` returns one of three forms:
+
+- If some party's data can be read lazily (see :mod:`hansa.data.lazy`) and no option needs arrays, it stays lazy.
+- If some party's table yields no features, the tables are kept apart for analytics queries (:func:`_federate_tables`).
+- Otherwise each party is converted and split, and all are pooled into shared arrays (:func:`_read_parties`).
+
+In this module, a party's ``value`` is what the caller passed for it, in any of the accepted forms. Its *parts* are its
+examples as [all], or as [train, test] if its split is not random. ``splits`` maps each party's name to its parts.
 """
 
 from __future__ import annotations
@@ -90,6 +96,7 @@ def from_parties(
     if any(isinstance(value, Dataset) and value.raw.error for value in parties.values()):
         return _federate_tables(parties)
 
+    # Reading into arrays is deferred, because lazy data may never need it.
     read = partial(
         _read_parties,
         dict(parties),
@@ -101,7 +108,8 @@ def from_parties(
         split_by=split_by,
         missing=missing,
     )
-    needs_arrays = bool(features) or (standardize, split_by, missing) != ("none", "random", "error")
+
+    needs_arrays = bool(features) or standardize != "none" or split_by != "random" or missing != "error"
     lazy = None if needs_arrays else _open_parties(parties, tuple(classes))
     if lazy is None:
         return read()
@@ -166,6 +174,7 @@ def _list_pairs(value: Sequence[Any]) -> list[tuple[Any, Any]]:
 
 
 def _is_array_like(value: Any) -> bool:
+    """Return whether a party's data is already in memory."""
     return holds_tensors(value) or not (is_lazy(value) or isinstance(value, DeferredDataset))
 
 
@@ -187,6 +196,7 @@ def _open_parties(parties: Mapping[str, Any], classes: tuple[str, ...]) -> dict[
 
 
 def _open_party(value: Any, name: str) -> LocalDataset | None:
+    """Return one party's data in lazy form; None if it has no such form. ``name`` is for error messages."""
     if isinstance(value, LocalDataset):
         return value
     if isinstance(value, DeferredDataset):
@@ -222,6 +232,7 @@ def _read_parties(
     for name, value in parties.items():
         parts = _read_party(name, value, missing=missing == "keep")
         splits[name] = _split_party(parts, value, split_by, test, key)
+
     _require_compatible(splits)
     _require_same_scale(parties, splits)
 
@@ -234,8 +245,11 @@ def _read_parties(
     sizes = np.array([sum(len(part) for part in parts) for parts in splits.values()], dtype=np.int64)
     offsets = np.concatenate([[0], np.cumsum(sizes)])
     assignment = Assignment(np.arange(len(dataset)), offsets, tuple(splits))
-    train = np.where(has_test, [len(parts[0]) for parts in splits.values()], sizes - count_test_rows(sizes, test))
-    rows = np.where(np.repeat(has_test, sizes), assignment.rows, shuffle_within_parties(assignment, key.child("order")))
+
+    first_part_sizes = [len(parts[0]) for parts in splits.values()]
+    train = np.where(has_test, first_part_sizes, sizes - count_test_rows(sizes, test))
+    shuffled_rows = shuffle_within_parties(assignment, key.child("order"))
+    rows = np.where(np.repeat(has_test, sizes), assignment.rows, shuffled_rows)
 
     x, _ = standardize_features(dataset, rows, assignment, train)
     origin = _describe_origin(
@@ -287,6 +301,7 @@ def _pool_parties(
         name="from_parties",
     )
 
+    # The recipe records how raw data became features, so that new rows can be encoded alike.
     recipe = pooled.recipe
     if datasets:
         recipes = pool_fills({name: value for name, value in parties.items() if isinstance(value, Dataset)})
@@ -318,6 +333,7 @@ def _get_frame_columns(parties: Mapping[str, Any]) -> dict[str, tuple[str, ...]]
 
 
 def _find_float64_features(value: Any, train: Examples) -> Float64Features | None:
+    """Return the source of a party's unrounded features, given its first part; None if it has none."""
     if isinstance(value, Dataset):
         return value.raw.float64
     if isinstance(value, tuple | list):
@@ -327,6 +343,7 @@ def _find_float64_features(value: Any, train: Examples) -> Float64Features | Non
 
 
 def _find_float64_targets(value: Any, train: Examples) -> Float64Features | None:
+    """Return the source of a party's unrounded targets, given its first part; None if it has none."""
     if isinstance(value, Dataset):
         return value.raw.targets
     if isinstance(value, tuple | list):
@@ -365,6 +382,15 @@ def _describe_origin(
     seed: int,
     test: float,
 ) -> Origin:
+    """Record how the data was split and what was inferred from it, which the checks of a DP plan need.
+
+    Args:
+        parties: the caller's data.
+        pooled: the concatenation of all parties' parts.
+        has_test: for each party, whether its split is not random.
+        split_by, seed, test: as in :func:`from_parties`.
+        has_classes: whether the caller declared the classes.
+    """
     datasets = [value for value in parties.values() if isinstance(value, Dataset)]
     inferred = next(
         (dataset.inferred_classes for dataset in datasets if dataset.inferred_classes), pooled.inferred_classes
@@ -402,6 +428,7 @@ def _find_unstable_split(parties: Iterable[object], split_by: str) -> str:
 
 
 def _require_mapping(parties: object) -> None:
+    """Check that the caller passed a mapping with at least one party."""
     if not isinstance(parties, Mapping):
         raise DataError(
             f"from_parties expects a mapping from party names to data, such as {{'north': (x, y), 'south': (x, y)}}, not {type(parties).__name__}"
@@ -411,6 +438,7 @@ def _require_mapping(parties: object) -> None:
 
 
 def _convert_party(value: object, name: str) -> Any:
+    """Read a deferred, PyTorch or Hugging Face source into arrays; any other value is returned unchanged."""
     if isinstance(value, LocalDataset):
         raise DataError(
             f"{name} is read lazily, so it cannot be combined with tables, string labels, features=, standardize=,"
@@ -479,6 +507,7 @@ def _split_party(parts: list[Examples], value: object, split: str, test: float, 
 
 
 def _require_compatible(party_parts: Mapping[str, list[Examples]]) -> None:
+    """Check that the rows of all parties have one shape, and their targets one type."""
     shape: tuple[int, ...] | None = None
     first_party = ""
     for name, parts in party_parts.items():
@@ -515,6 +544,7 @@ def _require_same_scale(parties: Mapping[str, object], party_parts: Mapping[str,
 
 
 def _is_pixels(value: object) -> bool:
+    """Return whether a party's features were passed as ``uint8``, which is taken for image pixels."""
     if isinstance(value, Shard):
         x = value.train.x
     elif isinstance(value, tuple | list) and value:
@@ -541,8 +571,10 @@ def _resolve_features(datasets: Sequence[Dataset], frames: Mapping[str, tuple[st
     first_name, first_features = named[0]
     for name, features in named[1:]:
         if features != first_features:
-            difference = ", ".join(sorted(set(features) ^ set(first_features))[:5]) or "their order"
-            hint = "; use a codebook= that lists all categories" if "=" in difference else ""
+            differing = sorted(set(features) ^ set(first_features))
+            difference = ", ".join(differing[:5]) or "their order"
+            is_one_hot = "=" in difference  # such features are named like "city=oslo"
+            hint = "; use a codebook= that lists all categories" if is_one_hot else ""
             raise DataError(f"{name} and {first_name} differ in features: {difference}{hint}")
 
     for value in datasets[1:]:

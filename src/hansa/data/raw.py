@@ -1,4 +1,9 @@
-"""What a dataset keeps of its source besides float32 features: the typed table, and the features in float64."""
+"""What a dataset keeps of its source besides float32 features: the typed table, and the features in float64.
+
+Training reads float32, but analytics queries need the source's own columns, and some protocols need unrounded values.
+:class:`RawData` holds both. To save memory it mostly holds references to the caller's arrays, with functions that convert
+them on demand.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,10 @@ MAX_OFFSET: Final = 64.0
 _TABLE_ONLY: Final = ContextVar("table only", default=False)
 TARGET: Final = "target"
 _WEIGHT: Final = "(weight)"
+_TINY: Final = 1e-30
+"""Below this magnitude, a column may have underflowed in float32."""
+_HUGE: Final = 1e38
+"""Above this magnitude, a column may have saturated in float32."""
 
 
 @contextmanager
@@ -91,11 +100,11 @@ class RawData:
         if self.float64 is None or x.ndim != 2:
             return x, test_x
 
-        needs_float64 = np.abs(x.mean(axis=0, dtype=np.float64)) > MAX_OFFSET * x.std(axis=0, dtype=np.float64)
+        has_large_offset = np.abs(x.mean(axis=0, dtype=np.float64)) > MAX_OFFSET * x.std(axis=0, dtype=np.float64)
         magnitude = np.maximum(x.max(axis=0), -x.min(axis=0))
-        needs_float64 |= (magnitude < 1e-30) | (magnitude > 1e38)  # float32 has underflowed or saturated
+        needs_float64 = has_large_offset | (magnitude < _TINY) | (magnitude > _HUGE)
         if test_x is not None:
-            needs_float64 |= (np.abs(test_x) > 1e38).any(axis=0)
+            needs_float64 |= (np.abs(test_x) > _HUGE).any(axis=0)
 
         if not needs_float64.any():
             return x, test_x
@@ -151,6 +160,7 @@ class SeparateTables:
     _tables: list[Table] = field(default_factory=list)
 
     def __call__(self, party: int) -> Table:
+        # All tables are built on the first call, because each refers to those of all parties.
         if not self._tables:
             peers = tuple(source.get_table().take_all() for source in self.sources)
             self._tables.extend(table.take_all() for table in peers)
@@ -179,6 +189,7 @@ class SourceArrays:
     @cached_property
     def table(self) -> Table:
         """The rows of the first part, selected from those of all parts."""
+        # A column is a function until a query reads it.
         columns: dict[str, Column | Callable[[], Column]] = {
             name: partial(self._read_feature, index) for index, name in enumerate(self.features)
         }
@@ -198,12 +209,14 @@ class SourceArrays:
         return table.take(np.arange(sizes[0])) if len(sizes) > 1 else table
 
     def _read_feature(self, index: int) -> Column:
+        """Return one feature over the rows of all parts."""
         parts = [_select_column(x, index) for x, _, _ in self.parts]
         if self.scale != 1:
             parts = [part / self.scale for part in parts]
         return Column.concatenate([_to_column(part) for part in parts])
 
     def _read_target(self) -> Column:
+        """Return the targets of all parts, with class indices replaced by their names."""
         y = np.concatenate([np.asarray(y).ravel() for _, y, _ in self.parts])
         if self.classes:
             names = Column.from_strings(self.classes, np.ones(len(self.classes), bool))
@@ -215,6 +228,7 @@ class SourceArrays:
 
 
 def _select_column(x: Any, index: int) -> Array:
+    """Return one column of a matrix or of a pandas data frame. A vector or a series is its own only column."""
     if not hasattr(x, "iloc"):
         matrix = np.asarray(x)
         return matrix if matrix.ndim == 1 else matrix[:, index]
@@ -227,6 +241,7 @@ def _select_column(x: Any, index: int) -> Array:
 
 
 def _to_column(values: Array) -> Column:
+    """Return numbers as a table column. Integers, booleans and float32 keep their type."""
     if values.dtype == np.float32:  # comparisons with a plan's numbers must happen in this precision
         return Column("real", values, ~np.isnan(values))
     return Column.from_numbers(values if values.dtype.kind in "iub" else values.astype(np.float64))
@@ -241,7 +256,14 @@ def keep_source(
     scale: float | None,
     divisor: float,
 ) -> RawData:
-    """Keep the user's arrays; ``rows`` holds x, y and their converted form."""
+    """Return the raw data of a dataset that was built from the user's arrays.
+
+    Args:
+        rows: the user's x and y, and their converted form.
+        test, test_set: the user's predefined test set as (x, y), and its converted form; None if there is none.
+        features, classes, scale: as in :func:`describe_arrays`.
+        divisor: the number by which the conversion divided the features. Unless it is 1, no unrounded ones are kept.
+    """
     x, y, converted = rows
     test_x, test_y = (None, None) if test is None else test
     parts = [rows] if test_set is None else [rows, (test_x, test_y, test_set)]
@@ -282,6 +304,7 @@ def describe_arrays(
 
 
 def _is_plain(y: Any) -> bool:
+    """Return whether targets are an array, a list or a data frame's column, which NumPy can convert later."""
     return isinstance(y, np.ndarray | list) or hasattr(y, "to_numpy")
 
 
@@ -309,11 +332,14 @@ def keep_float64_targets(y: Any, test_y: Any, targets: Array) -> Float64Features
 
 
 def _to_float64_targets(y: Any, test_y: Any) -> tuple[Array, Array | None]:
+    """Return the user's training and test targets as float64 vectors."""
     test_targets = None if test_y is None else np.asarray(test_y, np.float64).ravel()
     return np.asarray(y, np.float64).ravel(), test_targets
 
 
 def _to_float64(x: Any, test_x: Any, width: int) -> tuple[Array, Array | None]:
+    """Return the user's training and test features as float64 matrices with ``width`` columns."""
+
     def convert(values: Any) -> Array:
         is_pandas = hasattr(values, "iloc")  # its nullable types hold NA, which NumPy cannot convert
         matrix: Array = values.to_numpy(np.float64, na_value=np.nan) if is_pandas else np.asarray(values, np.float64)

@@ -3,6 +3,17 @@
 A column is numeric if all its values are numbers or all are dates, and categorical if none is. A mixed column is
 rejected, and the error shows the odd cell. Cells that the options do not parse go to
 :mod:`hansa.data.readers.detection`, one file at a time, so each party's file may have its own format.
+
+:func:`read` tries the cheapest way first:
+
+1. Typed or plain numbers are converted directly (:func:`_read_typed`, :func:`_read_plain`).
+2. Otherwise the column is dictionary-encoded, and only each file's distinct cells are parsed. A file's *reading* maps
+   those cells to numbers or dates. If every file has one, the column is numeric (:func:`_merge_readings`).
+3. Otherwise each distinct cell gets a *label*, the category that it stands for (:func:`_read_categories`).
+
+A *missing marker* is a cell that is missing in any column, such as ``NA``. A *placeholder*, such as ``-``, is missing in a
+numeric column, but may be a category. A table is *screened* if DP applies to it; rules that let one cell change how the
+others are read are then switched off.
 """
 
 from __future__ import annotations
@@ -39,6 +50,7 @@ FEW_CATEGORIES: Final = 20
 """Up to this many distinct values are accepted as categories even if every row has a different one."""
 
 _LEADING_ZERO: Final = re.compile(r"\n0[0-9]{2}")
+"""Finds a cell such as 042 in a column that is joined by newlines."""
 _SAMPLE_ROWS: Final = 1000
 _MIN_LONG_CODE: Final = 1e11
 """The smallest number with twelve digits, from which a spreadsheet shows numbers in scientific notation."""
@@ -114,7 +126,7 @@ def read(
 
     # The column is numeric if every file has a reading as numbers or dates.
     distinct = cells.encoded.distinct
-    has_many = len(distinct) > FEW_CATEGORIES and not source.is_screened
+    has_many = len(distinct) > FEW_CATEGORIES and not source.is_screened  # too many to be obvious categories
     readings = [_read_file(source, texts, file, has_many) for file, texts in enumerate(cells.by_file)]
     numeric_readings = [reading for reading in readings if reading is not None]
     if len(numeric_readings) == len(readings):
@@ -177,6 +189,7 @@ class _IndexedCells:
 
 
 def _index_cells(source: _Source) -> _IndexedCells:
+    """Dictionary-encode a column, and list the distinct cells of each file."""
     encoded = DictionaryCells.encode(source.values)
     rows = split_by_file(source.origins)
     missing = source.format.missing_markers(source.name)
@@ -201,6 +214,7 @@ def _read_plain(source: _Source) -> Column | None:
     if not is_default_format or isinstance(values, DictionaryCells):
         return None
 
+    # A number with a leading zero may be a code, which only the slower path can tell.
     floats = _parse_plain_numbers(values, value_format.missing_markers(source.name))
     if floats is None or _LEADING_ZERO.search("\n" + "\n".join(values)):
         return None
@@ -278,7 +292,10 @@ def _find_rounded_code(texts: Iterable[str]) -> str:
 
 
 def _are_colliding_codes(source: _Source, cells: _IndexedCells) -> bool:
-    """Return whether a column of digits holds codes, such as 042 and 0042, that are equal as numbers."""
+    """Return whether a column of digits holds codes, such as 042 and 0042, that are equal as numbers.
+
+    If a file has zero-padded codes that do not collide, the column stays numeric, and this warns of it.
+    """
     if source.is_screened or source.name in (*source.format.evidence.numeric, *source.format.parse_dates):
         return False
 
@@ -384,6 +401,7 @@ def _parse_all(parse: Callable[[str], float], texts: Iterable[str]) -> dict[str,
 
 def _merge_readings(source: _Source, cells: _IndexedCells, readings: Sequence[Reading]) -> Column:
     """Combine the files' readings into one numeric column, after checking that they measure the same."""
+    # The same cell can mean different numbers in two files, so each file overwrites its entries of ``value_by_code``.
     floats = np.empty(len(source.values))
     value_by_code = np.full(len(cells.encoded.distinct), np.nan)
     for rows, texts, codes, reading in zip(cells.rows, cells.by_file, cells.codes_by_file, readings, strict=True):
@@ -472,6 +490,7 @@ def _require_categorical(source: _Source, cells: _IndexedCells, numeric_readings
 
 
 def _warn_of_unparsed_values(source: _Source, texts: Sequence[str]) -> None:
+    """Warn if the categories of a column look like numbers or dates in a format that is not recognized."""
     example = spellings.find_unparsed_value(texts)
     if example:
         warnings.warn(
@@ -506,6 +525,7 @@ def _read_categories(source: _Source, cells: _IndexedCells, is_declared: bool) -
         for label in labels.values():
             code_by_label.setdefault(label, len(code_by_label))
 
+    # The same cell can have different labels in two files, so each file overwrites its entries of ``recode``.
     codes = np.empty(len(source.values), np.int32)
     recode = np.zeros(len(cells.encoded.distinct), np.int32)
     for rows, texts, old_codes, labels in zip(
@@ -635,6 +655,7 @@ def _parse_plain_numbers(values: Sequence[str], missing: frozenset[str]) -> Floa
     except ValueError:
         pass
 
+    # Some value is not a number. Try again, more slowly, in case it is a missing marker.
     try:
         return np.fromiter((np.nan if value in missing else float(value) for value in values), np.float64, len(values))
     except ValueError:
@@ -705,7 +726,10 @@ def require_categories(name: str, categories: Sequence[str], rows: int, hint: st
             f"column '{name}' holds '{pair[0]}' and '{pair[1]}', which differ only in case; "
             f"use one spelling, or set {categorical_option} if they are distinct categories"
         )
-    if len(categories) <= FEW_CATEGORIES or len(categories) <= min(MAX_CATEGORIES, rows // 2):
+
+    are_few = len(categories) <= FEW_CATEGORIES
+    repeat_often = len(categories) <= min(MAX_CATEGORIES, rows // 2)
+    if are_few or repeat_often:
         return
 
     raise DataError(

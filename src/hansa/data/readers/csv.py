@@ -21,6 +21,7 @@ from unicodedata import normalize
 
 import numpy as np
 
+from hansa.core.tensor import Array
 from hansa.data.readers import limits
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.detection.encoding import detect_encoding
@@ -83,33 +84,34 @@ def read_csv(path: Path, layout: CsvDialect, *, wanted: Collection[str] = ()) ->
         return _read_large(path, layout, wanted)
 
     raw = b"".join(iter_line_chunks(path))
-    layout, inferred = _infer_encoding(raw, layout)
-    text = _decode(raw, path, layout.encoding)
+    dialect, inferred_encoding = _infer_encoding(raw, layout)
+    text = _decode(raw, path, dialect.encoding)
     del raw
 
-    return _parse_text(text, path, layout, inferred, wanted)[0]
+    table, _ = _parse_text(text, path, dialect, inferred_encoding, wanted)
+    return table
 
 
-def _infer_encoding(raw: bytes, layout: CsvDialect) -> tuple[CsvDialect, str]:
+def _infer_encoding(raw: bytes, dialect: CsvDialect) -> tuple[CsvDialect, str]:
     """Return the dialect with the encoding that the bytes suggest, and that encoding; empty if none is needed."""
-    if layout.encoding or _find_bom_codec(raw):
-        return layout, ""
+    if dialect.encoding or _find_bom_codec(raw):
+        return dialect, ""
 
     inferred = detect_encoding(raw)
-    return replace(layout, encoding=inferred), inferred
+    return replace(dialect, encoding=inferred), inferred
 
 
 def _parse_text(
-    text: str, path: Path, layout: CsvDialect, inferred: str, wanted: Collection[str]
+    text: str, path: Path, dialect: CsvDialect, inferred_encoding: str, wanted: Collection[str]
 ) -> tuple[RawTable, str]:
     """Parse a file with the reference parser, and return the table and its delimiter."""
     # Split lines lazily: a list of millions of lines takes several times the memory of the text.
     delimiter, skipped = detect_layout(
-        _iter_lines(text), path, layout.delimiter, layout.skiprows, layout.header, wanted
+        _iter_lines(text), path, dialect.delimiter, dialect.skiprows, dialect.header, wanted
     )
     try:
         rows = iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped)
-        table = _transpose_rows(rows, layout.header, path, FileLayout(delimiter, inferred, skipped))
+        table = _transpose_rows(rows, dialect.header, path, FileLayout(delimiter, inferred_encoding, skipped))
     except csv.Error as error:
         message = f"{path} cannot be read as CSV: {error}"
         if "limit" in str(error):
@@ -119,17 +121,19 @@ def _parse_text(
     return table, delimiter
 
 
-def _read_large(path: Path, layout: CsvDialect, wanted: Collection[str] = ()) -> RawTable:
+def _read_large(path: Path, dialect: CsvDialect, wanted: Collection[str] = ()) -> RawTable:
     """Read a file's first lines with the reference parser, and then stream all its rows in the same layout.
 
     Raises:
         IrregularCsv: the file is small, or needs the reference parser throughout.
     """
-    raw = _read_head(path, layout.skiprows + _HEAD_LINES)
-    layout, inferred = _infer_encoding(raw, layout)
+    raw = _read_head(path, dialect.skiprows + _HEAD_LINES)
+    dialect, inferred_encoding = _infer_encoding(raw, dialect)
     try:
-        text = _decode(raw, path, layout.encoding)
-        head, delimiter = _parse_text(text, path, layout, inferred, wanted)
+        text = _decode(raw, path, dialect.encoding)
+        head, delimiter = _parse_text(text, path, dialect, inferred_encoding, wanted)
+
+        # The streaming reader starts at the first row of data, and takes its width from that row.
         skipped = int(head.origins.number[0]) - 1
         body_lines = islice(_iter_lines(text), skipped, None)
         _, first_row = next(iter_rows(body_lines, delimiter, 0))
@@ -139,18 +143,12 @@ def _read_large(path: Path, layout: CsvDialect, wanted: Collection[str] = ()) ->
     if len(first_row) < len(head.columns):
         raise IrregularCsv
 
-    codec = _choose_codec(raw, layout.encoding)
+    codec = _choose_codec(raw, dialect.encoding)
     body = CsvBody(path=path, encoding=codec, delimiter=delimiter, skipped=skipped, width=len(first_row))
     columns, lines = read_body(body)
+    _require_same_rows(head, columns, lines)
 
-    finds_same_rows = np.array_equal(lines[: len(head.origins)], head.origins.number)
-    if not finds_same_rows or len(find_blank_rows(columns)):
-        raise IrregularCsv
-
-    unnamed_columns = columns[len(head.columns) :]  # these follow a trailing delimiter, and must be empty
-    if any(any(cells) for cells in unnamed_columns):
-        raise IrregularCsv
-
+    # Numeric columns keep the head's text, so that sampling it later does not read the file again.
     for cells, head_cells in zip(columns, head.columns.values(), strict=False):
         if isinstance(cells, NumberCells):
             cells.head = head_cells
@@ -159,8 +157,23 @@ def _read_large(path: Path, layout: CsvDialect, wanted: Collection[str] = ()) ->
     return replace(head, columns=dict(zip(head.columns, columns, strict=False)), origins=origins)
 
 
+def _require_same_rows(head: RawTable, columns: Sequence[Sequence[str]], lines: Array) -> None:
+    """Raise ``IrregularCsv`` unless the streamed columns and line numbers are what the reference parser would give."""
+    finds_same_rows = np.array_equal(lines[: len(head.origins)], head.origins.number)
+    if not finds_same_rows or len(find_blank_rows(columns)):
+        raise IrregularCsv
+
+    unnamed_columns = columns[len(head.columns) :]  # these follow a trailing delimiter, and must be empty
+    if any(any(cells) for cells in unnamed_columns):
+        raise IrregularCsv
+
+
 def _read_head(path: Path, lines: int) -> bytes:
-    """Return a large file's first lines, ending outside quotes if possible."""
+    """Return a large file's first lines, ending outside quotes if possible.
+
+    Raises:
+        IrregularCsv: the file is too small or too short to be worth streaming.
+    """
     head = bytearray()
     lines_read = 0
     with closing(iter_line_chunks(path)) as chunks:
@@ -251,6 +264,8 @@ def _collect_columns(
 def _drop_ragged_rows(table: RawTable, ragged: Sequence[_RaggedRow], path: Path) -> RawTable:
     """Drop the rows of the wrong width that are notes or comments, and raise an error for any other."""
     width = len(table.columns)
+
+    # Surplus fields that are blank, as after a trailing delimiter, do no harm.
     fields_by_line = {row.line: row.fields for row in ragged if row.fields < width or row.used_fields > width}
     if not fields_by_line:
         return table
@@ -276,6 +291,7 @@ def _validate_header(
     names: list[str], columns: Sequence[Sequence[str]], ragged: Sequence[_RaggedRow], path: Path
 ) -> list[str]:
     """Validate the header, and return the column names without trailing blank columns."""
+    # Trailing delimiters leave last columns that have neither a name nor values.
     while len(names) > 1 and not names[-1] and not any(columns[len(names) - 1]):
         if any(row.used_fields >= len(names) for row in ragged):
             break
@@ -295,6 +311,7 @@ def _validate_header(
 
 
 def _choose_codec(raw: bytes, encoding: str) -> str:
+    """Return the given encoding, else the one that the byte-order mark names, and else UTF-8."""
     return encoding or _find_bom_codec(raw) or "utf-8"
 
 
@@ -307,6 +324,11 @@ def _find_bom_codec(raw: bytes) -> str:
 
 
 def _decode(raw: bytes, path: Path, encoding: str) -> str:
+    """Return a file's bytes as text in NFC, without a byte-order mark.
+
+    Raises:
+        DataError: they are not text in this encoding.
+    """
     if raw[_TAR_MAGIC_POSITION] == b"ustar":
         raise DataError(f"{path} is a tar archive; extract it and load its files")
 

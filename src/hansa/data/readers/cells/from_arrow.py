@@ -46,6 +46,7 @@ def convert_arrow_column(column: Any) -> Sequence[str]:
     elif not types.is_dictionary(kind):
         raise TypeError(str(kind))
 
+    # Only strings remain, and they are dictionary-encoded by now.
     encoded = column.combine_chunks()
     dictionary = ["" if text is None else text for text in encoded.dictionary.to_pylist()]
     codes = encoded.indices.cast(pa.int64()).fill_null(-1).to_numpy()
@@ -53,10 +54,12 @@ def convert_arrow_column(column: Any) -> Sequence[str]:
 
 
 def _is_string(kind: Any) -> bool:
+    """Return whether an Arrow type is one of the string types."""
     return str(kind) in ("string", "large_string", "string_view")
 
 
 def _convert_decimals(column: Any) -> NumberCells:
+    """Convert decimals to int64 if they are integers that fit, and otherwise to float64. Their exact text is kept."""
     import pyarrow as pa
 
     read_text = partial(_format_cells, column)
@@ -72,4 +75,5 @@ def _convert_decimals(column: Any) -> NumberCells:
 
 
 def _format_cells(column: Any) -> list[str]:
+    """Return the text of each value; a null becomes an empty string."""
     return ["" if value is None else format_cell(value) for value in column.to_pylist()]

@@ -30,6 +30,7 @@ class TypedCells(Sequence[str]):
     __slots__ = ()
 
     def _to_text(self, rows: slice) -> Sequence[str]:
+        """Return the text of these rows, with an empty string for a missing value."""
         raise NotImplementedError
 
     def __iter__(self) -> Iterator[str]:
@@ -98,10 +99,12 @@ class NumberCells(TypedCells):
         return numbers
 
     def _to_text(self, rows: slice) -> Sequence[str]:
+        """Return the text from the sampled head, else from the source, and else by formatting the values."""
         start, stop, step = rows.indices(len(self))
         if step == 1 and stop <= len(self.head):
             return self.head[start:stop]
 
+        # The source is read at most once.
         if self._read_text is not None:
             self._text = self._read_text()
             self._read_text = None
@@ -111,6 +114,7 @@ class NumberCells(TypedCells):
 
         values = self.values[rows].tolist()
         if self.values.dtype.kind == "f":
+            # Only NaN differs from itself.
             return [format_cell(value) if value == value else "" for value in values]  # noqa: PLR0124
         if self._absent is None:
             return list(map(str, values))
@@ -198,6 +202,7 @@ class DictionaryCells(TypedCells):
         recode = np.zeros(len(dictionary), np.min_scalar_type(len(used)))
         recode[used] = [code_by_text.setdefault(dictionary[code], len(code_by_text)) for code in used.tolist()]
 
+        # A string's first row is that of the first of its entries.
         _, first_entries = np.unique(recode[used], return_index=True)
         return DictionaryCells(list(code_by_text), recode[codes], first_rows[used[first_entries]], order)
 
@@ -248,11 +253,13 @@ def convert_objects(dictionary: Sequence[object], codes: Array, *, ordered: bool
     if not kinds or not all(issubclass(kind, date) for kind in kinds):
         return cells
 
+    # All values are dates. Their text stays available as the source spells it.
     moments = np.array([*map(_to_utc, dictionary), "NaT"], "datetime64[us]")
     return DateCells(moments[codes], partial(_ConcatenatedCells, [cells]))
 
 
 def _to_utc(moment: object) -> object:
+    """Convert a timestamp with a time zone to a naive one in UTC, which NumPy requires; return any other unchanged."""
     if not isinstance(moment, datetime):
         return moment
 
@@ -291,6 +298,7 @@ def take_cells(cells: Sequence[str], rows: Array) -> Sequence[str]:
 
 
 def _take_text(cells: Sequence[str], rows: Array) -> list[str]:
+    """Return the text of some rows. The whole column is converted first, which is faster than row by row."""
     return list(map(list(cells).__getitem__, rows.tolist()))
 
 
@@ -328,6 +336,7 @@ def _concatenate_dates(parts: Sequence[Sequence[str]]) -> DateCells:
 
 
 def _concatenate_numbers(parts: Sequence[NumberCells]) -> NumberCells:
+    """Concatenate numeric columns. The result holds floats if any part does."""
     values = np.concatenate([part.values for part in parts])
     absent = np.concatenate([part.absent for part in parts])
     read_text = partial(_ConcatenatedCells, parts)
@@ -340,6 +349,7 @@ def _concatenate_numbers(parts: Sequence[NumberCells]) -> NumberCells:
 
 
 def _concatenate_dictionaries(parts: Sequence[DictionaryCells]) -> DictionaryCells:
+    """Concatenate string columns: join their dictionaries, and shift each part's codes to its place in the result."""
     dictionary = [text for part in parts for text in part.distinct]
     starts = np.cumsum([0, *(len(part.distinct) for part in parts)])
     codes = np.concatenate([part.codes + start for part, start in zip(parts, starts, strict=False)])

@@ -1,4 +1,13 @@
-"""Spellings of categories: which cells are one category, and which only look alike."""
+"""Spellings of categories: which cells are one category, and which only look alike.
+
+A cell's *label* is the spelling of the category that it stands for. Labels are chosen in one of two ways:
+
+- Without a codebook, each file's cells are labelled on their own (:func:`label_cells` or :func:`merge_stray_spellings`),
+  and :func:`align_vocabularies` then gives the labels of all files one spelling.
+- With a codebook, :class:`DeclaredCategories` matches each cell to one of its categories.
+
+A *code* is an identifier that is written in digits, such as the ZIP code 01234, and that must not be read as a number.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +75,7 @@ def find_unparsed_value(texts: Collection[str]) -> str:
         return ""
 
     pattern, count = Counter(patterns.values()).most_common(1)[0]
-    looks_numeric = re.match(r"\W*9\W", pattern) or "9:9" in pattern
+    looks_numeric = re.match(r"\W*9\W", pattern) or "9:9" in pattern  # it starts with a number, or holds a time
     if count > 0.8 * len(texts) and looks_numeric:
         return next(text for text in texts if patterns[text] == pattern)
     return ""
@@ -153,6 +162,7 @@ def align_vocabularies(vocabularies: Sequence[Collection[str]]) -> dict[str, str
     if len(vocabularies) < 2:
         return {text: text for text in texts}
 
+    # Spellings are variants if they have the same key. Single letters alone, such as T and F, need not be truth values.
     is_boolean = all(parse_boolean(text) is not None for text in texts) and any(len(text) > 1 for text in texts)
     key: Callable[[str], object] = parse_boolean if is_boolean else _key
     is_told_apart = any(len(set(map(key, words))) < len(words) for words in vocabularies)
@@ -179,10 +189,12 @@ class DeclaredCategories:
         self._exact = frozenset(categories)
         self._has_padding = any(map(is_zero_padded, categories))
         self._ignores_padding = _has_one_width(categories)
+
         self._by_key = defaultdict[object, list[str]](list)
         for category in categories:
             self._by_key[_key(category)].append(category)
 
+        # If the categories are distinct truth values, apart from "missing", a cell may spell one in any way.
         truths = {parse_boolean(category): category for category in categories if category != "missing"}
         is_boolean = None not in truths and len(truths) == len(self._exact - {"missing"})
         self._by_truth = truths if is_boolean else {}
@@ -217,6 +229,7 @@ def _key(text: str) -> object:
 
 
 def _strip_period(text: str) -> str:
+    """Remove a final period that follows a letter."""
     return text[:-1] if text.endswith(".") and text[-2:-1].isalpha() else text
 
 

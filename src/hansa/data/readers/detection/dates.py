@@ -1,4 +1,9 @@
-"""Dates and times in their common spellings, converted to days since 1970-01-01 UTC."""
+"""Dates and times in their common spellings, converted to days since 1970-01-01 UTC.
+
+Parsing takes two steps, because a cell such as 1/2/70 does not show whether its day or its month comes first.
+:func:`split_date` splits one cell into fields. The caller chooses the order from all cells of the column, and passes it
+to :meth:`DateFields.parse`.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,9 @@ _MONTHS: Final = {
     for length in (3, 4, 5, len(name))
     if name[:length] != "jui"  # juin or juillet
 }
+"""The number of the month for each name, and for its abbreviations of three to five letters."""
+
+# The patterns below match case-folded text.
 _CLOCK: Final = r"(?P<hour>\d{1,2}):(?P<minute>[0-5]\d)(?::(?P<second>[0-5]\d(?:[.,]\d+)?))? ?(?P<half>[ap]\.?m\.?)?"
 _TIME_OF_DAY: Final = re.compile(_CLOCK)
 _TIME_SUFFIX: Final = re.compile(rf"(?:,? |t|:| at ){_CLOCK} ?(?:z|utc|gmt)?(?P<offset>[-+]\d\d(?::?\d\d)?)?$")
@@ -53,7 +61,9 @@ _UNAMBIGUOUS: Final = tuple(
         rf"{_NAME}(?:[-/ ]|, |(?=\d{{4}})){_YEAR}",
     )
 )
+"""The spellings that fix the order of the fields, such as 2020-01-31, 2020-01, 01/2020, 31 jan 2020 and jan 31, 2020."""
 _NUMERIC: Final = re.compile(r"(\d{1,2})([-/]|\. ?)(\d{1,2})\2(\d{4}|\d\d)")
+"""Three numbers with one separator, such as 1/2/70, whose order is ambiguous."""
 
 
 class DateFields(NamedTuple):
@@ -111,6 +121,7 @@ def split_date(text: str) -> DateFields | None:
     text = _WEEKDAY.sub("", text)
     text = _CTIME.sub(r"\1 \3 \2", text)  # moves the time of "jan 2 12:00:00 1970" to the end
 
+    # Split off the time of day.
     time = timedelta()
     clock = _TIME_SUFFIX.search(text)
     if clock:
@@ -152,6 +163,7 @@ def infer_order(date_format: str) -> str:
 
 
 def _to_hours(clock: re.Match[str]) -> float:
+    """Convert a match of ``_CLOCK``, on a 12-hour or a 24-hour clock, to hours since midnight."""
     hour = int(clock["hour"])
     if clock["half"]:
         hour %= 12

@@ -30,10 +30,13 @@ _SUMMARY: Final = re.compile(
     r"((grand|sub|overall) ?)?(totals?|totale|totaal|totalt|sum|summe|somme|suma|gesamt\w*|insgesamt|mean|average|avg"
     r"|median|mittelwert|moyenne|count|min|max|sd|overall|all|合計|合计|总计|итого)( ?\(.*\)| général| general)?:?"
 )
+"""A label that is nothing but the name of a summary, such as "Mean" or "Grand total"."""
 _TOTAL: Final = re.compile(r"(sub-?)?totals?\b.*|.* (sub-?)?total:?|zwischensumme")
+"""A label that starts or ends with "total" or "subtotal", such as "North total"."""
 _NOTE: Final = re.compile(
     r"[#*©†\x1a]|```|-{3}|\(?\d+ (rows?|records?)\b|(sources?|notes?|quelle|fuente|exported|generated|printed|end of|page \d|confidential)\b"
 )
+"""The start of a note, such as "Source:", "(12 rows)" or a comment mark."""
 
 
 class _Columns(NamedTuple):
@@ -168,6 +171,31 @@ def _find_subtotals(cells: Sequence[Sequence[str]]) -> set[int]:
     return rows
 
 
+class _Candidate(NamedTuple):
+    """A row that may be a footer, with the signs that it is not data.
+
+    Args:
+        row: the row's index.
+        filled: the columns in which it has a cell.
+        label_column: the column of its label: the first cell that is not a value, or else the first cell.
+        label_text, label: the label as written, and folded.
+        is_short: whether its line had the wrong number of fields.
+        has_gaps: whether it has an empty cell in a column that is full above.
+        is_misplaced: whether its label is text in a numeric column.
+        is_leading: whether no cell precedes its label.
+    """
+
+    row: int
+    filled: Sequence[int]
+    label_column: int
+    label_text: str
+    label: str
+    is_short: bool
+    has_gaps: bool
+    is_misplaced: bool
+    is_leading: bool
+
+
 def _is_footer(table: _Columns, row: int, extra: Collection[int], *, is_short: bool) -> bool:
     """Return whether the last remaining row is a note or a summary.
 
@@ -177,50 +205,76 @@ def _is_footer(table: _Columns, row: int, extra: Collection[int], *, is_short: b
         extra: the rows that are known not to be data.
         is_short: whether the row's line had the wrong number of fields.
     """
+    candidate = _describe_candidate(table, row, is_short)
+    if _is_labelled_summary(table, candidate, extra) or _is_marked_note(candidate):
+        return True
+
+    is_lone_text = len(candidate.filled) == 1 and candidate.label and not _is_value(candidate.label_text)
+    if is_lone_text:
+        return _is_unmarked_note(table, candidate)
+
+    # A row of sums without a label.
+    has_only_numbers = all(index in table.numeric for index in candidate.filled)
+    return candidate.has_gaps and has_only_numbers and row > 4 and _holds_sums(table, row, extra, is_labelled=False)
+
+
+def _describe_candidate(table: _Columns, row: int, is_short: bool) -> _Candidate:
+    """Find a row's label, and compare the row with those above it."""
     texts = [column[row] for column in table.cells]
     filled = [index for index, text in enumerate(texts) if text]
-
-    # The label is the first cell that is not a value, or else the first cell.
     label_column = next((index for index in filled if not _is_value(texts[index])), 0)
     label_text = texts[label_column]
     label = fold(label_text)
 
-    # The signs that a row is not data: a gap in a column that is full above, and text in a numeric column.
-    has_gaps = any(not text and all(sample[:row]) for text, sample in zip(texts, table.samples, strict=True))
-    is_misplaced = label_column in table.numeric and not _is_value(label_text)
-    is_leading = not any(texts[:label_column]) and label != "*"  # a lone asterisk is a missing value
+    return _Candidate(
+        row=row,
+        filled=filled,
+        label_column=label_column,
+        label_text=label_text,
+        label=label,
+        is_short=is_short,
+        has_gaps=any(not text and all(sample[:row]) for text, sample in zip(texts, table.samples, strict=True)),
+        is_misplaced=label_column in table.numeric and not _is_value(label_text),
+        is_leading=not any(texts[:label_column]) and label != "*",  # a lone asterisk is a missing value
+    )
 
-    # A summary with a label, such as "Mean" or "Total".
-    is_summary_word = bool(_SUMMARY.fullmatch(label))
-    is_total = bool(_TOTAL.fullmatch(label))
-    if is_summary_word or is_total:
-        if is_misplaced:
-            return True
 
-        # A label that also occurs above is a category, as in total hip replacement.
-        if label_text not in islice(table.cells[label_column], row):
-            stands_out = has_gaps or "grand" in label or (is_total and row >= _MIN_DATA_ROWS)
-            if is_summary_word and is_leading and stands_out:
-                return True
-            if _holds_sums(table, row, extra, is_labelled=True):
-                return True
+def _is_labelled_summary(table: _Columns, candidate: _Candidate, extra: Collection[int]) -> bool:
+    """Return whether a row has a label such as "Mean" or "Total", and also breaks the table's pattern."""
+    is_summary_word = bool(_SUMMARY.fullmatch(candidate.label))
+    is_total = bool(_TOTAL.fullmatch(candidate.label))
+    if not (is_summary_word or is_total):
+        return False
+    if candidate.is_misplaced:
+        return True
 
-    # A note that starts like one, such as "Source: ...".
-    if is_leading and _NOTE.match(label):
-        stands_alone = len(filled) == 1 or is_misplaced
-        if is_short or (has_gaps and stands_alone):
-            return True
+    # A label that also occurs above is a category, as in total hip replacement.
+    if candidate.label_text in islice(table.cells[candidate.label_column], candidate.row):
+        return False
 
-    # Any other lone text is a note if it has clearly more words than the cells above, or is long and misplaced.
-    if len(filled) == 1 and label and not _is_value(label_text):
-        max_words_above = max(len(text.split()) for text in table.samples[label_column][:row])
-        is_prose = len(label.split()) > max_words_above + 1
-        reads_like_note = is_prose or (is_misplaced and len(label) > 7)
-        return (is_short or has_gaps) and reads_like_note
+    stands_out = candidate.has_gaps or "grand" in candidate.label or (is_total and candidate.row >= _MIN_DATA_ROWS)
+    if is_summary_word and candidate.is_leading and stands_out:
+        return True
+    return _holds_sums(table, candidate.row, extra, is_labelled=True)
 
-    # A row of sums without a label.
-    has_only_numbers = all(index in table.numeric for index in filled)
-    return has_gaps and has_only_numbers and row > 4 and _holds_sums(table, row, extra, is_labelled=False)
+
+def _is_marked_note(candidate: _Candidate) -> bool:
+    """Return whether a row starts like a note, such as "Source: ...", and lacks the cells of a row of data."""
+    if not (candidate.is_leading and _NOTE.match(candidate.label)):
+        return False
+
+    stands_alone = len(candidate.filled) == 1 or candidate.is_misplaced
+    return candidate.is_short or (candidate.has_gaps and stands_alone)
+
+
+def _is_unmarked_note(table: _Columns, candidate: _Candidate) -> bool:
+    """Return whether a row's only cell is a note: it has clearly more words than those above, or is long and misplaced."""
+    cells_above = table.samples[candidate.label_column][: candidate.row]
+    max_words_above = max(len(text.split()) for text in cells_above)
+    is_prose = len(candidate.label.split()) > max_words_above + 1
+
+    reads_like_note = is_prose or (candidate.is_misplaced and len(candidate.label) > 7)
+    return (candidate.is_short or candidate.has_gaps) and reads_like_note
 
 
 def _holds_sums(table: _Columns, row: int, extra: Collection[int], *, is_labelled: bool) -> bool:
