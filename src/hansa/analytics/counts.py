@@ -67,11 +67,12 @@ class Histogram(Query):
         return {"weight": (len(self.edges) + 1,)}
 
     def sums(self, table: Table, state: State) -> Sums:
+        """Return the number of this party's rows in each bin and, if it has weights, their sum."""
         count, weight = count_weighted(table, self.column, self.edges)
         return {"count": count, **if_weighted(table, weight)}
 
     def next(self, state: State, total: Sums) -> Answer:
-        """Return the next round's public state, or the answer, from the aggregated sums."""
+        """Return the answer, since a histogram takes a single round."""
         columns = {"count": get_weighted(total).tolist()}
         return Answer.of(label_bins(self.edges), columns, remarks=list_weight_remarks("weight" in total))
 
@@ -112,7 +113,7 @@ def count_weighted(table: Table, name: str, edges: Sequence[Label]) -> Array:
     """Return the rows and the weight in each bin, including the underflow and overflow bins; shape (2, bins)."""
     bins = table.locate(name, cast("Sequence[float | str]", edges))
     weights = get_weights(table)
-    kept = (bins >= 0) & (weights > 0)
+    kept = (bins >= 0) & (weights > 0)  # A missing value is in no bin.
 
     size = len(edges) + 1
     rows_per_bin = np.bincount(bins[kept], minlength=size)

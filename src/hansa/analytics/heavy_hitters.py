@@ -6,6 +6,14 @@ spells the frequent strings: the sum of their UTF-8 bytes, divided by their coun
 privacy from sampling a few voters per level. Here all rows count, so the answer is exact, and privacy comes from
 :class:`~hansa.analytics.RecordLevelDP`.
 
+A value is identified by its *kind* (such as number or string) and its key, which for a string is a hash. The public state
+is empty if the plan lists the values. Otherwise it has one of two forms:
+
+    search     kinds, keys   each kept prefix: its kind, and the leading ``bits`` bits of its key
+               step          the number of bits that this round adds; each prefix has 2^step children
+               suppressed    whether any count so far was a small cell
+    spelling   kinds, keys   the frequent values, with their ``counts``
+               flags         the number of omitted values, ``suppressed``, and whether the rows have weights
 Reference: Zhu, Kairouz, McMahan, Sun and Li, "Federated Heavy Hitters Discovery with Differential Privacy", AISTATS
 2020.
 """
@@ -75,7 +83,12 @@ class KeyedRows(NamedTuple):
         return KeyedRows(kinds[kept], keys[kept], weights[kept])
 
     def find(self, kinds: Array, prefixes: Array, bits: int = _KEY_BITS) -> Array:
-        """Return each row's index into candidates, which are the first ``bits`` bits of keys; -1 if it matches none."""
+        """Return for each row the index of the candidate that it matches, or -1.
+
+        Args:
+            kinds, prefixes: each candidate's kind, and the leading bits of its key.
+            bits: the number of those bits. With 0, a row matches the candidate of its kind.
+        """
         row_prefixes = self.keys >> np.uint64(_KEY_BITS - bits) if bits else np.zeros_like(self.keys)
         matches = np.full(len(row_prefixes), -1)
         for kind in KINDS:
@@ -143,10 +156,12 @@ class HeavyHitters(Query):
 
     @property
     def rounds(self) -> int:
+        """The maximum number of rounds: one per narrow step, and one to spell the strings."""
         return 1 if self.values else _KEY_BITS // _NARROW_STEP + 1
 
     @property
     def noisy_rounds(self) -> int:
+        """The number of rounds under DP noise, where all steps are wide and nothing is spelled."""
         return 1 if self.values else _KEY_BITS // _WIDE_STEP
 
     def reach(self, state: State) -> float:
@@ -167,7 +182,7 @@ class HeavyHitters(Query):
         }
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        if "counts" in state:
+        if _is_spelling(state):
             return list_spelling_shapes(state)
         if self.values:
             return {"count": (len(self.values),)}
@@ -175,7 +190,7 @@ class HeavyHitters(Query):
         return {"count": (len(state["keys"]) * children_per_prefix,)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return {} if "counts" in state else {"weight": self.shapes(state)["count"]}
+        return {} if _is_spelling(state) else {"weight": self.shapes(state)["count"]}
 
     def check(self, table: Table) -> None:
         super().check(table)
@@ -183,7 +198,8 @@ class HeavyHitters(Query):
             require_spellable(table, self.column)
 
     def sums(self, table: Table, state: State) -> Sums:
-        if "counts" in state:
+        """Return this party's counts of the listed values or of the prefixes' children, or its spelled strings."""
+        if _is_spelling(state):
             return spell_strings(table, self.column, state)
 
         (size,) = self.shapes(state)["count"]
@@ -202,7 +218,7 @@ class HeavyHitters(Query):
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        if "counts" in state:
+        if _is_spelling(state):
             return list_heavy_hitters(state, total)
 
         if self.values:
@@ -224,6 +240,7 @@ class HeavyHitters(Query):
             most_frequent = np.argsort(-counts[frequent], kind="stable")[:_MAX_NOISY_PREFIXES]
             frequent = np.sort(frequent[most_frequent])
 
+        # Undo the numbering of the children in `sums`, and append each frequent child's digit to its parent's prefix.
         step = int(state["step"])
         bits = int(state["bits"]) + step
         parents, digits = np.divmod(frequent, 2**step)
@@ -236,6 +253,7 @@ class HeavyHitters(Query):
                 kinds, keys, counts[frequent], total, self.max_values, suppressed=bool(suppressed)
             )
 
+        # A wide step saves a round but sends 16 times as many counts. Under noise every round costs privacy.
         is_wide = bits % _WIDE_STEP == 0 and (NOISY in total or len(keys) <= _MAX_WIDE_PREFIXES)
         return {
             "kinds": kinds,
@@ -246,12 +264,17 @@ class HeavyHitters(Query):
         }
 
 
+def _is_spelling(state: State) -> bool:
+    """Return whether the search has ended, so that the next round spells the frequent strings."""
+    return "counts" in state
+
+
 def reaches(total: Sums, min_count: int) -> Array:
     """Return the mask of the counts that reach ``min_count``. With weights, a ``min_count`` of 1 accepts any weight."""
     if "weight" not in total:
-        slack = 0.5
+        slack = 0.5  # Counts are integers, apart from the aggregation's error.
     elif min_count > 1:
-        slack = 1e-9
+        slack = 1e-9  # Weights may be fractional, so only rounding error is forgiven.
     else:
         slack = 1.0
 
@@ -301,7 +324,7 @@ def list_spelling_shapes(state: State) -> Mapping[str, tuple[int, ...]]:
 
 def spell_strings(table: Table, name: str, state: State) -> Sums:
     """Return the rows of each string among the state's keys, and the sum of their UTF-8 bytes."""
-    sums = {name: np.zeros(shape) for name, shape in list_spelling_shapes(state).items()}
+    sums = {sum_name: np.zeros(shape) for sum_name, shape in list_spelling_shapes(state).items()}
     if table.noisy:  # the noise is not calibrated for these sums
         return sums
 

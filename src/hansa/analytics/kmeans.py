@@ -1,5 +1,13 @@
 """Federated k-means: Lloyd's algorithm on per-cluster counts and sums.
 
+The public state holds the centroids (``centres``, shape (clusters, columns)) and the number of finished rounds. In each
+round, every party assigns its rows to the nearest centroid and sends:
+
+    count      the number of rows per cluster, and their ``weight`` if it has sample weights
+    sum        the sum of each cluster's rows, with every column's range rescaled to [-1, 1]
+    distance   the sum of the squared distances to the centroids, relative to the squared diagonal of the range
+
+The server moves each centroid to the mean of its cluster. The rescaling bounds the sensitivity for DP noise.
 Reference: Lloyd, "Least Squares Quantization in PCM", IEEE Transactions on Information Theory 28(2), 1982.
 """
 
@@ -80,6 +88,7 @@ class KMeans(Query):
 
     def reach(self, state: State) -> float | None:
         """Return the L2 sensitivity of a round's sums to one row."""
+        # A clipped row adds at most 1 to a count, to the distance, and to its cluster's sum in each column.
         return math.sqrt(2 + len(self.columns)) if self.clipped else None
 
     def first(self) -> State:
@@ -94,17 +103,18 @@ class KMeans(Query):
         return {"weight": (self.clusters,)}
 
     def sums(self, table: Table, state: State) -> Sums:
+        """Assign this party's rows to their nearest centroids, and return the sums that the module describes."""
         rows, weights = select_weighted_rows(table, self.columns, complete=True)
         middle, half = self._range
         if self.clipped:
             rows = rows.clip(self.low, self.high)
 
         nearest, distance = _assign_clusters(rows, state["centres"])
-        member = (nearest[:, None] == np.arange(self.clusters)).astype(float)
+        member = (nearest[:, None] == np.arange(self.clusters)).astype(float)  # one-hot, shape (rows, clusters)
 
         # Rescaled, so that a row within the range adds at most 1 to each coordinate.
         sums = (weights * member.T) @ ((rows - middle) / half)
-        distance /= 4 * half @ half
+        distance /= self._squared_diagonal
         if self.clipped:  # bounds the sensitivity even if the server sends out-of-range or NaN centroids
             distance = np.fmin(distance, 1)
 
@@ -130,16 +140,23 @@ class KMeans(Query):
             updated = updated.clip(self.low, self.high)
 
         # The second term is the rounding error of a centroid with a large offset.
-        converged = (np.abs(updated - centres) <= 1e-9 * half + 4 * np.spacing(np.abs(centres))).all()
+        tolerance = 1e-9 * half + 4 * np.spacing(np.abs(centres))
+        converged = (np.abs(updated - centres) <= tolerance).all()
         if round < self.rounds and not converged:
             return {"centres": updated, "round": np.array(round)}
 
+        return self._build_answer(updated, total, round, converged=converged, has_empty_cluster=not has_rows.all())
+
+    def _build_answer(
+        self, centres: Array, total: Sums, rounds: int, *, converged: bool, has_empty_cluster: bool
+    ) -> Answer:
+        """Return the answer from the final centroids and the last round's sums."""
         remarks = list_weight_remarks("weight" in total)
         if not converged and NOISY not in total:
-            remarks.append(f"k-means did not converge in {round} rounds; raise rounds.")
+            remarks.append(f"k-means did not converge in {rounds} rounds; raise rounds.")
         if self.clipped:
             remarks.append("Values outside [low, high] are clipped to that range.")
-        if not has_rows.all():
+        if has_empty_cluster:
             remarks.append(
                 "A cluster is empty or a small cell, so its centroid is not the mean of its rows; use fewer clusters,"
                 " another seed, or a range closer to the data."
@@ -147,9 +164,15 @@ class KMeans(Query):
 
         names = [f"cluster {k}" for k in range(1, self.clusters + 1)]
         columns = {"count": get_weighted(total).tolist()}
-        columns.update(zip(self.columns, updated.T.tolist(), strict=True))
-        notes = {"distance": total["distance"].item() * float(4 * half @ half), "rounds": float(round)}
+        columns.update(zip(self.columns, centres.T.tolist(), strict=True))
+        notes = {"distance": total["distance"].item() * self._squared_diagonal, "rounds": float(rounds)}
         return Answer.of(names, columns, notes, remarks=remarks)
+
+    @property
+    def _squared_diagonal(self) -> float:
+        """The largest squared distance between two points within the columns' ranges."""
+        _, half = self._range
+        return float(4 * half @ half)
 
     @property
     def _range(self) -> tuple[Array, Array]:

@@ -1,7 +1,8 @@
 """Descriptive statistics, Pearson correlation and principal component analysis (PCA).
 
 Squares are summed about the pooled mean in a second round (the two-pass algorithm), or about the midpoint of a known
-range. Raw sums of squares would suffer catastrophic cancellation when the mean is large.
+range. Raw sums of squares would suffer catastrophic cancellation when the mean is large. The public state is empty in
+the first round, and in the second holds the pooled ``mean``.
 
 With weights w, the variance is sum w (x - mean)^2 / (sum w - 1), so a weight of 2 equals a duplicated row. Weights
 that add up to less than 2 are first rescaled to a mean of 1.
@@ -55,6 +56,11 @@ THREAT_MODEL: Final = ThreatModel(
 _DYNAMIC_RANGE: Final = 160
 """Enough for the squares of values from 1e-18 to 1e19."""
 _SECONDS_PER_DAY: Final = 86400
+
+
+def _is_second_pass(state: State) -> bool:
+    """Return whether the pooled means are known, so that this round sums squares or products about them."""
+    return bool(state)
 
 
 @final
@@ -114,19 +120,22 @@ class Statistics(Query):
         if self.low:
             bins = {"bins": (size, self.bins)} if self.bins else {}
             return {"count": (size,), "sum": (size,), "squares": (size,), **bins}
-        return {"squares": (size,)} if state else {"count": (size,), "sum": (size,)}
+        if _is_second_pass(state):
+            return {"squares": (size,)}
+        return {"count": (size,), "sum": (size,)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         size = len(self.columns)
-        if state:
+        if _is_second_pass(state):
             return {}
         return {"weight": (size,), "dates": (size,), "bin weights": (size, self.bins)}
 
     def sums(self, table: Table, state: State) -> Sums:
+        """Return this party's sums: of one of the two passes, or of the single round with a known range."""
         rows, weights = select_weighted_rows(table, self.columns)
         present = ~np.isnan(rows)
         weights = weights[:, None]
-        if state:
+        if _is_second_pass(state):
             return {"squares": np.nansum(weights * (rows - state["mean"]) ** 2, axis=0)}
 
         counts = {
@@ -137,6 +146,7 @@ class Statistics(Query):
         if not self.low:
             return {**counts, "sum": np.nansum(weights * rows, axis=0)}
 
+        # With a range, the values are rescaled to [-1, 1], which bounds their sensitivity for DP noise.
         middle, half = self._range
         if table.noisy:
             rows = rows.clip(self.low, self.high)
@@ -158,7 +168,7 @@ class Statistics(Query):
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        if state:
+        if _is_second_pass(state):
             return self._build_answer(state, total["squares"], total, remarks=[])
 
         moments = _compute_means(total)
@@ -177,13 +187,14 @@ class Statistics(Query):
     def _build_answer(self, moments: State, squares: Array, total: Sums, remarks: list[str]) -> Answer:
         """Return the answer, from the result of :func:`_compute_means` and the sums of squares about the means."""
         with np.errstate(divide="ignore", invalid="ignore"):
-            variance = squares / _count_degrees(moments["total"], moments["count"])
+            variance = squares / _count_degrees_of_freedom(moments["total"], moments["count"])
 
         columns = {"count": moments["total"], "mean": moments["mean"], "deviation": np.sqrt(np.maximum(variance, 0))}
         if self.bins:
             for number, counts in enumerate(get_weighted(total, "bins", "bin weights").T, start=1):
                 columns[f"{number}/{self.bins}"] = counts
 
+        # A date is a number of days. Its mean is shown as a date too, rounded to a second.
         dates = moments.get("dates", np.zeros(len(self.columns)))
         mean_texts = [
             format_date(np.rint(days * _SECONDS_PER_DAY) / _SECONDS_PER_DAY) if is_date else ""
@@ -219,7 +230,11 @@ class Statistics(Query):
 
 
 def _compute_means(total: Sums) -> dict[str, Array]:
-    """Return each column's number of rows, total weight and mean, and whether there are weights and dates."""
+    """Return the result of the first pass, which also serves as the state of the second.
+
+    It has each column's number of rows (``count``), their weight (``total``) and their ``mean``. The entry ``weight``
+    only marks that the rows have weights, and ``dates`` marks the date columns.
+    """
     require_rows(np.nanmax(total["count"], initial=0))
 
     moments = {}
@@ -233,8 +248,8 @@ def _compute_means(total: Sums) -> dict[str, Array]:
         return {**moments, "count": total["count"], "total": weight, "mean": total["sum"] / weight}
 
 
-def _count_degrees(weight: Array, rows: Array) -> Array:
-    """Return the divisor of a variance, or NaN if there are fewer than two rows."""
+def _count_degrees_of_freedom(weight: Array, rows: Array) -> Array:
+    """Return the divisor of a variance, as the module describes it, or NaN if there are fewer than two rows."""
     with np.errstate(divide="ignore", invalid="ignore"):
         degrees = np.where(weight < 2, weight * (1 - 1 / rows), weight - 1)
     return np.where((degrees > 0) & (rows > 0.5), degrees, np.nan)
@@ -242,7 +257,11 @@ def _count_degrees(weight: Array, rows: Array) -> Array:
 
 @dataclass(frozen=True)
 class CrossProducts(Query):
-    """Base class of queries on the covariance matrix of the complete rows."""
+    """Base class of queries on the covariance matrix of the complete rows.
+
+    The first round pools the means, and the second the products of the centred columns. A subclass turns the
+    covariance matrix into its :meth:`answer`.
+    """
 
     columns: tuple[str, ...]
 
@@ -269,21 +288,23 @@ class CrossProducts(Query):
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         size = len(self.columns)
-        return {"products": (size, size)} if state else {"count": (), "sum": (size,)}
+        if _is_second_pass(state):
+            return {"products": (size, size)}
+        return {"count": (), "sum": (size,)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
-        return {} if state else {"weight": ()}
+        return {} if _is_second_pass(state) else {"weight": ()}
 
     def sums(self, table: Table, state: State) -> Sums:
         rows, weights = select_weighted_rows(table, self.columns, complete=True)
-        if not state:
+        if not _is_second_pass(state):
             return {"count": np.asarray(len(rows)), "sum": weights @ rows, **if_weighted(table, weights.sum())}
         centred = rows - state["mean"]
         return {"products": (weights * centred.T) @ centred}
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
-        if not state:
+        if not _is_second_pass(state):
             require_rows(np.nan_to_num(total["count"]).item(), 2)
             weight = get_weighted(total)
             return {
@@ -293,8 +314,10 @@ class CrossProducts(Query):
                 "weighted": np.array("weight" in total),
             }
 
+        # The products of a constant column are rounding error, and are set to zero.
         varies = _varies(np.diag(total["products"]), state["total"], state["mean"])
-        covariance = total["products"] * np.outer(varies, varies) / _count_degrees(state["total"], state["count"])
+        degrees_of_freedom = _count_degrees_of_freedom(state["total"], state["count"])
+        covariance = total["products"] * np.outer(varies, varies) / degrees_of_freedom
         answer = self.answer(covariance, {"rows": state["total"].item()})
         return answer.with_remarks(WEIGHTED) if state["weighted"] else answer
 
@@ -318,9 +341,11 @@ class Correlation(CrossProducts):
         columns: at least two column names.
     """
 
+    # Pairwise deletion needs sums per pair of columns, so this class replaces both rounds of its base class.
+
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         size = len(self.columns)
-        if state:
+        if _is_second_pass(state):
             return dict.fromkeys(("count", "sum", "squares", "products"), (size, size))
         return {"count": (size,), "sum": (size,)}
 
@@ -330,7 +355,7 @@ class Correlation(CrossProducts):
     def sums(self, table: Table, state: State) -> Sums:
         rows, weights = select_weighted_rows(table, self.columns)
         present = (~np.isnan(rows)).astype(np.float64)
-        if not state:
+        if not _is_second_pass(state):
             return {
                 "count": present.sum(axis=0),
                 "sum": weights @ np.nan_to_num(rows),
@@ -354,15 +379,9 @@ class Correlation(CrossProducts):
         require_rows(np.nan_to_num(total["count"]).max(), 2)
         weight = get_weighted(total)
         with np.errstate(divide="ignore", invalid="ignore"):
-            if not state:
+            if not _is_second_pass(state):
                 return {"mean": total["sum"] / weight}
-
-            # The parties centred each column on its own mean, which differs from its mean over the rows of a pair.
-            shift = total["sum"] / weight
-            squares = total["squares"] - weight * shift**2
-            varies = _varies(squares, weight, state["mean"][:, None]) & (squares > 1e-14 * total["squares"])
-            std = np.sqrt(np.where(varies, squares, np.nan))
-            correlation = ((total["products"] - weight * shift * shift.T) / (std * std.T)).clip(-1, 1)
+            correlation = _correlate_pairs(total, weight, state["mean"])
 
         remarks = list_weight_remarks("weight" in total)
         if NOISY not in total and np.ptp(np.rint(total["count"])) != 0:
@@ -374,10 +393,27 @@ class Correlation(CrossProducts):
         return Answer.of(list(self.columns), columns, {"rows": float(np.nanmin(weight))}, remarks=remarks)
 
     def answer(self, covariance: Array, notes: dict[str, float]) -> Answer:
+        """Return the correlations of a given covariance matrix. The query's own rounds do not call this."""
         std = np.sqrt(np.diag(covariance))
         with np.errstate(divide="ignore", invalid="ignore"):
             correlation = covariance / np.outer(std, std)
         return Answer.of(list(self.columns), dict(zip(self.columns, correlation.tolist(), strict=True)), notes)
+
+
+def _correlate_pairs(total: Sums, weight: Array, column_means: Array) -> Array:
+    """Return the correlation matrix from the second round's sums; NaN where a column is constant over a pair's rows.
+
+    In each matrix, entry (i, j) describes column i over the rows in which columns i and j both have a value.
+    """
+    # The parties centred each column on its own mean, which differs from its mean over the rows of a pair.
+    shift = total["sum"] / weight
+    squares = total["squares"] - weight * shift**2
+    products = total["products"] - weight * shift * shift.T
+
+    exceeds_cancellation_error = squares > 1e-14 * total["squares"]
+    varies = _varies(squares, weight, column_means[:, None]) & exceeds_cancellation_error
+    std = np.sqrt(np.where(varies, squares, np.nan))
+    return (products / (std * std.T)).clip(-1, 1)
 
 
 @final

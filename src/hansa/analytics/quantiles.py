@@ -1,7 +1,16 @@
 """Exact quantiles by 16-ary search over the bits of a value.
 
-Each round counts the rows up to 15 thresholds and so fixes one hexadecimal digit of the quantile's sort key: 16 digits
-for a float64, and 3 more for an integer above 2^53. A last round counts the rows on either side, for suppression.
+A value's *sort key* is a 64-bit integer that orders float64 values as they order. Each round counts the rows up to 15
+thresholds, and so fixes one of the 16 hexadecimal digits of the quantile's key. An integer above 2^53 may differ from
+its nearest float64, and 3 more digits then find that difference, its *remainder*. A last round counts the rows on
+either side of the result, for suppression.
+
+All searches run in the same rounds. Each column has one per level q; with ``"linear"`` these find the lower
+neighbours, and as many again follow for the upper ones. The public state holds:
+
+    key, remainder   the digits found so far, followed by zeros; shape (columns, searches)
+    digits           the number of those digits
+    ended            whether the search is over, so that the next round is the last
 """
 
 from __future__ import annotations
@@ -47,7 +56,7 @@ _DIGIT_BITS: Final = 4
 _NOISY_DIGITS: Final = 13
 """The digits found under DP noise, where every round costs privacy. They give 12 significant decimal digits."""
 _NO_REMAINDER: Final = 2048
-"""The code of a remainder of 0. An int64 differs from the nearest float64 by at most 512."""
+"""The code of a remainder of 0, and so the offset of all codes. An int64 is within 512 of its nearest float64."""
 _THRESHOLDS: Final = 15
 
 
@@ -119,6 +128,7 @@ class Quantiles(Query):
         return dict.fromkeys(("weight", "dates"), (len(self.columns),))
 
     def sums(self, table: Table, state: State) -> Sums:
+        """Return this party's weight up to each threshold or, in the last round, its rows on both sides of each result."""
         keys, remainders = _list_thresholds(state)
 
         counts: defaultdict[str, list[Array | int]] = defaultdict(list)  # for each sum, one entry per column
@@ -149,51 +159,42 @@ class Quantiles(Query):
         # The next digit is the number of thresholds whose count falls short of the rank.
         counts = total["up to"] if "weight" in total else np.rint(total["up to"])
         digit = (counts < ranks[..., None] * (1 - 1e-12)).sum(axis=-1)
-
-        digits = int(state["digits"]) + 1
-        key = state["key"]
-        remainder = state["remainder"]
-        if digits > _KEY_DIGITS:
-            remainder = remainder | (digit << _DIGIT_BITS * (_ALL_DIGITS - digits))
-        else:
-            key = key | (digit.astype(np.uint64) << np.uint64(_DIGIT_BITS * (_KEY_DIGITS - digits)))
-
-        stops_for_noise = NOISY in total and digits == _NOISY_DIGITS
-        if stops_for_noise:
-            key = _complete_keys(key, digits)
-
-        skips_remainder = stops_for_noise or (
-            digits == _KEY_DIGITS and not _is_large_integer(from_sort_keys(key)).any()
-        )
-        if skips_remainder:
-            remainder = remainder + _NO_REMAINDER
-
-        ended = skips_remainder or digits == _ALL_DIGITS
-        return {"key": key, "remainder": remainder, "digits": np.array(digits), "ended": np.array(ended)}
+        return _append_digit(state, digit, noisy=NOISY in total)
 
     def _compute_ranks(self, total: Sums) -> tuple[Array, Array]:
-        """Return the cumulative weight that each search must reach, and the interpolation weights of ``"linear"``."""
+        """Return what each search looks for, and how to interpolate between the results.
+
+        Returns:
+            The cumulative weight that each search must reach, shape (columns, searches), and each quantile's fraction
+            of the way from its lower to its upper neighbour, shape (columns, levels); 0 unless the method is linear.
+        """
         rows = np.rint(total["rows"])[:, None]
         weight = get_weighted(total, "rows")[:, None] if "weight" in total else rows
-        shares = np.array(self.q)
+        levels = np.array(self.q)
         if self.method == "inverted_cdf":
-            return weight * shares, np.zeros((len(rows), len(shares)))
+            return weight * levels, np.zeros((len(rows), len(levels)))
 
+        # A weight counts as that many rows. As in Statistics, weights that add up to less than 2 are first rescaled
+        # to a mean of 1. The quantile then lies at a fractional, zero-based position among the sorted rows.
         with np.errstate(divide="ignore", invalid="ignore"):
-            unit = np.where(weight < 2, weight / rows, 1)  # as in Statistics
-            position = (weight / unit - 1) * shares
+            unit = np.where(weight < 2, weight / rows, 1)
+            position = (weight / unit - 1) * levels
 
         lower = np.floor(position + 1e-9)
         ranks = np.minimum(np.hstack([lower + 1, lower + 2]) * unit, weight)
         return ranks, np.where(position - lower > 1e-9, position - lower, 0)
 
     def _build_answer(self, state: State, total: Sums, fractions: Array) -> Answer:
-        hidden = np.isnan(total["below"] + total["above"]) | ~(total["rows"][:, None] > 0.5)
-        located = np.where(hidden, np.nan, from_sort_keys(state["key"]))
-        values = located[:, : len(self.q)]
+        """Return the answer from the finished searches and the last round's counts."""
+        is_suppressed = np.isnan(total["below"] + total["above"])
+        is_empty = ~(total["rows"][:, None] > 0.5)
+        located = np.where(is_suppressed | is_empty, np.nan, from_sort_keys(state["key"]))
+
+        # Without interpolation there is one search per level, so both slices are the same.
+        lower = located[:, : len(self.q)]
         upper = located[:, -len(self.q) :]
         with np.errstate(invalid="ignore"):
-            values = np.where(fractions > 0, values + fractions * (upper - values), values)
+            values = np.where(fractions > 0, lower + fractions * (upper - lower), lower)
 
         # Dates, and integers that float64 cannot hold, are given as text.
         texts = np.full(values.shape, "", object)
@@ -213,6 +214,31 @@ class Quantiles(Query):
         return Answer.of(list(self.columns), columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
 
 
+def _append_digit(state: State, digit: Array, *, noisy: bool) -> State:
+    """Return the next state, given each search's next hexadecimal digit, and end the searches if no more are needed."""
+    n_digits = int(state["digits"]) + 1
+    key = state["key"]
+    remainder = state["remainder"]
+    if n_digits > _KEY_DIGITS:
+        shift = _DIGIT_BITS * (_ALL_DIGITS - n_digits)
+        remainder = remainder | (digit << shift)
+    else:
+        shift = _DIGIT_BITS * (_KEY_DIGITS - n_digits)
+        key = key | (digit.astype(np.uint64) << np.uint64(shift))
+
+    stops_for_noise = noisy and n_digits == _NOISY_DIGITS
+    if stops_for_noise:
+        key = _complete_keys(key, n_digits)
+
+    keys_are_exact = n_digits == _KEY_DIGITS and not _is_large_integer(from_sort_keys(key)).any()
+    skips_remainder = stops_for_noise or keys_are_exact
+    if skips_remainder:
+        remainder = remainder + _NO_REMAINDER
+
+    ended = skips_remainder or n_digits == _ALL_DIGITS
+    return {"key": key, "remainder": remainder, "digits": np.array(n_digits), "ended": np.array(ended)}
+
+
 def _is_large_integer(values: Array) -> Array:
     """Return whether values are in the range where an int64 may differ from its nearest float64."""
     magnitudes = np.abs(values)
@@ -221,6 +247,7 @@ def _is_large_integer(values: Array) -> Array:
 
 
 def _restore_integer(nearest: Array, remainder_code: Array) -> int:
+    """Return an exact integer from its nearest float64 and the code of its remainder."""
     return int(nearest) + int(remainder_code) - _NO_REMAINDER
 
 
@@ -236,7 +263,11 @@ def _complete_keys(keys: Array, digits: int) -> Array:
 
 
 def _list_thresholds(state: State) -> tuple[Array, Array]:
-    """Return the keys and remainders up to which the parties count: the largest under each next digit, or the result."""
+    """Return the keys and remainders up to which the parties count.
+
+    During the search, threshold d is the largest value whose next digit is d, for d from 0 to 14, and the shape is
+    (columns, searches, 15). Once it has ended, the thresholds are its results.
+    """
     key = state["key"]
     remainder = state["remainder"]
     digits = int(state["digits"]) + 1
@@ -254,7 +285,13 @@ def _list_thresholds(state: State) -> tuple[Array, Array]:
 
 
 class _SortedColumn:
-    """A column's values with positive weight, sorted, as float64 sort keys and the remainders of large integers."""
+    """A party's non-missing values of a column that have a positive weight, in ascending order.
+
+    Attributes:
+        keys: the sort key of each value's nearest float64.
+        remainders: the code of each value's difference from that float64.
+        cumulative: entry i is the total weight of the first i values.
+    """
 
     def __init__(self, table: Table, name: str) -> None:
         column = table.read_column(name)

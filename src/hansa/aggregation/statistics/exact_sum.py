@@ -1,8 +1,12 @@
 """Exact sums of the parties' vectors, computed through an aggregation pipeline designed for means of updates.
 
-A pipeline returns a mean, and secure aggregation quantizes its inputs. :class:`ExactSum` rescales the mean to a sum, and
-avoids the quantization error with :mod:`hansa.aggregation.statistics.limb_encoding`. SecAgg sums integers directly
-(:mod:`hansa.aggregation.secure.integer_sum`), in one 64-bit word each instead of several limbs.
+A pipeline returns a mean, and secure aggregation quantizes its inputs. :class:`ExactSum` undoes both, in one of three
+ways, which the clients and the server derive from the same arguments:
+
+- *Integers*: SecAgg sums integers directly, in one 64-bit word each (:mod:`hansa.aggregation.secure.integer_sum`).
+- *Limbs*: for any other secure sum without DP noise, each value is split into several small integers, which survive
+  the quantization (:mod:`hansa.aggregation.statistics.limb_encoding`). The mean is rescaled to a sum and decoded.
+- *Floats*: in plaintext or under DP noise, the vector is sent as it is, and the mean is rescaled to a sum.
 """
 
 from __future__ import annotations
@@ -107,6 +111,7 @@ class ExactSum:
             return
 
         if self._encoding is not None:
+            # A secure sum divides its input by the clip norm, so this passes the limbs to it unscaled.
             vector = self._encoding.encode(vector) * self._clip_norm
         if not is_noisy(self.aggregation):  # under DP the pipeline clips: an error would reveal the exact norm
             _require_unclipped(vector, self._clip_norm)
@@ -158,11 +163,13 @@ class ExactSum:
 
         from hansa.aggregation.secure.secure_sum_base import SecureSumBase  # it imports cryptography
 
-        bits = next((stage.bits for stage in stages(self.aggregation) if isinstance(stage, SecureSumBase)), 32)
+        secure_sums = [stage for stage in stages(self.aggregation) if isinstance(stage, SecureSumBase)]
+        bits = secure_sums[0].bits if secure_sums else 32
         return LimbEncoding(self.size, self.parties, bits, self.largest, precision=self.precision)
 
     @cached_property
     def _is_exact_and_secure(self) -> bool:
+        """Whether the sum is secure and has no DP noise, so that its quantization error must be avoided."""
         return self.aggregation.is_secure and not is_noisy(self.aggregation)
 
     @property
@@ -182,14 +189,16 @@ class ExactSum:
         return math.inf if bound is None else bound
 
     def _make_context(self, me: Party) -> RoundContext:
-        if self._is_exact_and_secure:  # every party hashes the context's model, and no stage needs its shape
-            sums = Params.of({"length": np.array([self._length])}, dtype="float64")
+        """Return the round context that the pipeline expects. A sum has no model, so this holds a placeholder."""
+        if self._is_exact_and_secure:
+            # Every party hashes the context's model, and no stage needs its shape, so a single number is enough.
+            placeholder = Params.of({"length": np.array([self._length])}, dtype="float64")
         else:
-            sums = Params(np.zeros(self._length), Layout(("sums",), ((self._length,),), "float64"))
+            placeholder = Params(np.zeros(self._length), Layout(("sums",), ((self._length,),), "float64"))
         return RoundContext(
             round=self.round,
             agreement=me.agreement,
-            params=sums,
+            params=placeholder,
             seconds=self.seconds,
             quorum=self.quorum,
             scalars=(),
@@ -197,14 +206,16 @@ class ExactSum:
         )
 
     def _recover_sum(self, value: Mean[Any] | Noised) -> Array:
+        """Return the sum of the parties' vectors from the pipeline's mean; the inverse of :meth:`contribute`."""
         mean = value.mean if isinstance(value, Noised) else value
         if self._integer_pipeline is not None:
-            return mean.delta
+            return mean.delta  # The integer pipeline does not divide.
 
         if mean.share:  # each party's weight in the mean is known
             total = mean.delta / mean.share
         else:
             total = mean.delta * (mean.weight / self._weight)
+
         if self._encoding is None:
             return total
         return self._encoding.decode(total / self._clip_norm)

@@ -15,6 +15,11 @@ The public state of these rounds holds, besides the entries of ``newton.start``:
     repeats         whether the weights count as repeated rows
     times, tied     the event times, and which of them need Efron's correction
     wide            whether the risk-set sums are sent as limbs (see the module ``wide_sums``)
+    rows, died      the numbers of rows and of events, for the answer
+    hazards         for the sandwich round, each risk set's hazard and mean covariates; ``covariance`` is the fit's
+
+A time's *risk set* is the rows that have had neither their event nor their censoring before it. A sum of 0/1 flags, such
+as ``overflow``, counts the parties that set the flag, and is compared with 0.5 because the aggregation may round.
 
 Reference: Cox, "Regression Models and Life-Tables", Journal of the Royal Statistical Society B 34(2), 1972.
 """
@@ -24,7 +29,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
-from typing import ClassVar, Final, Literal, TypeAlias, final
+from typing import ClassVar, Final, Literal, NamedTuple, TypeAlias, final
 
 import numpy as np
 
@@ -59,6 +64,22 @@ _MIN_RISK: Final = 2.0**-20
 
 
 _Phase: TypeAlias = Literal["summary", "times", "fit", "sandwich"]
+
+
+class _RowsAtRisk(NamedTuple):
+    """A party's rows that belong to at least one risk set.
+
+    Args:
+        x: the standardized covariates, shape (rows, coefficients).
+        weights: the weights, divided by the state's ``unit``.
+        died: whether each row ends in an event.
+        bins: for each row, the index of the last event time at which it is at risk.
+    """
+
+    x: Array
+    weights: Array
+    died: Array
+    bins: Array
 
 
 def _get_phase(state: State) -> _Phase:
@@ -138,13 +159,14 @@ class Cox(RegressionQuery):
         return np.column_stack([table.columns([self.time]), died])
 
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
-        size = len(self._name_coefficients(design))
+        """Return the shapes of the current phase's sums."""
+        n_coefficients = len(self._name_coefficients(design))
         phase = _get_phase(state)
         if phase == "summary":
             shapes: dict[str, tuple[int, ...]] = {
                 "rows": (),
                 "died": (),
-                "moments": (size, *wide_sums.MOMENTS_SHAPE),
+                "moments": (n_coefficients, *wide_sums.MOMENTS_SHAPE),
                 "weighted": (2,),
                 "event": events.SPELLING_SHAPE,
             }
@@ -154,16 +176,23 @@ class Cox(RegressionQuery):
         if phase == "times":
             return {"times": event_times.get_shape(state)}
         if phase == "sandwich":
-            return {"meat": (size, size)}
+            return {"meat": (n_coefficients, n_coefficients)}
 
-        times = len(state["times"])
-        tied_times = int(state["tied"].sum())
-        sets_shape: tuple[int, ...] = (times + tied_times, partial_likelihood.count_packed(size))
+        n_times = len(state["times"])
+        n_tied_times = int(state["tied"].sum())
+        sets_shape: tuple[int, ...] = (n_times + n_tied_times, partial_likelihood.count_packed(n_coefficients))
         if state["wide"]:
             sets_shape = (wide_sums.FLOAT_LIMBS, *sets_shape)
-        return {"overflow": (), "weight": (times,), "events": (times,), "of events": (size,), "sets": sets_shape}
+        return {
+            "overflow": (),
+            "weight": (n_times,),
+            "events": (n_times,),
+            "of events": (n_coefficients,),
+            "sets": sets_shape,
+        }
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
+        """Return this party's sums for the current phase."""
         x, numbers, weights = self._build_matrix(table, design)
         time = numbers[:, 0]
         died = numbers[:, 1] == 1
@@ -175,36 +204,28 @@ class Cox(RegressionQuery):
 
         phase = _get_phase(state)
         if phase == "summary":
-            moments = [wide_sums.encode_moments(column, weights) for column in x.T]
-            return {
-                "rows": np.asarray(len(x)),
-                "died": np.asarray(died.sum()),
-                "moments": np.reshape(moments, (-1, *wide_sums.MOMENTS_SHAPE)),
-                "weighted": flag_weights(table, weights),
-                "event": events.spell_event(table, self.event, self.event_value),
-                **time_summary,
-            }
+            return {**self._summarize_rows(table, x, weights, died), **time_summary}
         if phase == "times":
             return {"times": event_times.encode_times(time[died], state)}
 
-        x = (x - state["centre"]) / state["scale"]
-        weights = weights / state["unit"]
-
-        # A row's bin is the last event time at which it is at risk. A row that leaves before the first has none.
-        bins = np.searchsorted(state["times"], time, side="right") - 1
-        at_risk = bins >= 0
-        x = x[at_risk]
-        weights = weights[at_risk]
-        died = died[at_risk]
-        bins = bins[at_risk]
+        rows = _select_rows_at_risk(x, weights, died, time, state)
         if phase == "fit":
-            return _sum_risk_sets(x, weights, died, bins, state)
+            return _sum_risk_sets(rows, state)
+        return _sum_score_products(rows, state)
 
-        residuals = partial_likelihood.compute_score_residuals(x, state["at"], bins, died, state["hazards"])
-        scores = weights[:, None] * residuals
-        return {"meat": scores.T @ scores}
+    def _summarize_rows(self, table: Table, x: Array, weights: Array, died: Array) -> Sums:
+        """Return the sums of the summary round that do not concern the times."""
+        moments = [wide_sums.encode_moments(column, weights) for column in x.T]
+        return {
+            "rows": np.asarray(len(x)),
+            "died": np.asarray(died.sum()),
+            "moments": np.reshape(moments, (-1, *wide_sums.MOMENTS_SHAPE)),
+            "weighted": flag_weights(table, weights),
+            "event": events.spell_event(table, self.event, self.event_value),
+        }
 
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
+        """Return the next state or the answer, from the pooled sums of the current phase."""
         phase = _get_phase(state)
         if phase == "summary":
             return self._start(design, total)
@@ -220,19 +241,9 @@ class Cox(RegressionQuery):
         return self._report(design, state, robust_covariance)
 
     def _start(self, design: Design, total: Sums) -> State:
-        """Check the pooled summary, and return the state of the search for event times or of the first step."""
+        """Return the state after the summary round: that of the search for event times, or of the first step."""
         rows = np.nan_to_num(total["rows"]).item()
-        size = len(total["moments"])
-        require_rows(rows, size + 1)
-        if not size:
-            raise RunError("Cox: every covariate is a factor with a single level", remedy="add another covariate")
-        if not total["died"] > 0.5:  # also true for a suppressed count, which is NaN
-            if self.grid:
-                raise RunError(
-                    "Cox: too few rows have an event within the grid",
-                    remedy="check event_value, or extend the grid to later times",
-                )
-            raise RunError("Cox: too few rows have an event", remedy="check event_value")
+        self._check_summary(total, rows)
 
         design = design.add_remarks(
             *events.describe_event(self.event, self.event_value, total["event"]),
@@ -240,6 +251,7 @@ class Cox(RegressionQuery):
             *describe_errors(total["weighted"], self.robust),
             *_describe_grid(total),
         )
+
         moments = wide_sums.decode_moments(total["moments"])
         weighted_parties, fractional_parties = total["weighted"]
         has_integer_weights = weighted_parties > 0.5 and fractional_parties < 0.5
@@ -255,40 +267,62 @@ class Cox(RegressionQuery):
         if not self.grid:
             return {**state, **event_times.start_search(total["distinct"].item())}
 
+        # On a grid, a time is its index in the grid, and the summary has already counted the events at each.
         counts = np.rint(total["events"])
         times = np.flatnonzero(counts).astype(np.float64)
         return self._start_fit(state, times, counts[counts > 0])
 
+    def _check_summary(self, total: Sums, rows: float) -> None:
+        """Check that the pooled data have enough rows, a coefficient to fit, and events.
+
+        Raises:
+            RunError: they do not.
+        """
+        n_coefficients = len(total["moments"])
+        require_rows(rows, n_coefficients + 1)
+        if not n_coefficients:
+            raise RunError("Cox: every covariate is a factor with a single level", remedy="add another covariate")
+
+        if not total["died"] > 0.5:  # also true for a suppressed count, which is NaN
+            if self.grid:
+                raise RunError(
+                    "Cox: too few rows have an event within the grid",
+                    remedy="check event_value, or extend the grid to later times",
+                )
+            raise RunError("Cox: too few rows have an event", remedy="check event_value")
+
     def _start_fit(self, state: State, times: Array, counts: Array) -> State:
         """Return the state of the first Newton step, given the event times and the number of events at each."""
-        size = len(state["centre"])
+        n_coefficients = len(state["centre"])
         may_be_tied = (counts > 1) | bool(state["repeats"])  # a repeated row ties with itself
         tied = may_be_tied & (self.ties == "efron")
-        sums_per_round = (len(times) + tied.sum()) * partial_likelihood.count_packed(size)
+        sums_per_round = (len(times) + tied.sum()) * partial_likelihood.count_packed(n_coefficients)
         if sums_per_round > MAX_SUMS:
             raise RunError(
-                f"Cox: {len(times):,} event times and {size} coefficients need more than {MAX_SUMS:,} sums per round",
+                f"Cox: {len(times):,} event times and {n_coefficients} coefficients need more than {MAX_SUMS:,} sums per round",
                 remedy="set a grid with fewer times",
             )
 
         axis = {"times": times, "tied": tied.astype(np.uint8), "wide": np.array(0)}
-        return {**state, **axis, **newton.start(np.zeros(size))}
+        return {**state, **axis, **newton.start(np.zeros(n_coefficients))}
 
     def _step(self, design: Design, state: State, total: Sums) -> State | Answer:
         """Take a Newton step. On convergence, return the answer or the state of the sandwich round."""
         sets = _build_risk_sets(state, total)
         overflow = total["overflow"] > 0.5
-        smallest_risk = sets.at_risk[-1, 0]
+        smallest_risk = sets.at_risk[-1, 0]  # the sum of w exp(x b) over the last, and so smallest, risk set
         if not state["wide"] and (overflow or smallest_risk < _MIN_RISK):
             return {**state, "wide": np.array(1)}  # the round is repeated with limbs
 
         beta = state["at"]
         names = self._name_coefficients(design)
+        # The ridge penalty is defined on the columns' own scales and weights, whereas the fit is standardized.
         penalties = self.ridge / state["scale"] ** 2 / state["unit"]
         with np.errstate(all="ignore"):
             derivatives = partial_likelihood.differentiate(sets, total["of events"], beta)
             derivatives = newton.penalize(derivatives, beta, penalties)
 
+        # If even limbs cannot hold the sums, the coefficients either diverge or have overshot.
         if overflow or smallest_risk < wide_sums.MIN_FLOAT:
             if state["steps"] > 3 and not self.ridge and _is_diverging(state):
                 raise newton.build_separation_error(beta, names)
@@ -376,8 +410,34 @@ def _is_diverging(state: State) -> bool:
     return bool(np.abs(state["before"]).max() > 0.5 * np.abs(state["at"]).max())
 
 
-def _sum_risk_sets(x: Array, weights: Array, died: Array, bins: Array, state: State) -> Sums:
-    """Return a Newton round's sums: per event time, those over the rows that leave at it, and over its tied events."""
+def _select_rows_at_risk(x: Array, weights: Array, died: Array, time: Array, state: State) -> _RowsAtRisk:
+    """Standardize a party's rows, and drop those that leave before the first event time."""
+    x = (x - state["centre"]) / state["scale"]
+    weights = weights / state["unit"]
+
+    bins = np.searchsorted(state["times"], time, side="right") - 1
+    at_risk = bins >= 0
+    return _RowsAtRisk(x=x[at_risk], weights=weights[at_risk], died=died[at_risk], bins=bins[at_risk])
+
+
+def _sum_score_products(rows: _RowsAtRisk, state: State) -> Sums:
+    """Return the sandwich round's sum of the outer products of the score residuals, the estimator's "meat"."""
+    residuals = partial_likelihood.compute_score_residuals(rows.x, state["at"], rows.bins, rows.died, state["hazards"])
+    scores = rows.weights[:, None] * residuals
+    return {"meat": scores.T @ scores}
+
+
+def _sum_risk_sets(rows: _RowsAtRisk, state: State) -> Sums:
+    """Return a party's sums for a Newton round.
+
+    Returns:
+        overflow: whether ``sets`` was too large to send, and is zero instead.
+        weight, events: the weight and the number of the events at each event time.
+        of events: the weighted sum of the covariates of all rows with an event.
+        sets: the packed sums over the rows that leave at each event time, followed by those over the events at each
+            tied time.
+    """
+    x, weights, died, bins = rows
     times = len(state["times"])
     with np.errstate(all="ignore"):
         risk = weights * np.exp(x @ state["at"])
@@ -389,6 +449,7 @@ def _sum_risk_sets(x: Array, weights: Array, died: Array, bins: Array, state: St
     overflow = not (np.abs(sets) < limit).all()
     if overflow:
         sets = np.zeros_like(sets)
+
     return {
         "overflow": np.asarray(overflow),
         "weight": np.bincount(bins[died], weights[died], times),

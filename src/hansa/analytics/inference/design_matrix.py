@@ -1,4 +1,8 @@
-"""The design matrix of a regression: numeric covariates, and factors in treatment coding."""
+"""The design matrix of a regression: numeric covariates, and factors in treatment coding.
+
+A *factor* is a categorical covariate, and its values are its *levels*. In treatment coding one level is the reference,
+and each other level (a *contrast*) gets a 0/1 column.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,14 @@ from hansa.errors import ConfigError, RunError, nearest
 
 
 class RegressionQuery(FactorQuery):
-    """The base of regressions, which have these settings in common."""
+    """The base of regressions, which build their design matrix from these settings.
+
+    Attributes:
+        columns: the covariates.
+        factors: the numeric covariates to treat as factors. A column of strings always is one.
+        levels: for some factors, the levels to use.
+        reference: for some factors, the reference level. Otherwise it is the first.
+    """
 
     columns: tuple[str, ...]
     factors: tuple[str, ...]
@@ -45,6 +56,7 @@ class RegressionQuery(FactorQuery):
         return list(dict.fromkeys(self.columns))
 
     def _declare_levels(self) -> Mapping[str, Sequence[Label]]:
+        """Return the factors that any setting names, each with its levels; none if these are to be discovered."""
         declared = {*self.factors, *self.levels, *self.reference}
         return {name: self.levels.get(name, ()) for name in self.columns if name in declared}
 
@@ -91,11 +103,16 @@ class RegressionQuery(FactorQuery):
         return remarks
 
     def _build_matrix(self, table: Table, design: Design) -> tuple[Array, Array, Array]:
-        """Return the design matrix without an intercept, the result of ``_read_numbers`` and the weights."""
+        """Return three arrays for the rows that the query covers.
+
+        Returns:
+            The design matrix without an intercept, shape (rows, coefficients); the columns of ``_read_numbers``, such
+            as the outcome; and the weights.
+        """
         mask, codes, weights = self._select_rows(table, design)
         blocks = [np.empty((len(weights), 0))]  # the matrix may have no columns
         for name in self.columns:
-            if name in codes:
+            if name in codes:  # A factor; `codes` holds the index of each row's level.
                 contrasts = np.array(self._list_contrasts(design, name), int)
                 blocks.append(codes[name][:, None] == contrasts)
             else:
@@ -117,7 +134,8 @@ def flag_weights(table: Table, weights: Array) -> Array:
 
 def describe_errors(flags: Array, robust: bool) -> list[str]:
     """Return the remark on how the standard errors treat the weights, from the sum of :func:`flag_weights`."""
-    is_weighted = flags[0] > 0.5
+    weighted_parties = flags[0]
+    is_weighted = weighted_parties > 0.5
     if robust and is_weighted:
         return ["Standard errors are robust (sandwich, HC0), with the weights as sampling weights."]
     if robust:

@@ -1,4 +1,11 @@
-"""The event of a survival analysis or a logistic regression: which values of a column count as 1."""
+"""The event of a survival analysis or a logistic regression: which values of a column count as 1.
+
+The plan can name them in ``event_value``. Otherwise a numeric column is used as it is, and in a column of strings each
+party infers the event from common words, such as "dead" against "alive".
+
+The answer should state what was inferred, but the server sees only sums. Each party therefore *spells* its label as a
+vector of bytes (:func:`spell_event`), and the server reads the label from their mean (:func:`describe_event`).
+"""
 
 from __future__ import annotations
 
@@ -18,10 +25,11 @@ EventValue: TypeAlias = tuple[Label, ...] | Label | None
 """The value or values that count as the event; None if the column's coding is unambiguous."""
 
 SPELLING_SHAPE: Final = (2, 49)
-"""The shape of :func:`spell_event`."""
+"""The shape of the result of :func:`spell_event`: the bytes and their squares, for a marker and 48 bytes of label."""
 _SPELLING_SCALE: Final = 256
 """A spelling is divided by this, which keeps the squares of its bytes small."""
 
+# The words from which an event is inferred, in lower case.
 _EVENTS: Final = frozenset(
     [
         "yes",
@@ -116,13 +124,16 @@ def read_events(table: Table, name: str, value: EventValue) -> Array:
 
     column = table.read_column(name)
     labels = _infer_events(table, name) if value is None else _to_tuple(value)
+
+    # A variant such as "Dead" beside "dead" would silently count as no event.
     folded_labels = {label.strip().casefold() for label in labels if isinstance(label, str)}
     for text in column.categories:
         is_variant_spelling = text not in labels and text.strip().casefold() in folded_labels
         if is_variant_spelling:
             raise DataError(f"the column '{name}' spells the event {text!r}; add this spelling to event_value")
 
-    return np.where(column.valid, encode_levels(table, name, labels) >= 0, np.nan)
+    is_event = encode_levels(table, name, labels) >= 0
+    return np.where(column.valid, is_event, np.nan)
 
 
 def require_indicator(events: Array, name: str) -> None:
@@ -164,6 +175,7 @@ def describe_event(name: str, value: EventValue, spelling: Array) -> list[str]:
     if not parties:
         return []
 
+    # n sum(x^2) = (sum x)^2 holds only if all n parties sent the same byte x.
     has_variance = (sums**2 != squares * parties).any()
     if has_variance:
         return [f"The event is each party's own word for it in {name}, such as yes or dead; set event_value to choose."]

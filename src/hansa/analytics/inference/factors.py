@@ -1,10 +1,17 @@
-"""The base of queries on categorical columns, whose first rounds settle each column's levels.
+"""The base of queries on categorical columns (*factors*), whose first rounds settle each column's values (*levels*).
+
+The server sees only sums over the parties, so it must discover the levels from sums too. A *small cell* is a count below
+the plan's ``min_rows``, which arrives here suppressed, as NaN. The preparation has up to four stages:
 
     types    which covariates hold strings; only for regressions
     prefix   four rounds that count the rows under prefixes of each value's 32-bit hash, one more byte per round, and
              keep the prefixes that are no small cell (a prefix tree, as in TrieHH); only if the plan gives no levels
     spell    the sum of the UTF-8 bytes under each remaining hash, which divided by its count is the level
     count    the complete rows per level. Empty levels and small cells are dropped with their rows, until none is left
+
+A :class:`Design` in the public state records the stage and what is known so far. In each stage, a party computes its
+sums in :meth:`FactorQuery.sums`, and the server derives the next design in :meth:`FactorQuery.next`. Once the stage is
+``"query"``, both pass on to the subclass's ``_compute_sums`` and ``_advance``.
 
 No later sum covers a level with fewer than ``min_rows`` rows, and such a level is never spelled.
 """
@@ -38,7 +45,9 @@ MAX_LEVELS: Final = 256
 _HASH_BYTES: Final = 4
 _BYTE_VALUES: Final = 256
 _LABEL_BYTES: Final = 256
+"""The maximum length of a level that can be spelled."""
 _RECOUNTS: Final = 8
+"""The number of rounds that are set aside for the count stage."""
 PREPARATION_ROUNDS: Final = 2 + _HASH_BYTES + _RECOUNTS
 """The maximum number of rounds before a query's own."""
 
@@ -75,6 +84,7 @@ class FactorQuery(Query):
     supports_weights: ClassVar[bool] = True
     tests: ClassVar[bool] = True
     _counts_levels: ClassVar[bool] = True
+    """Whether the preparation includes the count stage."""
 
     @abstractmethod
     def _declare_levels(self) -> Mapping[str, Sequence[Label]]:
@@ -123,15 +133,15 @@ class FactorQuery(Query):
         if design.stage == "query":
             return self._get_shapes(design, state)
 
-        prefixes = sum(map(len, design.prefixes.values()))
-        levels = sum(map(len, design.levels.values()))
-        shapes: dict[str, dict[str, tuple[int, ...]]] = {
+        n_prefixes = sum(map(len, design.prefixes.values()))
+        n_levels = sum(map(len, design.levels.values()))
+        shapes_by_stage: dict[str, dict[str, tuple[int, ...]]] = {
             "types": {"types": (len(self._list_undeclared()), 2)},
-            "prefix": {"level rows": (prefixes, _BYTE_VALUES)},
-            "spell": {"level rows": (prefixes,), "bytes": (prefixes, _LABEL_BYTES)},
-            "count": {"level rows": (levels,), "unlisted": (len(design.levels),)},
+            "prefix": {"level rows": (n_prefixes, _BYTE_VALUES)},
+            "spell": {"level rows": (n_prefixes,), "bytes": (n_prefixes, _LABEL_BYTES)},
+            "count": {"level rows": (n_levels,), "unlisted": (len(design.levels),)},
         }
-        return shapes[design.stage]
+        return shapes_by_stage[design.stage]
 
     def sums(self, table: Table, state: State) -> Sums:
         design = self._read_design(state)
@@ -144,9 +154,10 @@ class FactorQuery(Query):
         if design.stage == "count":
             return self._count_levels(table, design)
 
+        # The prefix and spell stages treat each column separately, and concatenate the columns' sums.
         sum_column = _sum_spellings if design.stage == "spell" else _count_prefixes
-        columns = [sum_column(table, name, design) for name in self._list_candidates() if name in design.prefixes]
-        return {name: np.concatenate([sums[name] for sums in columns]) for name in columns[0]}
+        by_column = [sum_column(table, name, design) for name in self._list_candidates() if name in design.prefixes]
+        return {sum_name: np.concatenate([sums[sum_name] for sums in by_column]) for sum_name in by_column[0]}
 
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
@@ -218,12 +229,14 @@ class FactorQuery(Query):
         return [*self._declare_levels(), *self._list_undeclared()]
 
     def _start_discovery(self, design: Design) -> Design:
+        """Start the prefix stage, from the empty prefix, for the factors without levels; skip it if there are none."""
         prefixes = {name: [0] for name, levels in design.levels.items() if not levels}
         if prefixes:
             return replace(design, stage="prefix", prefixes=prefixes)
         return self._start_counting(design)
 
     def _start_counting(self, design: Design) -> Design:
+        """Start the count stage, or the query's own rounds if there is nothing to count."""
         if design.levels and self._counts_levels:
             return replace(design, stage="count", prefixes={})
         return replace(design, stage="query", prefixes={})
@@ -247,7 +260,7 @@ class FactorQuery(Query):
     def _spell_levels(self, design: Design, total: Sums) -> Design:
         """Recover the level under each hash: the sum of its rows' bytes, divided by their number."""
         mean_bytes = np.rint(total["bytes"] / total["level rows"][:, None])
-        spellings = iter(mean_bytes.astype(np.uint8))
+        spellings = iter(mean_bytes.astype(np.uint8))  # one per hash, column after column
         levels = dict(design.levels)
         for name, hashes in design.prefixes.items():
             labels = [next(spellings).tobytes().rstrip(b"\0").decode(errors="replace") for _ in hashes]
@@ -262,12 +275,12 @@ class FactorQuery(Query):
 
     def _drop_small_levels(self, design: Design, total: Sums) -> Design:
         """Drop the empty levels and the small cells, whose counts are NaN, and count again if that may make more."""
-        counts = iter(np.rint(total["level rows"]))
+        counts = iter(np.rint(total["level rows"]))  # one per level, column after column
         declared = self._declare_levels()
 
         kept: dict[str, list[float | str]] = {}
         remarks: list[str] = []
-        recount = False
+        has_small_cell = False
         for (name, levels), has_unlisted in zip(design.levels.items(), np.rint(total["unlisted"]), strict=True):
             has_declared_levels = list(declared.get(name, ())) == levels
             if has_unlisted and has_declared_levels and name in self._list_covariates():
@@ -284,7 +297,7 @@ class FactorQuery(Query):
                     remarks.append(
                         f"{name} = {format_level(level)} has fewer than min_rows complete rows and is excluded."
                     )
-                    recount = len(design.levels) > 1  # its rows also leave the other columns' levels
+                    has_small_cell = True
 
             if not kept[name]:
                 raise RunError(
@@ -292,10 +305,13 @@ class FactorQuery(Query):
                     remedy="check the values' spelling, or lower min_rows",
                 )
 
+        # The rows of a small cell also leave the levels of the other columns, which may become small cells in turn.
+        recount = has_small_cell and len(design.levels) > 1
         return replace(design, stage="count" if recount else "query", levels=kept).add_remarks(*remarks)
 
 
 def _to_plain(label: Label) -> float | str:
+    """Return a label as a number or a string, which the design's JSON can hold."""
     return label if isinstance(label, float) else str(label)
 
 
@@ -343,8 +359,10 @@ def _extend_prefixes(design: Design, total: Sums) -> Design:
     extended: dict[str, list[int]] = {}
     start = 0
     for name, prefixes in design.prefixes.items():
+        # The columns' counts were concatenated. Each prefix has a row, with one count per value of the next byte.
         counts = total["level rows"][start : start + len(prefixes)]
         start += len(prefixes)
+
         extended[name] = [_BYTE_VALUES * prefixes[row] + byte for row, byte in np.argwhere(counts > 0.5).tolist()]
         if not 0 < len(extended[name]) <= MAX_LEVELS:
             problem = f"more than {MAX_LEVELS} distinct values" if extended[name] else "no value in min_rows rows"

@@ -88,6 +88,7 @@ def step(state: State, total: Sums, names: Sequence[str], *, may_diverge: bool =
             remedy="check it for outliers and separation, or set ridge",
         )
 
+    # Reject the last step if it lowered the likelihood, and try half of it.
     previous_likelihood = float(state["likelihood"])
     tolerance = 1e-9 * (1 + abs(previous_likelihood))
     if not likelihood >= previous_likelihood - tolerance:  # also true for NaN
@@ -104,9 +105,12 @@ def step(state: State, total: Sums, names: Sequence[str], *, may_diverge: bool =
     delta = covariance @ total["gradient"]
     decrement = float(delta @ total["gradient"])
     previous_decrement = float(state["decrement"])
+
+    # A fit has stalled if its decrement is tiny but no longer falls quadratically. If its coefficients still move, it
+    # is diverging. Otherwise only rounding noise is left, and it has converged.
     is_stalled = previous_decrement < _FLAT and decrement > 0.1 * previous_decrement
-    # A stalled fit whose coefficients still move is diverging. Otherwise only rounding noise is left.
-    if is_stalled and may_diverge and np.abs(delta).max() > 1e-5 * (1 + np.abs(beta).max()):
+    still_moves = np.abs(delta).max() > 1e-5 * (1 + np.abs(beta).max())
+    if is_stalled and may_diverge and still_moves:
         raise build_separation_error(delta, names)
     if steps > 1 and (is_stalled or decrement < _TOLERANCE):
         return Maximum(beta + delta, covariance, likelihood, steps)
@@ -123,14 +127,15 @@ def step(state: State, total: Sums, names: Sequence[str], *, may_diverge: bool =
 
 def _invert(information: Array) -> Array | None:
     """Invert a symmetric matrix; return None if it is numerically singular."""
-    scale = _scale(information)
+    # Scaling to a unit diagonal makes the test independent of the columns' units. eigh() sorts in ascending order.
+    scale = _compute_divisors(information)
     values, vectors = np.linalg.eigh(information / scale)
     if not values[0] > _SINGULAR_RATIO * values[-1]:
         return None
     return (vectors / values) @ vectors.T / scale
 
 
-def _scale(information: Array) -> Array:
+def _compute_divisors(information: Array) -> Array:
     """Return the divisors that scale a matrix to unit diagonal. A diagonal entry that is rounding noise stays small."""
     diagonal = np.diag(information)
     root = np.sqrt(np.where(diagonal > 1e-12, diagonal, 1e6))
@@ -139,7 +144,7 @@ def _scale(information: Array) -> Array:
 
 def _build_collinearity_error(information: Array, names: Sequence[str]) -> RunError:
     """Build the error that names the columns in the null space."""
-    values, vectors = np.linalg.eigh(information / _scale(information))
+    values, vectors = np.linalg.eigh(information / _compute_divisors(information))
     threshold = max(values[0], _SINGULAR_RATIO * values[-1])
     null_space = vectors[:, values <= threshold]
     loadings = np.linalg.norm(null_space, axis=1)
@@ -152,6 +157,7 @@ def _build_collinearity_error(information: Array, names: Sequence[str]) -> RunEr
 
 def _name_largest(direction: Array, names: Sequence[str], fraction: float = 1.0) -> str:
     """Name the covariates whose entries are at least ``fraction`` of the largest, largest first."""
+    # The intercept is named only if it is the sole coefficient.
     is_ignored = [name == INTERCEPT and len(names) > 1 for name in names]
     sizes = np.where(is_ignored, -1.0, np.abs(direction))
     threshold = fraction * sizes.max()

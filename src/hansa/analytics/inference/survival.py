@@ -11,6 +11,12 @@ if no interval has both.
 With k times there are 2k + 1 bins: bin 2j is the open interval before time j, bin 2j + 1 is time j itself, and the last
 bin is everything after the last time.
 
+Once the groups are settled, the query goes through these phases:
+
+    summary   one round pools the number of rows and their weight, and sets ``unit``, by which weights are then divided
+    times     without a grid, the parties find the times that have an event (see the module ``event_times``)
+    counts    one round pools, per group and bin, the weight of the events (``died``) and of the censored rows
+              (``left``), and per time the number of rows ``at risk``, which decides where a curve is suppressed
 References: Kaplan and Meier, "Nonparametric Estimation from Incomplete Observations", Journal of the American
 Statistical Association 53, 1958; Greenwood, "The Natural Duration of Cancer", 1926 (the variance); Mantel, "Evaluation
 of survival data and two new rank order statistics", Cancer Chemotherapy Reports 50, 1966 (the log-rank test).
@@ -142,6 +148,7 @@ class Survival(FactorQuery):
         return {"died": (groups, bins), "left": (groups, bins), "at risk": (groups, times)}
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
+        """Return this party's sums for the current phase."""
         mask, codes, weights = self._select_rows(table, design)
         time, indicator = self._read_numbers(table)[mask].T
         died = indicator == 1
@@ -160,18 +167,34 @@ class Survival(FactorQuery):
         if phase == "times":
             return {"times": event_times.encode_times(time[died], state)}
 
+        group_codes = None if self.by is None else codes[self.by]
+        return self._count_by_bin(table, design, state, time, died, weights / state["unit"], group_codes)
+
+    def _count_by_bin(
+        self,
+        table: Table,
+        design: Design,
+        state: State,
+        time: Array,
+        died: Array,
+        weights: Array,
+        group_codes: Array | None,
+    ) -> Sums:
+        """Return the sums of the counts phase. The last four arguments have one entry per row."""
         # The two searches agree between the axis's times and differ by one at a time, so their sum is the bin.
         axis = table.round(self.grid, self.time) if self.grid else state["times"]
         bins = np.searchsorted(axis, time) + np.searchsorted(axis, time, side="right")
-        groups = len(self._name_groups(design))
-        width = 2 * len(axis) + 1
-        if self.by is not None:
-            bins += codes[self.by] * width
+
+        # Each group gets its own range of bins, so that one bincount covers all groups.
+        n_groups = len(self._name_groups(design))
+        n_bins = 2 * len(axis) + 1
+        if group_codes is not None:
+            bins += group_codes * n_bins
 
         def sum_by_bin(values: Array | None) -> Array:
-            return np.bincount(bins, values, groups * width).reshape(groups, width)
+            """Sum one value per row, or count the rows; shape (groups, bins)."""
+            return np.bincount(bins, values, n_groups * n_bins).reshape(n_groups, n_bins)
 
-        weights = weights / state["unit"]
         remaining_rows = _reverse_cumsum(sum_by_bin(None))
         return {
             "died": sum_by_bin(weights * died),
@@ -180,10 +203,14 @@ class Survival(FactorQuery):
         }
 
     def _pick_at_risk(self, remaining: Array) -> Array:
-        """Return the rows at risk per time; on a grid, those that enter the interval before it."""
+        """Return the rows at risk per time, from those that remain at the start of each bin.
+
+        On a grid, these are the rows that enter the interval before the time.
+        """
         return remaining[:, _BEFORE_TIMES] if self.grid else remaining[:, _AT_TIMES]
 
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
+        """Return the next state or the answer, from the pooled sums of the current phase."""
         phase = self._get_phase(state)
         if phase == "summary":
             return self._start(design, total)
@@ -197,7 +224,7 @@ class Survival(FactorQuery):
         axis = np.array(self.grid) if self.grid else state["times"]
         died = _round_counts(total["died"] * state["unit"])
         censored = _round_counts(total["left"] * state["unit"])
-        remaining = _reverse_cumsum(died + censored)
+        remaining = _reverse_cumsum(died + censored)  # at the start of each bin
 
         # The rows that are censored between two times count as half at risk. The last bin is past the curve's end.
         is_time_bin = np.arange(2 * len(axis)) % 2 == 1
@@ -205,7 +232,7 @@ class Survival(FactorQuery):
         curves = _estimate_curves(died[:, :-1], at_risk, self.interval)
         survival, low, high = (curve[:, _AT_TIMES] for curve in curves)
 
-        # The test uses all rows, while the curve is suppressed where too few are at risk.
+        # The test uses all rows, while a curve is suppressed from the first time at which too few are at risk.
         notes = _log_rank(died[:, :-1], at_risk) if len(died) > 1 else {}
         is_suppressed = np.isnan(total["at risk"]).cumsum(axis=1) > 0
         has_ended = (remaining[:, _AT_TIMES] == 0) & (survival > 0)
@@ -217,14 +244,6 @@ class Survival(FactorQuery):
             "high": np.where(is_hidden, np.nan, high),
         }
 
-        # An exact event time is listed only if some group's count at risk is shown there.
-        is_listed = np.full(len(axis), True) if self.grid else (total["at risk"] > 0.5).any(axis=0)
-        columns: dict[str, list[float]] = {}
-        for index, group in enumerate(self._name_groups(design)):
-            for name, values in series.items():
-                columns[f"{group}{name}"] = values[index, is_listed].tolist()
-            notes[f"{group}median"] = _find_median(axis, series["survival"][index])
-
         remarks = [*design.remarks, *_describe_grid(died, censored)]
         if is_suppressed.any():
             remarks.append("A curve is suppressed from the time at which fewer than min_rows rows are at risk.")
@@ -232,6 +251,35 @@ class Survival(FactorQuery):
             remarks.append("A curve ends at its group's last follow-up.")
         if self.event_value is not None and not died.any():
             remarks.append("No row has the event; check event_value.")
+
+        # An exact event time is listed only if some group's count at risk is shown there.
+        is_listed = np.full(len(axis), True) if self.grid else (total["at risk"] > 0.5).any(axis=0)
+        return self._tabulate(design, axis, is_listed, series, notes, remarks)
+
+    def _tabulate(
+        self,
+        design: Design,
+        axis: Array,
+        is_listed: Array,
+        series: Mapping[str, Array],
+        test: Mapping[str, float],
+        remarks: Sequence[str],
+    ) -> Answer:
+        """Return the answer, with a row per listed time, a column per group and series, and each group's median.
+
+        Args:
+            design: the groups.
+            axis, is_listed: the times, and which of them get a row.
+            series: the curves by name, each of shape (groups, times).
+            test: the results of the log-rank test, if there is one.
+            remarks: the answer's remarks.
+        """
+        notes = dict(test)
+        columns: dict[str, list[float]] = {}
+        for index, group in enumerate(self._name_groups(design)):
+            for name, values in series.items():
+                columns[f"{group}{name}"] = values[index, is_listed].tolist()
+            notes[f"{group}median"] = _find_median(axis, series["survival"][index])
 
         format_time = format_level if self.grid else format_number
         labels = [format_time(time) for time in axis[is_listed].tolist()]
@@ -275,11 +323,12 @@ def _estimate_curves(died: Array, at_risk: Array, interval: str) -> tuple[Array,
     with np.errstate(divide="ignore", invalid="ignore", over="ignore"):
         survival = np.where(at_risk > 0, 1 - died / at_risk, 1.0).cumprod(axis=1)
         greenwood_terms = np.where(at_risk > died, died / (at_risk * (at_risk - died)), 0.0)
-        margin = _Z * np.sqrt(greenwood_terms.cumsum(axis=1))
+        margin = _Z * np.sqrt(greenwood_terms.cumsum(axis=1))  # the half-width of the interval of log S
         if interval == "linear":
             low = (survival * (1 - margin)).clip(0, 1)
             high = (survival * (1 + margin)).clip(0, 1)
         else:
+            # The interval is symmetric on the scale of log(-log S).
             exponent = np.where(survival < 1, np.exp(-margin / np.log(survival)), 1.0)
             low = survival**exponent
             high = survival ** (1 / exponent)
@@ -323,7 +372,7 @@ def _log_rank(died: Array, at_risk: Array) -> dict[str, float]:
     d = died.sum(axis=0)
     n = at_risk.sum(axis=0)
     fraction = at_risk / n
-    excess = (died - fraction * d).sum(axis=1)
+    excess = (died - fraction * d).sum(axis=1)  # each group's observed minus expected events
     variance = d * np.divide(n - d, n - 1, out=np.ones_like(n), where=n > 1)
     covariance = np.diag(fraction @ variance) - (fraction * variance) @ fraction.T
 

@@ -64,13 +64,18 @@ class GroupComparison(FactorQuery):
         return {"moments": (len(design.levels[self.by]), *MOMENTS_SHAPE), "weighted": ()}
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
+        """Return the moments of the column in each group, and whether this party has sample weights."""
         mask, codes, weights = self._select_rows(table, design)
         values = self._read_numbers(table)[mask, 0]
-        members = (codes[self.by] == index for index in range(len(design.levels[self.by])))
-        moments = [encode_moments(values[member], weights[member]) for member in members]
+
+        moments = []
+        for index in range(len(design.levels[self.by])):
+            in_group = codes[self.by] == index
+            moments.append(encode_moments(values[in_group], weights[in_group]))
         return {"moments": np.array(moments), "weighted": np.asarray(table.weights is not None)}
 
     def _advance(self, design: Design, state: State, total: Sums) -> Answer:
+        """Return the answer from the pooled moments: each group's statistics, and the test."""
         levels = design.levels[self.by]
         remarks = list(design.remarks)
         if len(levels) < 2:
@@ -78,6 +83,7 @@ class GroupComparison(FactorQuery):
                 f"GroupComparison: a group has too few rows, and only one is left. {' '.join(remarks)}".rstrip(" .")
             )
 
+        # Both tests depend only on the differences between the means, which the shifted means keep more precisely.
         count, mean, squares, shifted_mean = decode_moments(total["moments"])
         has_two_groups = len(levels) == 2
         test = _run_welch_test if has_two_groups else _run_anova
@@ -104,6 +110,10 @@ class GroupComparison(FactorQuery):
 
 
 def _run_welch_test(count: Array, mean: Array, squares: Array) -> dict[str, float]:
+    """Run Welch's two-sided test, t = (m_1 - m_2) / sqrt(s_1^2 / n_1 + s_2^2 / n_2).
+
+    Each argument has one entry per group: its size n, its mean m, and its sum of squares about that mean, (n - 1) s^2.
+    """
     mean_variances = squares / (count - 1) / count
     statistic = float((mean[0] - mean[1]) / np.sqrt(mean_variances.sum()))
     dof = float(mean_variances.sum() ** 2 / (mean_variances**2 / (count - 1)).sum())  # Welch-Satterthwaite
@@ -112,6 +122,10 @@ def _run_welch_test(count: Array, mean: Array, squares: Array) -> dict[str, floa
 
 
 def _run_anova(count: Array, mean: Array, squares: Array) -> dict[str, float]:
+    """Run the F-test of one-way ANOVA: the variance between the groups' means over the variance within the groups.
+
+    The arguments are those of :func:`_run_welch_test`.
+    """
     rows = float(count.sum())
     groups = len(count)
     grand_mean = count @ mean / rows
