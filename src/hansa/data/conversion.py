@@ -1,4 +1,8 @@
-"""Conversion of a user's arrays, lists, data frames and sparse matrices to features and targets."""
+"""Conversion of a user's arrays, lists, data frames and sparse matrices to features and targets.
+
+The code branches on NumPy's ``dtype.kind``: ``f`` is a float, ``i`` and ``u`` an integer, ``b`` a boolean, ``U`` and ``S``
+a string, and ``O`` any Python object, as in a data frame with columns of several types.
+"""
 
 from __future__ import annotations
 
@@ -112,8 +116,10 @@ def convert_features(
     if get_column_names(x) and scale is None:
         scale = 1.0  # integers in a data frame are quantities, not pixels or tokens
 
+    # Unless a scale is set, uint8 values are pixels, and other integers are token ids.
     if array.dtype == np.uint8:
-        return array.astype(np.float32) / np.float32(255 if scale is None else scale)
+        divisor = 255 if scale is None else scale
+        return array.astype(np.float32) / np.float32(divisor)
     if array.dtype.kind in "iu" and scale is None:
         return np.ascontiguousarray(array)
 
@@ -121,7 +127,7 @@ def convert_features(
         converted = np.ascontiguousarray(array, dtype=np.float32)
 
     if saturate and np.isinf(converted).any() and np.isfinite(array).all():
-        converted = np.nan_to_num(converted)
+        converted = np.nan_to_num(converted)  # replaces each overflow by the largest float32 of its sign
 
     _require_finite(converted, names, name, allow_nan=missing)
     return converted if scale is None else converted / np.float32(scale)
@@ -154,26 +160,35 @@ def convert_targets(y: npt.ArrayLike, name: str) -> Array:
         array = _unify_target_type(array, name)
 
     if array.dtype.kind in "US":
-        if array.ndim != 1:
-            raise DataError(f"{name}: string labels must be one per row, got shape {array.shape[1:]}")
-        labels = np.char.strip(array.astype(str))
-        missing_rows = np.flatnonzero(np.isin(labels, list(_NO_LABEL)))
-        if len(missing_rows):
-            raise DataError(f"{name}: row {missing_rows[0]} has no label; remove the row, or label it")
-        return labels
-
+        return _convert_string_labels(array, name)
     if array.dtype.kind == "f":
-        floats = np.ascontiguousarray(array, dtype=np.float32)
-        if not np.isfinite(floats).all():
-            row = np.argwhere(~np.isfinite(floats))[0].tolist()
-            raise DataError(
-                f"{name}: the target of row {row[0]} is {floats[tuple(row)]}; remove or impute it before loading"
-            )
-        return floats
+        return _convert_real_targets(array, name)
+    if array.dtype.kind in "iub":
+        return np.ascontiguousarray(array, dtype=np.int64)
+    raise DataError(f"{name}: targets must be numbers or strings, not {array.dtype}")
 
-    if array.dtype.kind not in "iub":
-        raise DataError(f"{name}: targets must be numbers or strings, not {array.dtype}")
-    return np.ascontiguousarray(array, dtype=np.int64)
+
+def _convert_string_labels(array: Array, name: str) -> Array:
+    """Return the labels without surrounding spaces, after checking that none spells a missing value."""
+    if array.ndim != 1:
+        raise DataError(f"{name}: string labels must be one per row, got shape {array.shape[1:]}")
+
+    labels = np.char.strip(array.astype(str))
+    missing_rows = np.flatnonzero(np.isin(labels, list(_NO_LABEL)))
+    if len(missing_rows):
+        raise DataError(f"{name}: row {missing_rows[0]} has no label; remove the row, or label it")
+    return labels
+
+
+def _convert_real_targets(array: Array, name: str) -> Array:
+    """Return regression targets as float32, after checking that they are finite in it."""
+    floats = np.ascontiguousarray(array, dtype=np.float32)
+    if not np.isfinite(floats).all():
+        index = np.argwhere(~np.isfinite(floats))[0].tolist()
+        raise DataError(
+            f"{name}: the target of row {index[0]} is {floats[tuple(index)]}; remove or impute it before loading"
+        )
+    return floats
 
 
 def encode_labels(y: Array, classes: tuple[str, ...], name: str) -> tuple[Array, tuple[str, ...]]:
@@ -195,6 +210,7 @@ def encode_labels(y: Array, classes: tuple[str, ...], name: str) -> tuple[Array,
             raise DataError(f"{name}: classes= is set but the targets are floats; convert them to integers")
         return y, ()
 
+    # Several integers per row, such as a sequence of tokens, are not class labels.
     if y.ndim != 1 or not len(y):
         return y, ()
     return y, _name_integer_classes(y, classes, name)
@@ -209,9 +225,9 @@ def _encode_strings(y: Array, classes: tuple[str, ...], name: str) -> tuple[Arra
 
     class_index = {label: index for index, label in enumerate(classes)}
     labels = y.tolist()
-    unknown = next((label for label in labels if label not in class_index), None)
-    if unknown is not None:
-        raise DataError(f"{name}: target '{unknown}' is not among the classes {', '.join(classes)}")
+    for label in labels:
+        if label not in class_index:
+            raise DataError(f"{name}: target '{label}' is not among the classes {', '.join(classes)}")
     return np.array([class_index[label] for label in labels], dtype=np.int64), classes
 
 
@@ -302,9 +318,10 @@ def _unify_target_type(array: Array, name: str) -> Array:
     values = array.reshape(-1).tolist()
     first_missing = next((index for index, value in enumerate(values) if is_missing(value)), None)
     if first_missing is not None:
-        row = first_missing * len(array) // len(values)
+        row = first_missing * len(array) // len(values)  # a row may have several targets
         raise DataError(f"{name}: row {row} has no label; remove the row, or label it")
 
+    # The first entry whose types cover all values gives the dtype.
     dtype_by_types: tuple[tuple[Any, Any], ...] = (
         (str, str),
         (bytes, bytes),
@@ -315,15 +332,17 @@ def _unify_target_type(array: Array, name: str) -> Array:
         if all(isinstance(value, types) for value in values):
             return np.array(values, dtype=dtype).reshape(array.shape)
 
-    first = type(values[0])
-    mismatch = next((index for index, value in enumerate(values) if type(value) is not first), 0)
+    first = values[0]
+    row = next((index for index, value in enumerate(values) if type(value) is not type(first)), 0)
+    other = values[row]
     raise DataError(
-        f"{name}: mixed target types: row {mismatch} is {str(values[mismatch])[:60]!r} ({type(values[mismatch]).__name__}) "
-        f"but row 0 is {str(values[0])[:60]!r} ({first.__name__}); use only numbers or only strings"
+        f"{name}: mixed target types: row {row} is {str(other)[:60]!r} ({type(other).__name__}) "
+        f"but row 0 is {str(first)[:60]!r} ({type(first).__name__}); use only numbers or only strings"
     )
 
 
 def _describe_cell(index: Sequence[int], names: Sequence[str]) -> str:
+    """Name an element of the features for an error, by its row and its column's name or position."""
     row, *position = index
     if not position:
         column = "0"

@@ -7,6 +7,11 @@
 ``source``      as ``float64``, but a table that yields no features is accepted, for a protocol that declares
                 ``reads_source = True``: it needs only the ids, or applies a trained model's preprocessor
 ==============  =========================================================================================
+
+Data is loaded before it is known which form a plan needs. Loading therefore yields features, and keeps the typed table
+and the unrounded values beside them, in a :class:`~hansa.data.raw.RawData`. If a table yields no features, the error is
+only recorded there, as ``raw.error``. :func:`choose_form` picks a plan's form, and :func:`convert_form` produces it, or
+raises the recorded error if that form needs features. Horizontal data is ``Packed``, and vertical data is ``Columns``.
 """
 
 from __future__ import annotations
@@ -45,7 +50,9 @@ def choose_form(plan: Plan) -> Form:
     if getattr(plan.protocol, "reads_source", False):
         return "source"
 
-    readers = (plan.protocol, plan.learner if "learner" in plan.protocol.uses else None)
+    readers: list[object] = [plan.protocol]
+    if "learner" in plan.protocol.uses:
+        readers.append(plan.learner)
     if any(getattr(reader, "reads_float64", False) for reader in readers):
         return "float64"
     return "features"
@@ -91,6 +98,7 @@ def _check_model_handles_nan(learner: Learner, example: Examples) -> None:
 
 
 def _list_options(data: FederatedData) -> set[str]:
+    """Return the keys of :data:`~hansa.config.support.OPTIONS` that the data uses."""
     if isinstance(data, Columns):
         tables = [data.table(party) for party in range(len(data))]
         options = {option for table in tables for option in table.options}
@@ -147,6 +155,7 @@ def require_form(data: FederatedData, form: Form) -> None:
     else:
         sources = [data.origin.raw]
 
+    # A query needs only a table with columns, and a vertical protocol that reads the source needs only that source.
     for raw in sources:
         if form == "table":
             is_usable = raw.source is None or bool(raw.get_table().names)
@@ -157,6 +166,7 @@ def require_form(data: FederatedData, form: Form) -> None:
 
 
 def _attach_tables(data: FederatedData) -> FederatedData:
+    """Return ``data`` with each party's typed table in its shard. Data without tables is queried through its features."""
     tables = data.origin.tables
     if isinstance(data, Columns) and all(data.table(party).has_table for party in range(len(data))):
         tables = SeparateTables([data.table(party).raw for party in range(len(data))])
@@ -187,13 +197,13 @@ def detach_tables(data: FederatedData) -> FederatedData:
 def _require_source_values(data: FederatedData) -> None:
     """Reject features that a source option has altered, since a query on them would differ from one on the source."""
     reading = data.recipe.get("reading", {})
-    codes = reading.get("codebook", {}).values()
+    codebook_entries = reading.get("codebook", {}).values()
     missing = reading.get("missing")
     if data.standardize != "none":
         option = f"standardize={data.standardize}"
     elif missing in ("drop", "mean"):
         option = f"missing={missing}"
-    elif any(code.get("mean", 0) or code.get("deviation", 1) != 1 for code in codes):
+    elif any(entry.get("mean", 0) or entry.get("deviation", 1) != 1 for entry in codebook_entries):
         option = "a codebook's mean or deviation"
     else:
         return
@@ -213,6 +223,7 @@ def read_for_query(
 
     needs_rows_only = partitioner is None or isinstance(partitioner, IID)
     if prefers_features or not needs_rows_only:
+        # A table that yields no features can still be queried, so it is read again below, without them.
         with suppress(DataError):
             return read()
 
@@ -243,30 +254,39 @@ def _add_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
 
 
 def _unround_dataset(dataset: Dataset) -> Dataset:
+    """Return one party's vertical table with its float64 features and targets in place of the float32 ones."""
     raw = dataset.raw
     float64 = raw.float64 if dataset.standardize == "none" else None  # standardization already keeps the digits
     is_table_stale = raw.has_table and not dataset.has_table  # a caller has replaced x or y
     if (float64 is None and raw.targets is None) or is_table_stale:
         return dataset
 
-    x = dataset.x if float64 is None else float64()[0]
+    x = dataset.x
+    if float64 is not None:
+        x, _ = float64()
     unrounded = replace(_forget_unrounded(raw, dataset.standardize), derived=None)
     return replace(dataset, x=x, y=raw.unround_targets(dataset.y), raw=unrounded)
 
 
 def _unround_packed(data: Packed) -> Packed:
+    """Return horizontal data with its float64 features and targets in place of the float32 ones."""
     raw = data.origin.raw
     float64 = raw.float64 if data.standardize == "none" else None
     if float64 is None and raw.targets is None:
         return data
 
-    x, test_x = (data.x, None) if float64 is None else float64()
+    if float64 is None:
+        x = data.x
+        test_x = None
+    else:
+        x, test_x = float64()
     unrounded = data.with_features(x, test_x, unround_targets=True)
     unrounded.origin = replace(data.origin, raw=_forget_unrounded(raw, data.standardize))
     return unrounded
 
 
 def _forget_unrounded(raw: RawData, standardize: str) -> RawData:
+    """Drop the unrounded values that the data now holds itself, so that converting it again changes nothing."""
     return replace(raw, float64=None if standardize == "none" else raw.float64, targets=None)
 
 
@@ -292,10 +312,13 @@ class Tables(FederatedData):
     def shard(self, party: int) -> Shard:
         shard = self.source.shard(party)
         table = self._tables(party)
-        if self.classes and not self.origin.inferred_classes and table.target not in table.ordinal:
+        has_declared_classes = self.classes and not self.origin.inferred_classes
+        if has_declared_classes and table.target not in table.ordinal:
             table = table.with_classes(self.classes)
 
-        classes = () if self.origin.raw.error else shard.classes  # else they are only a partitioner's keys
+        # If the table yielded no features, the shard's classes were only made up for a partitioner; see _add_keys.
+        classes = () if self.origin.raw.error else shard.classes
+
         # No preprocessing has touched the table, so no row of it depends on another.
         return structs.replace(shard, table=table, classes=classes, mixed_by="")
 

@@ -7,6 +7,10 @@
 ``central.npy``                          row indices of the central test set, if it pools the parties' test rows
 ``test_x.npy``, ``test_y.npy``,          the source's predefined test set
 ``test_weights.npy``
+``groups.npy``                           each example's group, if the test rows were chosen by groups
+``column_N.npy``,                        the typed columns that queries read, the mask of their present values if
+``column_N_valid.npy``,                  some are missing, and each party's range of rows in them
+``table_offsets.npy``
 ``population.json``                      names, classes, features, recipe and a digest of each file; written last
 =======================================  ==========================================================================
 """
@@ -39,12 +43,14 @@ Array = npt.NDArray[Any]
 VERSION: Final = 1
 FORMAT: Final = FileFormat("hansa.population", VERSION, DataError)
 _Split = Callable[[FederatedData], FederatedData]
+"""A function that splits a population into training and test rows again."""
 _MAX_DUPLICATED_CELLS: Final = 1 << 22
 """A larger matrix is stored only as features, unless they are standardized; a query then reads those."""
 _METADATA_FILE: Final = "population.json"
 _ORIGIN_FIELDS: Final = [
     field.name for field in fields(Origin) if field.name not in ("groups", "unscaled", "raw", "tables", "identities")
 ]
+"""The fields of an :class:`Origin` that are stored in the metadata as they are."""
 _COPY_BLOCK_BYTES: Final = 1 << 24
 """Bytes that are copied at a time."""
 _DIGEST_EDGE_BYTES: Final = 1 << 14
@@ -123,6 +129,7 @@ def _reopen(folder: Path, digest: str, split: _Split | None = None) -> Federated
 
 
 def _digest(folder: Path) -> str:
+    """Return the digest that identifies a population. It covers the metadata, which has a digest of each other file."""
     return sha256((folder / _METADATA_FILE).read_bytes()).hexdigest()[:32]
 
 
@@ -162,30 +169,12 @@ def write(data: FederatedData, folder: str | Path) -> Stored:
 
 
 def _write_files(folder: Path, data: Packed) -> None:
+    """Write the arrays, and then the metadata, whose presence shows that the folder is complete."""
     # If no row is shared, store each party's rows contiguously so that reading a shard touches few pages.
-    disjoint = np.bincount(data.rows).max() <= 1
-    order = data.rows if disjoint else np.arange(len(data.x))
-    _copy(folder / "x.npy", data.x, order)
-    _copy(folder / "y.npy", data.y, order)
-    if data.weights is not None:
-        _copy(folder / "weights.npy", data.weights, order)
-
-    np.save(folder / "rows.npy", np.arange(len(data.rows), dtype=data.rows.dtype) if disjoint else data.rows)
-    np.save(folder / "offsets.npy", data.offsets)
-    np.save(folder / "train.npy", data.train)
-    if data.origin.groups is not None:
-        _copy(folder / "groups.npy", data.origin.groups.astype(str), order)
-
-    test_set = data.predefined_test
-    if test_set is not None:
-        np.save(folder / "test_x.npy", test_set.x)
-        np.save(folder / "test_y.npy", test_set.y)
-        if test_set.weights is not None:
-            np.save(folder / "test_weights.npy", test_set.weights)
-    elif disjoint:
-        # Keep the source's order: a mean taken in another order may round differently.
-        tests = np.flatnonzero(mask_test_rows(data.offsets, data.train))
-        np.save(folder / "central.npy", tests[np.argsort(data.rows[tests])])
+    is_disjoint = bool(np.bincount(data.rows).max() <= 1)
+    _write_examples(folder, data, reorder=is_disjoint)
+    _write_test_set(folder, data, is_reordered=is_disjoint)
+    table_entry = _write_tables(folder, data)
 
     metadata = {
         "version": VERSION,
@@ -197,10 +186,39 @@ def _write_files(folder: Path, data: Packed) -> None:
         "mixed_by": data.mixed_by,
         "recipe": dict(data.recipe),
         "origin": {name: getattr(data.origin, name) for name in _ORIGIN_FIELDS},
-        **_write_tables(folder, data),
+        **table_entry,
         "files": _digest_files(folder),  # after all arrays are written
     }
     (folder / _METADATA_FILE).write_text(json.dumps(FORMAT.mark(metadata)), encoding="utf-8")
+
+
+def _write_examples(folder: Path, data: Packed, *, reorder: bool) -> None:
+    """Write the examples and their assignment to parties. With ``reorder``, the examples are written in party order."""
+    order = data.rows if reorder else np.arange(len(data.x))
+    _copy(folder / "x.npy", data.x, order)
+    _copy(folder / "y.npy", data.y, order)
+    if data.weights is not None:
+        _copy(folder / "weights.npy", data.weights, order)
+
+    np.save(folder / "rows.npy", np.arange(len(data.rows), dtype=data.rows.dtype) if reorder else data.rows)
+    np.save(folder / "offsets.npy", data.offsets)
+    np.save(folder / "train.npy", data.train)
+    if data.origin.groups is not None:
+        _copy(folder / "groups.npy", data.origin.groups.astype(str), order)
+
+
+def _write_test_set(folder: Path, data: Packed, *, is_reordered: bool) -> None:
+    """Write the predefined test set, or else the positions that reordering gave to the parties' test rows."""
+    test_set = data.predefined_test
+    if test_set is not None:
+        np.save(folder / "test_x.npy", test_set.x)
+        np.save(folder / "test_y.npy", test_set.y)
+        if test_set.weights is not None:
+            np.save(folder / "test_weights.npy", test_set.weights)
+    elif is_reordered:
+        # Keep the source's order: a mean taken in another order may round differently.
+        positions = np.flatnonzero(mask_test_rows(data.offsets, data.train))
+        np.save(folder / "central.npy", positions[np.argsort(data.rows[positions])])
 
 
 def _write_tables(folder: Path, data: Packed) -> dict[str, Any]:
@@ -210,6 +228,7 @@ def _write_tables(folder: Path, data: Packed) -> dict[str, Any]:
     if tables is None or (is_large and not data.recipe.get("reading")):
         return {}
 
+    # All parties' rows go into one table: in one step if they are a plain selection from the source's, else party by party.
     if isinstance(tables, PartyTables) and tables.raw.kept is None:
         parts = [tables.raw.get_table().take(np.asarray(tables.rows))]
         offsets = tables.offsets
@@ -243,6 +262,8 @@ def _read_tables(folder: Path, entry: dict[str, Any]) -> dict[str, Any]:
         for name, (index, kind, categories) in entry.pop("columns").items()
     }
     ordinal = {name: tuple(categories) for name, categories in entry.pop("ordinal").items()}
+
+    # What remains of the entry are the table's settings.
     raw = RawData(table=Table(columns, int(offsets[-1]), ordinal=ordinal, **entry), error=error)
 
     return {"raw": raw, "tables": PartyTables(raw, range(offsets[-1]), offsets, None)}
@@ -266,11 +287,11 @@ def write_npy_header(file: BinaryIO, dtype: np.dtype[Any], shape: tuple[int, ...
 
 def _copy(path: Path, source: Array, order: npt.NDArray[np.integer]) -> None:
     """Write rows of an array, which may be larger than memory."""
-    step = max(1, _COPY_BLOCK_BYTES * len(source) // max(1, source.nbytes))
+    rows_per_block = max(1, _COPY_BLOCK_BYTES * len(source) // max(1, source.nbytes))
     with path.open("wb") as file:
         write_npy_header(file, source.dtype, (len(order), *source.shape[1:]))
-        for start in range(0, len(order), step):
-            file.write(source[order[start : start + step]].data)
+        for start in range(0, len(order), rows_per_block):
+            file.write(source[order[start : start + rows_per_block]].data)
 
 
 def _read(folder: Path) -> Packed:
@@ -289,6 +310,7 @@ def _read_metadata(folder: Path) -> Any:
     if metadata["version"] != VERSION:
         raise DataError(f"{folder} was written by another version of Hansa; write it again with hansa partition")
 
+    # The symmetric difference has the files that are changed, missing or extra.
     mismatches = _digest_files(folder).items() ^ metadata["files"].items()
     if mismatches:
         file = folder / min(name for name, _ in mismatches)
@@ -298,6 +320,7 @@ def _read_metadata(folder: Path) -> Any:
 
 
 def _map_population(folder: Path, metadata: dict[str, Any]) -> Packed:
+    """Memory-map the arrays of a folder whose metadata has been checked."""
     x = _map_array(folder, "x")
     y = _map_array(folder, "y")
     rows = _map_array(folder, "rows")

@@ -7,6 +7,10 @@ The hashes are SHA-256 with the domain separation of RFC 6962 and RFC 9162, sect
 
 The left subtree of a tree of n entries holds the largest power of two below n. The root and the size together commit to
 every entry and to their order. This module uses no clock, file or key.
+
+A *complete subtree* has 2^level entries, and starts at a multiple of that number, so it is identified by its level and
+its index within that level. Roots and proofs need only the hashes of such subtrees. :class:`MerkleTree` keeps them in
+memory, and the functions that take a :data:`Subtree` work on any other store of them.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ MAX_PROOF: Final = 64
 TILE_HEIGHT: Final = 8
 """The height of a C2SP ``tlog-tiles`` tile, which is 256 hashes wide."""
 
+_TILE_WIDTH: Final = 1 << TILE_HEIGHT
 _PAIR_BYTES: Final = 2 * HASH_BYTES
 _LEAF = hashlib.sha256(b"\x00")
 _NODE = hashlib.sha256(b"\x01")
@@ -80,24 +85,27 @@ class MerkleTree:
 
     def extend(self, entries: Iterable[bytes]) -> None:
         """Append several entries."""
-        self._levels[0] += _hash_with_prefix(_LEAF, zip(entries))
+        self._levels[0] += _hash_with_prefix(_LEAF, zip(entries))  # zip wraps each entry in a tuple
 
     def _update_levels(self) -> list[bytearray]:
         """Compute any missing inner nodes and return all levels. Concurrent readers may call this."""
         level = 1
-        row = self._levels[0]
-        while pairs := len(row) // _PAIR_BYTES:
+        children = self._levels[0]
+        while len(children) >= _PAIR_BYTES:
             if level == len(self._levels):
                 self._levels.append(bytearray())
 
+            # A parent is half as long as its two children. A last child without a sibling has no parent yet.
             parents = self._levels[level]
-            computed = len(parents)
-            if computed < pairs * HASH_BYTES:
-                children = row[2 * computed : pairs * _PAIR_BYTES]
-                parents[computed:] = _hash_with_prefix(_NODE, iter_unpack(f"{_PAIR_BYTES}s", children))
+            n_pairs = len(children) // _PAIR_BYTES
+            computed_bytes = len(parents)
+            if computed_bytes < n_pairs * HASH_BYTES:
+                new_pairs = iter_unpack(f"{_PAIR_BYTES}s", children[2 * computed_bytes : n_pairs * _PAIR_BYTES])
+                # Assigning to a slice, unlike appending, is harmless if another reader has just done the same.
+                parents[computed_bytes:] = _hash_with_prefix(_NODE, new_pairs)
 
             level += 1
-            row = parents
+            children = parents
 
         return self._levels
 
@@ -129,16 +137,19 @@ class MerkleTree:
         Raises:
             AuditError: the tree is too small to have this tile.
         """
-        start = (index << TILE_HEIGHT) * HASH_BYTES
         levels = self._update_levels()
-        row = levels[level * TILE_HEIGHT] if level * TILE_HEIGHT < len(levels) else b""
+        tree_level = level * TILE_HEIGHT
+        row = levels[tree_level] if tree_level < len(levels) else b""
+
+        start = index * _TILE_WIDTH * HASH_BYTES
         hashes = bytes(row[start : start + width * HASH_BYTES])
-        if not 0 < width <= 1 << TILE_HEIGHT or len(hashes) != width * HASH_BYTES:
+        if not 0 < width <= _TILE_WIDTH or len(hashes) != width * HASH_BYTES:
             raise AuditError(f"a tree of {len(self)} entries has no tile {index} of level {level} with {width} hashes")
 
         return hashes
 
     def _size(self, size: int | None) -> int:
+        """Return the size of the prefix that a caller asks for; None stands for the whole tree."""
         if size is None:
             return len(self)
         if not 0 <= size <= len(self):
@@ -146,6 +157,7 @@ class MerkleTree:
         return size
 
     def _subtrees(self) -> Subtree:
+        """Bring the inner nodes up to date, and return the function that looks them up."""
         levels = self._update_levels()
 
         def subtree(level: int, index: int) -> bytes:
@@ -166,7 +178,7 @@ def compute_root(size: int, subtree: Subtree) -> bytes:
     remaining = size
     root = b""
 
-    # Each set bit of the size is a complete subtree. They are folded from the right, where the smallest is.
+    # Each set bit of the size is a complete subtree, or peak. They are folded from the right, where the smallest is.
     while remaining:
         lowest_set_bit = remaining & -remaining
         level = lowest_set_bit.bit_length() - 1
@@ -217,7 +229,8 @@ def _range_hash(start: int, end: int, subtree: Subtree) -> bytes:
 def _path(index: int, size: int, subtree: Subtree) -> Iterator[bytes]:
     """Yield PATH of RFC 9162, 2.1.3.1: the sibling of each subtree that contains the entry, from the leaf up."""
     for level in range((size - 1).bit_length()):
-        sibling = (index >> level) ^ 1
+        ancestor = index >> level
+        sibling = ancestor ^ 1  # siblings differ in the last bit of their index
         start = sibling << level
         if start + (1 << level) <= size:
             yield subtree(level, sibling)
@@ -254,6 +267,8 @@ def verify_inclusion(entry: bytes, index: int, size: int, proof: Sequence[bytes]
     if not 0 <= index < size or len(proof) > MAX_PROOF:
         raise AuditError(f"invalid inclusion proof for index {index} in a tree of size {size}")
 
+    # The loop walks up from the leaf. On the current level, fn is the index of the entry's ancestor, sn that of the
+    # last node, and r the ancestor's hash. The proof's hash p is its sibling, on the left if fn is odd.
     fn = index
     sn = size - 1
     r = leaf_hash(entry)
@@ -263,6 +278,7 @@ def verify_inclusion(entry: bytes, index: int, size: int, proof: Sequence[bytes]
 
         if fn & 1 or fn == sn:
             r = node_hash(p, r)
+            # A last node without a sibling is carried up unchanged, until it is a right child.
             while not fn & 1 and fn:
                 fn >>= 1
                 sn >>= 1
@@ -309,6 +325,8 @@ def verify_consistency(old: int, old_root: bytes, size: int, root: bytes, proof:
     if _is_power_of_two(old):
         path.insert(0, old_root)
 
+    # On the current level, fn is the index of the old tree's last node, and sn that of the new tree's. The path starts
+    # at the largest complete subtree that ends the old tree, so the levels below it are skipped.
     fn = old - 1
     sn = size - 1
     while fn & 1:
@@ -322,6 +340,7 @@ def verify_consistency(old: int, old_root: bytes, size: int, root: bytes, proof:
         if sn == 0:
             raise error
 
+        # A sibling on the left belongs to both trees, and one on the right only to the new tree.
         if fn & 1 or fn == sn:
             fr = node_hash(c, fr)
             sr = node_hash(c, sr)
@@ -339,7 +358,10 @@ def verify_consistency(old: int, old_root: bytes, size: int, root: bytes, proof:
 
 
 def _hash_with_prefix(prefix: Hash, parts: Iterable[tuple[bytes]]) -> bytes:
-    """Hash each part after the prefix that ``prefix`` has absorbed, and concatenate the digests."""
+    """Hash each part after the prefix that ``prefix`` has absorbed, and concatenate the digests.
+
+    Each part is wrapped in a tuple, because ``struct.iter_unpack`` yields them so.
+    """
     digests = []
     for (part,) in parts:
         hasher = prefix.copy()

@@ -27,6 +27,7 @@ _TRAIN: Final = ("train", "training")
 _TEST: Final = ("val", "valid", "validation", "test", "testing")
 _AUGMENTATIONS: Final = ("crop", "flip")
 _NORMALIZATIONS: Final = {"none": ((0.0,), (1.0,)), "imagenet": ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))}
+"""The mean and the standard deviation of each preset: one value for all channels, or one per channel."""
 
 
 def read_folder(
@@ -100,8 +101,10 @@ def read_folder(
     inferred = _list_classes(sets, bool(declared), name)
 
     # The shape is only stated for labelled images, and is unknown after a user's transform.
-    shape = (num_channels, *image_size) if user_transform is None and inferred else ()
+    has_labels = bool(inferred)
+    shape = (num_channels, *image_size) if user_transform is None and has_labels else ()
 
+    # The dataset is built by a function of the classes, so that it can be rebuilt with the union of all parties' classes.
     def open_images(files: Files, class_names: tuple[str, ...], convert: Callable[[Any], Any]) -> LocalData:
         _require_known_classes(files, class_names, name)
         dataset = images.ImageFolder(files, class_names, num_channels, convert, strict)
@@ -119,7 +122,7 @@ def read_folder(
         )
 
     dataset = with_classes(declared or inferred)
-    if declared or not inferred:
+    if declared or not has_labels:
         return dataset
     return replace(dataset, inferred_classes="distinct")
 
@@ -153,6 +156,7 @@ def _require_choice(option: str, value: str, choices: Sequence[str]) -> None:
 
 
 def _parse_size(size: str | int | Sequence[int]) -> tuple[int, int]:
+    """Return the height and the width for a size such as ``224``, ``"64x48"`` or ``(64, 48)``."""
     shape = str(size).replace("x", ",") if isinstance(size, str | int) else size
     sides = parse_shape("size", shape)
     if len(sides) not in (1, 2) or min(sides) < 1:
@@ -161,6 +165,7 @@ def _parse_size(size: str | int | Sequence[int]) -> tuple[int, int]:
 
 
 def _parse_moments(normalize: str, mean: Any, std: Any, channels: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
+    """Return the means and standard deviations to normalize with: the user's, or else those of the preset."""
     _require_choice("normalize", normalize, tuple(_NORMALIZATIONS))
     try:
         means = tuple(map(float, parse_list(mean)))
@@ -191,8 +196,9 @@ def _find_sets(root: Path, test: str) -> list[Path]:
     subfolders = {path.name.lower(): path for path in _list_subfolders(root)}
     train = _find_first(subfolders, _TRAIN)
 
-    # Among vehicles, "train" is a class: it holds images directly, and has other classes beside it.
-    if train is not None and (set(subfolders) <= {*_TRAIN, *_TEST} or _list_subfolders(train)):
+    # A subfolder "train" may be a class, as among vehicles. It then holds images directly, and has other classes beside it.
+    has_only_set_names = set(subfolders) <= {*_TRAIN, *_TEST}
+    if train is not None and (has_only_set_names or _list_subfolders(train)):
         default_test = _find_first(subfolders, _TEST)
     else:
         train = root
@@ -207,13 +213,16 @@ def _find_first(subfolders: Mapping[str, Path], names: Sequence[str]) -> Path | 
 
 
 def _iter_files(folder: Path, recursive: bool) -> Iterator[str]:
+    """Yield the paths of a folder's image files, in sorted order."""
     for parent, subfolders, names in os.walk(folder, followlinks=True):
+        # os.walk descends into the folders that remain in this list.
         subfolders[:] = sorted(name for name in subfolders if recursive and not _is_hidden(name))
         images = (name for name in sorted(names) if name.lower().endswith(_SUFFIXES) and not _is_hidden(name))
         yield from (os.path.join(parent, name) for name in images)
 
 
 def _list_images(folder: Path, is_readable: Callable[[str], bool], strict: bool) -> Files:
+    """Return a set's readable images by class. With ``strict``, an unreadable one is an error instead of a warning."""
     files: Files = {}
     for subfolder in _list_subfolders(folder):
         label = normalize_unicode("NFC", subfolder.name)  # macOS stores accents decomposed
@@ -238,6 +247,7 @@ def _list_images(folder: Path, is_readable: Callable[[str], bool], strict: bool)
 
 
 def _hash_names(files: Files) -> str:
+    """Return a digest of the images' classes and file names, which identifies the source without reading it."""
     digest = sha256()
     for label, paths in files.items():
         for path in paths:

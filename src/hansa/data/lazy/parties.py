@@ -1,4 +1,11 @@
-"""Lazy datasets, their partitioning by index, and the federated data that results."""
+"""Lazy datasets, their partitioning by index, and the federated data that results.
+
+Lazy data, such as a PyTorch dataset, is never copied into arrays. It is either *indexed* (map-style), so that any subset
+can be selected by position, or a *stream*, which can only be iterated. There are two ways to federate it:
+:meth:`LocalDataset.partition` divides one indexed dataset among parties, and :func:`federate` takes one dataset per
+party. Both choose the same rows as they would for arrays. :mod:`hansa.data.lazy.views` builds the subsets, and is
+imported only when needed, because it imports PyTorch.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +77,7 @@ class LocalDataset:
         Raises:
             DataError: the data has no index, or the partitioner needs features or labels that it lacks.
         """
+        # Partition a stand-in that has one empty row per example, and then select the examples at its row numbers.
         index = self._make_index(how).partition(how, parties=parties, seed=seed, test=test)
         datasets = {}
         for party, name in enumerate(index.names):
@@ -139,7 +147,9 @@ def pool_local(parts: Sequence[Examples], train: bool) -> LocalData:
         sources = []
         for part in nonempty:
             source = part.open()
-            sources.append(views.Reopened(part.open) if isinstance(source, Iterator) else source)
+            if isinstance(source, Iterator):  # It could be read only once, so it is opened again for each epoch.
+                source = views.Reopened(part.open)
+            sources.append(source)
         return views.pool(sources, train)
 
     return LocalData(load, size=sum(map(len, nonempty)), shape=nonempty[0].shape, has_dicts=nonempty[0].has_dicts)
@@ -219,8 +229,16 @@ def federate(parties: Mapping[str, LocalDataset], seed: int, test: float, apart:
         datasets |= _split_indexed(parties, indexed, test, key, apart)
 
     test_sets = [data.test for data in datasets.values() if data.test is not None]
-    central = pool_local(test_sets, train=False) if all(part.has_loader for part in test_sets) else None
-    split_apart = partial(federate, parties, seed, test, apart=True) if indexed and not apart else None
+
+    # The server can evaluate only on data that Hansa itself can open.
+    central = None
+    if all(part.has_loader for part in test_sets):
+        central = pool_local(test_sets, train=False)
+
+    # Under client-level DP, the caller repeats the split so that no party's size affects another party's.
+    split_apart = None
+    if indexed and not apart:
+        split_apart = partial(federate, parties, seed, test, apart=True)
     return LocalParties(datasets, central, split_apart)
 
 
@@ -236,7 +254,11 @@ def _split_indexed(
     for name, start, size, test_size in zip(parties, offsets, sizes, count_test_rows(sizes, test), strict=False):
         if name not in indexed:
             continue
-        order = key.child(name).permutation(size) if apart else rows[start : start + size] - start
+
+        if apart:
+            order = key.child(name).permutation(size)
+        else:
+            order = rows[start : start + size] - start  # positions within this party
         train_size = size - test_size
         datasets[name] = parties[name].select(order[:train_size], order[train_size:])
 
@@ -244,6 +266,7 @@ def _split_indexed(
 
 
 def _count_rows(data: LocalDataset, indexed: bool) -> int:
+    """Return the number of rows that a party would have as arrays; ``indexed`` if it is about to be split by index."""
     from hansa.data.lazy import views
 
     if indexed:
@@ -259,6 +282,7 @@ def _split_stream(data: LocalDataset, test: float) -> LocalDataset | None:
     if views.is_indexed(source):
         return None
 
+    # Positions identify the same items in every epoch only if the stream keeps its order, so read its start twice.
     with preserve_generators():
         items = getattr(source, "dataset", source)
         first = list(map(hash_sample, islice(items, _STREAM_PREFIX)))

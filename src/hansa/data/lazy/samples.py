@@ -2,6 +2,10 @@
 
 A (features, target) pair gets the dtypes of :func:`hansa.data.arrays`, so a model sees the same numbers whether the plan
 reads the data lazily or not. A dict of features and a label stays a dict, of tensors. Other samples pass unchanged.
+
+:func:`adapt` is the entry point. It reads one sample to decide whether any conversion is needed, and only then wraps the
+user's dataset, or its loader's collate function, so that each sample is converted as it is read. :func:`read_labels`
+serves partitioners, which need all labels but no features.
 """
 
 from __future__ import annotations
@@ -29,8 +33,14 @@ def dict_to_pair(item: Mapping[str, Any]) -> tuple[Any, Any]:
     """Return the (features, target) of a sample or batch that has a label; several scalar columns are stacked."""
     label_key = next(key for key in LABELS if key in item)
     columns = [value for key, value in item.items() if key != label_key]
-    x = columns[0] if len(columns) == 1 else torch.stack([_to_tensor(column).float() for column in columns], -1)
-    return _convert_pair(x, item[label_key], batched=_to_tensor(item[label_key]).ndim > 0)
+    if len(columns) == 1:
+        x = columns[0]
+    else:
+        x = torch.stack([_to_tensor(column).float() for column in columns], dim=-1)
+
+    label = item[label_key]
+    is_batch = _to_tensor(label).ndim > 0
+    return _convert_pair(x, label, batched=is_batch)
 
 
 def _is_numeric(value: Any) -> bool:
@@ -71,6 +81,7 @@ def _convert_pair(x: Any, y: Any, batched: bool) -> tuple[Any, Any]:
 
 
 def _is_pair(item: Any) -> bool:
+    """Return whether a sample or batch is a (features, target) pair of numbers."""
     return isinstance(item, tuple | list) and len(item) == 2 and all(map(_is_numeric, item))
 
 
@@ -84,6 +95,7 @@ def _is_pair_dict(item: Any, is_table: bool) -> bool:
 
 
 def _convert_sample(item: Any) -> Any:
+    """Convert a pair, or a dict of one feature and a label, to tensors. Return ``item`` itself if it needs no change."""
     if _is_pair(item):
         pair = _convert_pair(*item, batched=False)  # type: ignore[misc]
         return getattr(item, "_make", tuple)(pair)  # a named tuple keeps its names
@@ -103,6 +115,7 @@ def _convert_row(row: Any) -> Any:
 
 
 def _convert_cell(value: Any) -> Any:
+    """Convert one value of a Hugging Face row to a tensor, unless it is an integer or not numeric."""
     if isinstance(value, int | torch.Tensor) or not _is_numeric(value):
         return value
 
@@ -131,16 +144,22 @@ class _Converted:
 
 
 class _ConvertedMap(_Converted, Dataset[Any]):
+    """The variant for a map-style dataset."""
+
     def __getitem__(self, index: int) -> Any:
         return self._convert(self.wrapped[int(index)])
 
 
 class _ConvertedStream(_Converted, IterableDataset[Any]):
+    """The variant for a stream of samples."""
+
     def __iter__(self) -> Iterator[Any]:
         return map(self._convert, self.wrapped)
 
 
 class _ConvertedBatches(_Converted):
+    """The variant for an iterable of batches. It is no ``Dataset``, so that it is not batched again."""
+
     def __iter__(self) -> Iterator[Any]:
         return map(self._convert, self.wrapped)
 
@@ -158,7 +177,7 @@ def map_batches(batches: Iterable[Any], convert: Callable[[Any], Any]) -> Iterab
 
 
 class _ConvertingCollate:
-    """A loader's collate function, for batches that are pairs."""
+    """A wrapper of a loader's collate function. It converts samples before the default one, and batches after any other."""
 
     def __init__(self, collate: Callable[[Any], Any]) -> None:
         self.__wrapped__ = collate
@@ -224,6 +243,7 @@ def adapt(source: Any) -> Adapted:
         if not _is_equivalent(item, converted):
             source = replace_loader(source, collate_fn=_ConvertingCollate(source.collate_fn))
     elif not isinstance(source, Dataset) or not _is_equivalent(item, converted):
+        # The wrapper also makes a PyTorch Dataset of any other indexed object, such as a list.
         source = map_samples(source, _convert_sample)
 
     has_string_labels = not has_own_collate and _has_string_label(item)
@@ -261,11 +281,16 @@ def _is_equivalent(item: Any, converted: Any) -> bool:
     if not _is_pair(item):
         return False
 
-    # The default collate function turns Python integers into int64 by itself.
-    return all(
-        new is old or (type(old) is int and new.ndim == 0 and new.dtype == torch.int64)
-        for old, new in zip(item, converted, strict=True)
-    )
+    for old, new in zip(item, converted, strict=True):
+        if new is old:
+            continue
+
+        # The default collate function turns Python integers into int64 by itself.
+        is_plain_integer = type(old) is int and new.ndim == 0 and new.dtype == torch.int64
+        if not is_plain_integer:
+            return False
+
+    return True
 
 
 def _has_string_label(item: Any) -> bool:
@@ -273,10 +298,12 @@ def _has_string_label(item: Any) -> bool:
     if not isinstance(item, Mapping | tuple | list) or not isinstance(_get_label(item), str):
         return False
     values = item.values() if isinstance(item, Mapping) else item
-    return len(item) > 1 and sum(not _is_numeric(value) for value in values) == 1
+    other_values = [value for value in values if not _is_numeric(value)]
+    return len(item) > 1 and len(other_values) == 1
 
 
 def _get_label(item: Any) -> Any:
+    """Return a sample's label: its last element, its label field or its attribute ``y``; None if it has none."""
     if isinstance(item, tuple | list):
         return item[-1] if len(item) > 1 else None
     if isinstance(item, Mapping):
@@ -335,6 +362,7 @@ def _find_labels(dataset: Any) -> np.ndarray[Any, Any] | None:
     else:
         columns = (getattr(dataset, name, None) for name in ("targets", "labels"))
 
+    # Take the first candidate that has one scalar for each example.
     for column in columns:
         is_column = isinstance(column, list | np.ndarray | torch.Tensor) and len(column) == len(dataset) > 0
         if is_column and not isinstance(column[0], Mapping | list) and np.ndim(column[0]) == 0:

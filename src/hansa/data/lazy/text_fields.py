@@ -12,6 +12,7 @@ from unicodedata import normalize
 from hansa.errors import DataError, nearest
 
 Turns = list[dict[str, str]]
+"""A conversation: each turn has a ``role`` and a ``content``."""
 _DEFAULTS: Final = {
     "messages": ("messages", "conversations", "conversation"),
     "prompt": ("instruction", "prompt", "question"),
@@ -19,7 +20,9 @@ _DEFAULTS: Final = {
     "text": ("text", "sentence", "content"),
     "label": ("label", "labels", "target"),
 }
+"""The usual keys of each field in public datasets, in order of preference."""
 _CONTEXT: Final = ("input", "context")
+"""The keys whose text follows an instruction's prompt."""
 _ROLES: Final = {"human": "user", "gpt": "assistant"}
 _NO_LABEL: Final = frozenset({"", "nan", "inf", "-inf", "n/a", "#n/a", "<na>", "null", "?"})
 TASKS: Final = ("auto", "causal_lm", "classification", "regression")
@@ -28,7 +31,10 @@ TASKS: Final = ("auto", "causal_lm", "classification", "regression")
 @final
 @dataclass(frozen=True)
 class Fields:
-    """The keys of a source's records; those that it does not use are empty."""
+    """The keys of a source's records; those that it does not use are empty.
+
+    A source has one of three forms: ``text`` with an optional ``label``, ``prompt`` and ``response``, or ``messages``.
+    """
 
     text: str = ""
     label: str = ""
@@ -111,12 +117,14 @@ def find_fields(keys: Sequence[str], chosen: Fields, task: str, name: str) -> Fi
     matched = _match_fields(keys, chosen, name)
 
     is_supervised = task in ("classification", "regression") or bool(chosen.label)
-    if not (chosen.text or is_supervised):
+    may_be_conversation = not chosen.text and not is_supervised
+    if may_be_conversation:
         if matched.messages and not chosen.prompt:
             return Fields(messages=matched.messages)
         if matched.prompt and matched.response:
             return Fields(prompt=matched.prompt, response=matched.response)
 
+    # A record's only field is its text, whatever its key.
     text = matched.text
     if not text and len(keys) == 1 and not matched.label:
         text = keys[0]

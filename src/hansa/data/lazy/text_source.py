@@ -104,6 +104,7 @@ def read_text(
         test_labels = [] if test_split is None else test_split.labels
         inferred = _infer_classes(train_split.labels + test_labels, name)
 
+    # The dataset is built by a function of the classes, so that it can be rebuilt with the union of all parties' classes.
     def open_split(split: _Split, class_names: tuple[str, ...]) -> LocalData:
         targets: Sequence[float] | None = None
         if has_classes:
@@ -140,6 +141,7 @@ def _check_options(name: str, has_tokenizer: bool, max_length: int, task: str, f
 
 
 def _open_records(pattern: str, file_format: str, dialect: CsvDialect) -> Records:
+    """Open the records of a file, of the files that match a glob pattern, or of those in a folder."""
     location = Path(pattern)
     if location.is_dir():
         paths = [path for path in location.iterdir() if not path.name.startswith(".") and detect_format(path)]
@@ -198,11 +200,13 @@ def _encode_classes(split: _Split, classes: tuple[str, ...]) -> list[int]:
     for position, label in enumerate(split.labels):
         if label in index_by_name:
             targets.append(index_by_name[label])
-        elif accepts_indices and label.isdecimal() and (not classes or int(label) < len(classes)):
-            targets.append(int(label))
-        else:
+            continue
+
+        is_valid_index = accepts_indices and label.isdecimal() and (not classes or int(label) < len(classes))
+        if not is_valid_index:
             location = split.records.describe(position)
             raise DataError(f"{location}: the label '{label}' is not in classes; {nearest(label, classes)}")
+        targets.append(int(label))
 
     return targets
 

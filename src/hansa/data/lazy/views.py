@@ -1,4 +1,10 @@
-"""Subsets and unions of PyTorch datasets and loaders that read no example and keep the user's collate function."""
+"""Subsets and unions of PyTorch datasets and loaders that read no example and keep the user's collate function.
+
+A *source* is a dataset, a ``DataLoader`` or any iterable of batches. :func:`select` restricts an indexed source to some
+examples, :func:`split_stream` holds out items of one without an index, and :func:`pool` joins the sources of several
+parties. A *row* is an index into the underlying dataset, and a *position* an index into :func:`list_rows`. They differ
+if a loader's sampler covers only a part of its dataset.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +33,7 @@ from hansa.core.examples import count_examples
 
 Rows = npt.NDArray[np.integer]
 _GOLDEN_RATIO: Final = (5**0.5 - 1) / 2
+"""The golden ratio minus 1. Its multiples modulo 1 are spread evenly over the unit interval."""
 _POOLED_BATCH_SIZE: Final = 32
 
 
@@ -38,9 +45,10 @@ class Selection(Subset[Any]):
             raise AttributeError(name)
 
         value = getattr(self.dataset, name)
-        is_per_example = (
-            name in ("targets", "labels", "samples") and hasattr(value, "__len__") and len(value) == len(self.dataset)  # type: ignore[arg-type]
-        )
+
+        # An attribute with one entry per example is restricted to the selection too.
+        may_be_per_example = name in ("targets", "labels", "samples") and hasattr(value, "__len__")
+        is_per_example = may_be_per_example and len(value) == len(self.dataset)  # type: ignore[arg-type]
         if not is_per_example:
             return value
         if isinstance(value, np.ndarray | torch.Tensor):
@@ -91,12 +99,15 @@ def select(source: Any, positions: Rows, train: bool) -> Any:
 
     dataset = Selection(source.dataset, rows)
     sampler = _get_sampler(source)
-    if sampler is None:
+    if sampler is None:  # The user's batch sampler cannot be rebuilt, so its batches are filtered.
         assert source.batch_sampler is not None
         batch_sampler: Any = _FilteredBatches(source.batch_sampler, rows)
         return replace_loader(source, dataset=dataset, sampler=SequentialSampler(dataset), batch_sampler=batch_sampler)
 
-    restricted = _restrict_sampler(sampler, dataset, len(source.dataset)) if train else SequentialSampler(dataset)  # type: ignore[arg-type]
+    if train:
+        restricted = _restrict_sampler(sampler, dataset, len(source.dataset))  # type: ignore[arg-type]
+    else:
+        restricted = SequentialSampler(dataset)
     return _resample(source, dataset, restricted, train)
 
 
@@ -123,6 +134,7 @@ def _restrict_sampler(sampler: Any, dataset: Selection, total: int) -> Any:
     if kind not in (RandomSampler, WeightedRandomSampler):
         return _FilteredIndices(sampler, rows)
 
+    # The number of draws per epoch shrinks in proportion to the selection.
     draws = max(1, round(sampler.num_samples * len(rows) / total))
     if kind is RandomSampler:
         return RandomSampler(dataset, sampler.replacement, draws, sampler.generator)
@@ -157,7 +169,11 @@ class _FilteredBatches(_FilteredIndices):
 
 
 def is_held_out(position: Any, fraction: float) -> Any:
-    """Return whether a stream's item is for testing. The golden ratio sequence does not alias with periodic labels."""
+    """Return whether a stream's item is for testing, or a mask for an array of positions.
+
+    The positions are mapped evenly to [0, 1) by the golden ratio sequence, which does not alias with periodic labels as
+    every k-th item would. The sequence starts at 0.999, so that the first item is for training.
+    """
     return (position * _GOLDEN_RATIO + 0.999) % 1 < fraction
 
 
@@ -218,6 +234,7 @@ def pool(sources: Sequence[Any], train: bool) -> Any:
         sampler = RandomSampler(union) if train else SequentialSampler(union)
         return _resample(first, union, sampler, train)
 
+    # The sources cannot be batched together, so each keeps its own batches.
     return _Interleaved([_to_batches(source, train) for source in sources], shuffle=train)
 
 
@@ -233,6 +250,7 @@ def _describe_batching(source: Any) -> tuple[bool, object]:
 
 
 def _to_batches(source: Any, train: bool) -> Iterable[Any]:
+    """Return a source as an iterable of batches: a dataset gets a loader, and anything else already is one."""
     if not isinstance(source, Dataset):
         return source
     shuffle = train and is_indexed(source)
@@ -258,6 +276,7 @@ class _Interleaved:
             yield from chain.from_iterable(self._loaders)
             return
 
+        # Each batch comes from a random loader. One that is exhausted gets the weight 0.
         iterators = [iter(loader) for loader in self._loaders]
         weights = torch.tensor([float(count_examples(loader) or 1) for loader in self._loaders])
         while weights.any():
