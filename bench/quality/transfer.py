@@ -28,7 +28,7 @@ from hansa.core.learner import Learner, LocalWork
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.data import FederatedData
-from hansa.data.dataset import moments
+from hansa.data.standardization import moments
 from hansa.distillation import Distillation, Distilling, FedDF, FedMD, OneShot
 from hansa.learners import MLP, Softmax
 from hansa.learners.metrics import roc_auc

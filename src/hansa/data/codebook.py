@@ -20,7 +20,8 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.config.text_files import explain_syntax_error
 from hansa.config.toml import read_toml_text, tables_of
-from hansa.data.dataset import Dataset, moments
+from hansa.data.dataset import Dataset
+from hansa.data.standardization import moments
 from hansa.errors import ConfigError, DataError
 
 

@@ -1,11 +1,15 @@
-"""The in-memory dataset, and its partitioning into per-party training and test rows."""
+"""The in-memory dataset, and its partitioning into per-party training and test rows.
+
+:func:`arrays` validates a user's arrays and builds a :class:`Dataset`. :meth:`Dataset.partition` then asks a
+:class:`Partitioner` for an :class:`Assignment` of rows to parties, orders each party's rows so that its training rows
+come first, and standardizes the features if the dataset says so. The result refers to the dataset's rows by index, so
+no example is copied per party.
+"""
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
 from typing import Any, Protocol, final, runtime_checkable
 
 import numpy as np
@@ -25,17 +29,14 @@ from hansa.data.raw import (
     can_keep_float64,
     keep_source,
 )
+from hansa.data.standardization import build_recipe, standardize_features
 from hansa.data.train_test_split import count_test_rows, get_split_column, split_party_rows
 from hansa.errors import DataError, nearest
 
 Array = npt.NDArray[Any]
 IntArray = npt.NDArray[np.int64]
 STANDARDIZE = ("none", "global", "party")
-MAX_RECIPE_PARTIES = 1000
-"""With per-party standardization, the maximum number of parties whose moments a recipe stores."""
 _PARTIES_PER_BLOCK = 65_536
-_ROUNDING_NOISE = 2.0**-46
-"""A column is constant if its range is at most this share of its magnitude, as with 0.3 and 0.1 + 0.2."""
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
@@ -102,6 +103,8 @@ class Dataset:
     def __post_init__(self) -> None:
         if self.standardize != "none":
             object.__setattr__(self, "mixed_by", f"standardize={self.standardize}")
+
+        # Remember the arrays that were derived from the table, so that has_table notices if a caller replaces them.
         if self.raw.has_table and self.raw.derived is None:
             object.__setattr__(self, "raw", replace(self.raw, derived=(self.x, self.y)))
 
@@ -213,6 +216,7 @@ class Dataset:
         )
 
     def _describe_origin(self, assignment: Assignment, rows: Array, seed: int, test: float) -> Origin:
+        """Record how the data was split and preprocessed, so that DP checks and queries can refer to it."""
         kind, _, column = self.split_by.partition(":")
         return Origin(
             test=0.0 if kind == "column" else test,
@@ -359,19 +363,14 @@ def arrays(
         test_x = _reshape_examples(test_x, shape, name)
         test_set, class_names = _encode_test_set(test_x, test[1], x=inputs, y=target, classes=class_names, where=where)
 
-    if len(classes) or not class_names:
-        inferred_classes = ""
-    elif has_index_names(class_names):
-        inferred_classes = "largest"
-    else:
-        inferred_classes = "distinct"
-
     feature_names: tuple[str, ...] = ()
     if inputs.ndim == 2:
         feature_names = tuple(features) or tuple(str(i) for i in range(inputs.shape[1]))
 
     divisor = scale or (255.0 if np.asarray(x).dtype == np.uint8 else 1.0)
     sample_weights = None if weights is None else validate_weights(weights, len(inputs), name)
+
+    # Keep the user's own values beside the converted ones, for queries and for components that read float64.
     rows = (x, y, Examples(inputs, target, weights=sample_weights))
     raw = keep_source(rows, test, test_set, features=feature_names, classes=class_names, scale=scale, divisor=divisor)
 
@@ -389,13 +388,21 @@ def arrays(
         weights=sample_weights,
         ids=row_ids,
         recipe={"columns": feature_names, "scale": divisor} if feature_names else {},
-        inferred_classes=inferred_classes,
+        inferred_classes="" if len(classes) else _describe_inferred_classes(class_names),
         raw=raw,
         options=("missing",) if missing == "keep" and np.isnan(inputs).any() else (),
     )
 
 
+def _describe_inferred_classes(classes: tuple[str, ...]) -> str:
+    """Return :attr:`Dataset.inferred_classes` for classes that the user did not declare."""
+    if not classes:
+        return ""
+    return "largest" if has_index_names(classes) else "distinct"
+
+
 def _convert_columns(columns: Mapping[str, npt.ArrayLike], rows: int, split_by: str, name: str) -> dict[str, Array]:
+    """Convert the auxiliary columns to arrays, and check their lengths and that they include the one of ``split_by``."""
     converted = {key: conversion.to_column(values) for key, values in columns.items()}
     for key, values in converted.items():
         if len(values) != rows:
@@ -485,7 +492,8 @@ def _encode_test_set(
     if test_x.shape[1:] != x.shape[1:] or encoded.shape[1:] != y.shape[1:]:
         raise DataError(f"{where}: test rows have shape {test_x.shape[1:]} but training rows have {x.shape[1:]}")
 
-    return Examples(test_x.astype(x.dtype, copy=False), encoded), max(classes, test_classes, key=len)
+    all_classes = max(classes, test_classes, key=len)
+    return Examples(test_x.astype(x.dtype, copy=False), encoded), all_classes
 
 
 def _reshape_examples(x: Array, shape: Sequence[int], name: str) -> Array:
@@ -569,106 +577,9 @@ def _resample_disjoint_splits(
     for first in range(0, len(train), _PARTIES_PER_BLOCK):
         offsets = assignment.offsets[first : first + _PARTIES_PER_BLOCK + 1]
         needs_test = mask_test_rows(offsets, train[first : first + _PARTIES_PER_BLOCK])
-        block = rows[offsets[0] : offsets[-1]]
+        block = rows[offsets[0] : offsets[-1]]  # a view, through which ``rows`` is changed
         for pool, is_test in ((test_pool, True), (train_pool, False)):
             misplaced = np.flatnonzero((needs_test == is_test) & (in_test_pool[block] != is_test))
             block[misplaced] = pool[generator.integers(0, len(pool), len(misplaced))]
 
     return rows
-
-
-def standardize_features(
-    dataset: Dataset, rows: Array, assignment: Assignment, train: IntArray
-) -> tuple[Array, Examples | None]:
-    """Apply ``dataset.standardize`` to the features and the predefined test set, with moments of training rows only."""
-    x = dataset.x
-    if dataset.standardize == "none":
-        return x, dataset.test
-    if x.dtype.kind != "f" or x.ndim != 2:
-        raise DataError(f"{dataset.name} is not a table of floating-point features, so it cannot be standardized")
-    if dataset.standardize == "party" and assignment.drawn:
-        raise DataError(
-            f"standardize='party' needs disjoint parties, but rows of {dataset.name} are sampled with replacement"
-        )
-
-    if dataset.standardize == "global" and assignment.names is not None and len(assignment.names) > 1:
-        warnings.warn(
-            f"{dataset.name}: standardize=global uses the rows of all parties, which no node can do in deployment; "
-            "use standardize=party, or fix the means and standard deviations in a codebook",
-            stacklevel=3,
-        )
-
-    # The predefined test set belongs to no party, so it gets the pooled moments in either mode.
-    test_set = dataset.test
-    x, test_x = dataset.raw.restore_offsets(x, None if test_set is None else test_set.x)
-    training_rows = rows[~mask_test_rows(assignment.offsets, train)]
-    mean, std = moments(x[training_rows])
-    if test_set is not None:
-        test_set = Examples(((test_x - mean) / std).astype(np.float32), test_set.y, weights=test_set.weights)
-
-    if dataset.standardize == "global":
-        return ((x - mean) / std).astype(np.float32), test_set
-
-    scaled = dataset.x.astype(np.float32)
-    for start, end, count in zip(assignment.offsets[:-1], assignment.offsets[1:], train, strict=True):
-        party_rows = rows[start:end]
-        mean, std = moments(x[party_rows[:count]])
-        scaled[party_rows] = (x[party_rows] - mean) / std
-
-    return scaled, test_set
-
-
-def build_recipe(dataset: Dataset, rows: Array, assignment: Assignment, train: IntArray) -> Mapping[str, Any]:
-    """Return a partitioned dataset's preprocessing recipe, including its standardization moments.
-
-    With per-party standardization, it holds the moments of the first :data:`MAX_RECIPE_PARTIES` parties.
-    """
-    if dataset.standardize == "none" or not dataset.recipe:
-        return dataset.recipe
-
-    x, _ = dataset.raw.restore_offsets(dataset.x)
-    if dataset.standardize != "party" or len(train) <= 1:
-        training_rows = rows[~mask_test_rows(assignment.offsets, train)]
-        return {**dataset.recipe, **_moments_for_recipe(x[training_rows])}
-
-    names = Roster("client", len(train)) if assignment.names is None else assignment.names
-    bounds = pairwise(assignment.offsets)
-    scales: dict[str, Any] = {}
-    for name, (start, end), count in zip(names[:MAX_RECIPE_PARTIES], bounds, train, strict=False):
-        party_x = x[rows[start:end]]
-        fill = party_x.mean(axis=0, dtype=np.float64)  # missing values are imputed with the mean over all its rows
-        scales[name] = {**_moments_for_recipe(party_x[:count]), "fill": fill.tolist()}
-
-    return {**dataset.recipe, "features": list(dataset.features), "parties": scales}
-
-
-def _moments_for_recipe(x: Array) -> dict[str, list[float]]:
-    mean, std = moments(x)
-    return {"mean": mean.tolist(), "deviation": std.tolist()}
-
-
-def moments(x: Array) -> tuple[Array, Array]:
-    """Return each column's mean and standard deviation (float64, ddof=0); the latter is 1 for a constant column."""
-    with np.errstate(over="ignore", invalid="ignore"):
-        mean = x.mean(axis=0, dtype=np.float64)
-        std = x.std(axis=0, dtype=np.float64)
-
-        # In the other columns, rounding in the mean may dominate the deviations, or their squares may overflow or
-        # underflow.
-        is_reliable = np.isfinite(std) & (std > np.maximum(1e-7 * np.abs(mean), 1e-140))
-        if len(x) and not is_reliable.all():
-            mean[~is_reliable], std[~is_reliable] = _compute_stable_moments(x[:, ~is_reliable].astype(np.float64))
-
-    return mean, std
-
-
-def _compute_stable_moments(columns: Array) -> tuple[Array, Array]:
-    """Compute :func:`moments` after scaling each column by a power of two, which is exact, and subtracting its first value."""
-    _, exponent = np.frexp(np.abs(columns).max(axis=0))
-    scaled = np.ldexp(columns, -exponent)
-    offsets = scaled - scaled[0]
-
-    mean = np.ldexp(scaled[0] + offsets.mean(axis=0), exponent)
-    is_constant = np.ptp(offsets, axis=0) <= _ROUNDING_NOISE
-    std = np.where(is_constant, 1.0, np.ldexp(offsets.std(axis=0), exponent))
-    return mean, std

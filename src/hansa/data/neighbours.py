@@ -18,12 +18,13 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.examples import Examples, suggest_remedy
-from hansa.data.dataset import Assignment, build_recipe, standardize_features
+from hansa.data.dataset import Assignment
 from hansa.data.federated import FederatedData, Origin, Packed, mask_test_rows
 from hansa.data.generated import LazyFederatedData
 from hansa.data.lazy.parties import LocalParties
 from hansa.data.memory_mapped import Stored
 from hansa.data.row_hash import derive_key, hash_names, score_groups, score_rows
+from hansa.data.standardization import build_recipe, standardize_features
 from hansa.errors import ConfigError, DataError
 
 Array = npt.NDArray[Any]

@@ -25,15 +25,7 @@ from hansa.config.spellings import TABLE_SOURCE
 from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.rng import Key
 from hansa.data import conversion
-from hansa.data.dataset import (
-    Assignment,
-    Dataset,
-    arrays,
-    build_recipe,
-    check_test_fraction,
-    shuffle_within_parties,
-    standardize_features,
-)
+from hansa.data.dataset import Assignment, Dataset, arrays, check_test_fraction, shuffle_within_parties
 from hansa.data.federated import TEST, FederatedData, Origin, Packed
 from hansa.data.lazy.deferred import DeferredDataset, DeferredParties, holds_tensors, is_lazy, open_lazily
 from hansa.data.lazy.parties import LocalDataset, federate
@@ -52,6 +44,7 @@ from hansa.data.readers.detection.party_spellings import align_spellings
 from hansa.data.readers.detection.record import merge_recipes
 from hansa.data.readers.torch_and_hf import convert_foreign
 from hansa.data.signature.pooling import pool_fills
+from hansa.data.standardization import build_recipe, standardize_features
 from hansa.data.train_test_split import count_test_rows, split_party_rows
 from hansa.errors import DataError
 

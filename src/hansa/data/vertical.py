@@ -11,8 +11,9 @@ import numpy.typing as npt
 
 from hansa.core.examples import Examples, Shard
 from hansa.core.tensor import Array
-from hansa.data.dataset import Assignment, Dataset, build_recipe, moments, standardize_features
+from hansa.data.dataset import Assignment, Dataset
 from hansa.data.federated import FederatedData
+from hansa.data.standardization import build_recipe, moments, standardize_features
 from hansa.errors import DataError
 
 

@@ -14,7 +14,7 @@ import hansa as hs
 from hansa.core.message import Message
 from hansa.core.tensor import Array, Tensor
 from hansa.crypto.he.schemes import secret_key
-from hansa.data.dataset import moments
+from hansa.data.standardization import moments
 from hansa.errors import ConfigError, DataError, QuorumNotReached
 from hansa.learners import GradientBoosting
 from hansa.simulation.engine.party import SimulatedParty

@@ -16,9 +16,10 @@ import numpy as np
 
 from hansa.core.examples import Shard
 from hansa.core.tensor import Array, Tensor
-from hansa.data.dataset import Dataset, moments
+from hansa.data.dataset import Dataset
 from hansa.data.raw import MAX_OFFSET
 from hansa.data.readers.inference_rows import parse_options
+from hansa.data.standardization import moments
 
 
 class Recipe(TypedDict, total=False):
