@@ -1,8 +1,16 @@
 """DDSketch: quantiles with a relative-error guarantee, in two rounds.
 
-With relative accuracy a and gamma = (1 + a) / (1 - a), a value x falls into the bucket ceil(log_gamma(|x| / smallest)),
-mirrored for negative values. The first round sums the bucket counts. The second counts the rows on either side of each
-quantile, for small-cell suppression. Unlike in the paper, the set of buckets is fixed, so that sketches add as vectors.
+With relative accuracy a and gamma = (1 + a) / (1 - a), a value x falls into the bucket ceil(log_gamma(|x| / min_value)),
+mirrored for negative values. Magnitudes below ``min_value`` share one zero bucket in the middle. Unlike in the paper,
+the set of buckets is fixed, so that sketches add as vectors.
+
+The first round sums the bucket counts. The second counts the rows on either side of each quantile, for small-cell
+suppression. The public state starts empty, and gains:
+
+    widened   present if the default range was too narrow, so that the first round is repeated with a wider one
+    found     the bucket of each quantile, shape (columns, levels); its presence marks the second round
+    binds     for each column, whether a quantile was clipped to the range
+    empty     for each column, whether it has no values
 
 Reference: Masson, Rim and Lee, "DDSketch: A Fast and Fully-Mergeable Quantile Sketch with Relative-Error Guarantees",
 Proceedings of the VLDB Endowment 12(12), 2019.
@@ -83,6 +91,7 @@ class QuantileSketch(Query):
 
     @property
     def rounds(self) -> int:
+        """The maximum number of rounds: two, and one more if the range is widened."""
         return 3
 
     @property
@@ -103,7 +112,7 @@ class QuantileSketch(Query):
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         if "found" in state:
             return dict.fromkeys(("below", "above"), state["found"].shape)
-        return {"count": (len(self.columns), 2 * self._get_sketch(state)._buckets + 1)}
+        return {"count": (len(self.columns), self._get_sketch(state)._n_buckets)}
 
     def optional_shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         per_column = (len(self.columns),)
@@ -112,8 +121,11 @@ class QuantileSketch(Query):
         return {"weighted": per_column, "tiny": per_column}
 
     def sums(self, table: Table, state: State) -> Sums:
+        """Return this party's bucket counts or, in the second round, its rows on both sides of each quantile."""
         sketch = self._get_sketch(state)
         rows, weights = select_weighted_rows(table, self.columns)
+
+        # Both have one entry per column: the mask of its non-missing values, and their buckets.
         present = ~np.isnan(rows).T
         buckets = [sketch._to_buckets(values[mask]) for values, mask in zip(rows.T, present, strict=True)]
 
@@ -126,12 +138,15 @@ class QuantileSketch(Query):
             return {"below": np.array(below), "above": np.array(above), **flag_dates(table, self.columns)}
 
         counts = [
-            np.bincount(indices, weights=weights[mask], minlength=2 * sketch._buckets + 1)
+            np.bincount(indices, weights=weights[mask], minlength=sketch._n_buckets)
             for indices, mask in zip(buckets, present, strict=True)
         ]
         sums = {"count": np.stack(counts)}
         if not table.noisy:
+            # The nonzero values in the zero bucket tell the server whether min_value is too large.
             sums["tiny"] = ((rows != 0) & (np.abs(rows) < sketch.min_value)).sum(axis=0)
+
+        # With weights the buckets hold sums of weights, so "weighted" gives each column's number of rows.
         return sums | if_weighted(table, present.sum(axis=1), "weighted")
 
     def next(self, state: State, total: Sums) -> State | Answer:
@@ -150,10 +165,10 @@ class QuantileSketch(Query):
         found = (cumulative[:, None] >= ranks[..., None]).argmax(axis=2)
 
         # The range binds if a quantile is in an outermost bucket, or in a zero bucket that holds nonzero values.
-        steps = np.abs(found - sketch._buckets)
+        distance_from_zero = np.abs(found - sketch._buckets_per_side)
         has_tiny = total.get("tiny", np.zeros(len(weight))) > 0.5
-        too_large = steps == sketch._buckets
-        too_small = (steps == 0) & has_tiny[:, None]
+        too_large = distance_from_zero == sketch._buckets_per_side
+        too_small = (distance_from_zero == 0) & has_tiny[:, None]
         binds = (too_large | too_small).any(axis=1) & (weight > 0)
 
         is_default = (self.min_value, self.max_value) == (QuantileSketch.min_value, QuantileSketch.max_value)
@@ -167,6 +182,7 @@ class QuantileSketch(Query):
         return replace(self, min_value=1e-30, max_value=1e30) if "widened" in state else self
 
     def _build_answer(self, state: State, total: Sums) -> Answer:
+        """Return the answer, without the quantiles whose counts on either side were suppressed."""
         hidden = np.isnan(total["below"] + total["above"]) | state["empty"][:, None]
         quantiles = np.where(hidden, np.nan, self._from_buckets(state["found"])).T.tolist()
         columns = {f"{level:g}": values for level, values in zip(self.q, quantiles, strict=True)}
@@ -198,19 +214,27 @@ class QuantileSketch(Query):
         return (1 + self.relative_accuracy) / (1 - self.relative_accuracy)
 
     @property
-    def _buckets(self) -> int:
-        """The number of buckets on each side of the zero bucket."""
+    def _buckets_per_side(self) -> int:
+        """The number of buckets on each side of the zero bucket, and so also the index of that bucket."""
         return math.ceil(math.log(self.max_value / self.min_value) / math.log(self._gamma)) + 1
+
+    @property
+    def _n_buckets(self) -> int:
+        """The number of buckets: negative, zero and positive."""
+        return 2 * self._buckets_per_side + 1
 
     def _to_buckets(self, values: Array) -> Array:
         """Return each value's bucket index, ordered from the most negative to the most positive."""
-        size = np.abs(values) / self.min_value
+        magnitudes = np.abs(values) / self.min_value
         with np.errstate(divide="ignore"):
-            steps = np.ceil(np.log(size) / math.log(self._gamma)).clip(0, self._buckets - 1) + 1
-        return (self._buckets + np.where(size < 1, 0, np.sign(values) * steps)).astype(np.int64)
+            exponents = np.ceil(np.log(magnitudes) / math.log(self._gamma)).clip(0, self._buckets_per_side - 1)
+
+        # The exponent 0 is the bucket next to the zero bucket.
+        offsets = np.where(magnitudes < 1, 0, np.sign(values) * (exponents + 1))
+        return (self._buckets_per_side + offsets).astype(np.int64)
 
     def _from_buckets(self, buckets: Array) -> Array:
         """Return each bucket's representative, the value that minimizes the worst-case relative error."""
-        steps = buckets - self._buckets
-        middle = self.min_value * self._gamma ** (np.abs(steps) - 1.0) * 2 / (1 + self._gamma)
-        return np.sign(steps) * middle
+        offsets = buckets - self._buckets_per_side
+        middle = self.min_value * self._gamma ** (np.abs(offsets) - 1.0) * 2 / (1 + self._gamma)
+        return np.sign(offsets) * middle
