@@ -418,7 +418,7 @@ class Offers:
     def _needs_approval(self, offer: Offer, settings: NodeSettings) -> bool:
         """Return whether the policy or the offer's code bundle requires the owner's approval; audit the latter."""
         policy = self._policy_for(offer)
-        # An owner's approval in advance counts only if the policy names no approvers.
+        # The approval of the previous attempt carries over only if the policy names no approvers.
         is_manual = policy.approval == "manual" and (bool(policy.approvers) or not self._runs.is_preapproved(offer))
 
         described = self._runs.described(offer.run)

@@ -143,7 +143,7 @@ def request(
     """
     check_url(url)
     exchange = _Exchange(timeout, max_bytes, url, route)
-    outcome: list[Response | Exception] = []
+    outcome: list[Response | Exception] = []  # receives the thread's result, unless the timeout comes first
 
     def run() -> None:
         try:
@@ -160,7 +160,7 @@ def request(
         if outcome:
             result = outcome[0]
         else:
-            result = Unreachable(f"{exchange.route} does not answer: timed out after {timeout:g} s")
+            result = Unreachable(f"{exchange.destination} does not answer: timed out after {timeout:g} s")
     finally:
         exchange.close()
 
@@ -191,12 +191,14 @@ class _Exchange:
         self._lock = threading.Lock()
         self._closed = False
         self._sockets: list[socket.socket] = []
-        self.route = check_url(url)
-        """The current origin and its proxy, as error messages name them."""
+        self.destination = check_url(url)
+        """The current origin and its proxy, as error messages name them. Each request updates it."""
+
         for name in ("connection", "connectionpool", "response"):
             logging.getLogger(f"urllib3.{name}").addFilter(_is_from_other_thread)
 
     def follow_redirects(self, method: str, url: str, body: bytes | None, headers: dict[str, str]) -> Response:
+        """Send the request, follow the redirects that the module's rules allow, and return the last response."""
         parts = urlsplit(url)
         auth = None
         if parts.username or parts.password:
@@ -204,29 +206,25 @@ class _Exchange:
 
         for _ in range(MAX_REDIRECTS + 1):
             origin = check_url(url)
-            parts = urlsplit(url)
-            url = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+            url = _remove_credentials(url)
             response = self._send(method, url, body, headers, auth)
             if response.status not in _REDIRECTS or "location" not in response.headers:
                 return response
 
             try:
                 url = urljoin(url, response.headers["location"])
-                target = check_url(url)
+                new_origin = check_url(url)
             except (ValueError, ConfigError):
                 return response
-
-            if origin.startswith("https:") and not target.startswith("https:"):
-                return response
-            may_repeat_body = target == origin and response.status in _METHOD_PRESERVING_REDIRECTS
-            if method not in {"GET", "HEAD"} and not may_repeat_body:
+            if not _may_follow(method, response.status, origin, new_origin):
                 return response
 
-            if target != origin:
+            # Credentials and the caller's headers are meant only for the first origin.
+            if new_origin != origin:
                 auth = None
                 headers = {name: value for name, value in headers.items() if name.lower() == "accept"}
 
-        raise Unreachable(f"{self.route} redirects more than {MAX_REDIRECTS} times")
+        raise Unreachable(f"{self.destination} redirects more than {MAX_REDIRECTS} times")
 
     def _choose_proxies(self, url: str) -> dict[str, str]:
         """Return the proxy for each scheme, as the environment and then the machine's settings choose it for ``url``."""
@@ -253,15 +251,17 @@ class _Exchange:
                 proxy = check_url(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
             except ConfigError:
                 raise Unreachable(f"{origin} cannot be reached: the proxy variable has an {_INVALID_URL}") from None
-        self.route = f"{origin} (through the proxy {proxy})" if proxy else origin
+        self.destination = f"{origin} (through the proxy {proxy})" if proxy else origin
+
         headers = {"User-Agent": "hansa", "Accept-Encoding": "gzip", **headers}
-        verify = self._settings.ca_file or os.environ.get("REQUESTS_CA_BUNDLE") or True
+        verify = self._settings.ca_file or os.environ.get("REQUESTS_CA_BUNDLE") or True  # a CA file, or the default CAs
         try:
             prepared = requests.Request(method, url, headers, data=body, auth=auth).prepare()
             with (
                 contextlib.closing(self._make_adapter()) as adapter,
                 adapter.send(prepared, stream=True, timeout=self._timeout, verify=verify, proxies=proxies) as reply,
             ):
+                # One byte more than the limit shows whether the body exceeds it.
                 data = reply.raw.read(self._max_bytes + 1, decode_content=True)
                 if len(data) <= self._max_bytes:
                     data += reply.raw.read(1, decode_content=True)  # raises if the body ended early
@@ -302,6 +302,7 @@ class _Exchange:
         return adapter
 
     def _register(self, connection: socket.socket) -> socket.socket:
+        """Keep a duplicate of a new socket for :meth:`close`, or fail if the exchange has been closed already."""
         with self._lock:
             if self._closed:
                 connection.close()
@@ -327,13 +328,14 @@ class _Exchange:
         elif names & {"InvalidHeader", "InvalidURL", "UnicodeEncodeError"}:
             reason = "the URL or a header has invalid characters"
 
+        # The causes are ordered from the outside in, so the innermost one that is recognized gives the reason.
         for cause in causes:
             refusal = re.match(r"Tunnel connection failed: (\d{3})", str(cause))
             if refusal:
                 return _describe_refusal(proxy, origin, int(refusal[1]))
             if isinstance(cause, ssl.SSLCertVerificationError):
                 return (
-                    f"the TLS certificate of {self.route} is not trusted: {cause.verify_message}; "
+                    f"the TLS certificate of {self.destination} is not trusted: {cause.verify_message}; "
                     "for a private CA, add it to the system's trust store or set REQUESTS_CA_BUNDLE"
                 )
 
@@ -349,7 +351,24 @@ class _Exchange:
 
         if proxy and names & {"NewConnectionError", "NameResolutionError", "ConnectTimeoutError"}:
             return f"the proxy {proxy} for {origin} does not answer: {reason}"
-        return f"{self.route} does not answer: {reason}"
+        return f"{self.destination} does not answer: {reason}"
+
+
+def _remove_credentials(url: str) -> str:
+    """Return a URL without its ``user:password@``."""
+    parts = urlsplit(url)
+    _, _, host = parts.netloc.rpartition("@")
+    return parts._replace(netloc=host).geturl()
+
+
+def _may_follow(method: str, status: int, origin: str, new_origin: str) -> bool:
+    """Return whether a redirect is safe: it keeps TLS, and sends a request's body again only to the same origin."""
+    drops_tls = origin.startswith("https:") and not new_origin.startswith("https:")
+    if drops_tls:
+        return False
+    if method in {"GET", "HEAD"}:
+        return True
+    return new_origin == origin and status in _METHOD_PRESERVING_REDIRECTS
 
 
 def _walk_causes(error: BaseException | None) -> Iterator[BaseException]:

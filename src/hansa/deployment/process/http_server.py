@@ -56,6 +56,7 @@ MAX_HEAD_BYTES: Final = 8192
 """Maximum size of the request line and headers, in bytes."""
 
 _MAX_TARGET_BYTES: Final = 2048
+_MAX_DISCARDED_READS: Final = 16
 _ADDRESS: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[0-9.]+):([0-9]{1,5})", re.ASCII)
 
 
@@ -109,8 +110,10 @@ class HttpServer:
         self._relay = relay
         self._max_body = max_body
         self._name = name
-        self._proxied: set[asyncio.Task[None]] = set()
+
+        # A connection's task begins in `_open`, which is in order of arrival, and moves to `_proxied` if the relay takes it.
         self._open: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
+        self._proxied: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self.address = ""
         """The address on which it listens, with the real port; empty before and after."""
@@ -148,6 +151,7 @@ class HttpServer:
             await server.wait_closed()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Start serving a new connection, after evicting the oldest ones if the server is full."""
         if self._server is None:
             writer.transport.abort()
             return
@@ -162,6 +166,7 @@ class HttpServer:
         task.add_done_callback(self._forget)
 
     def _forget(self, task: asyncio.Task[None]) -> None:
+        """Drop a connection whose task has ended, and log its error if it had one."""
         self._open.pop(task, None)
         self._proxied.discard(task)
         error = None if task.cancelled() else task.exception()
@@ -184,7 +189,7 @@ class HttpServer:
                         await self._answer(scope, parser, reader, writer)
                         writer.write_eof()
                         # Closing with unread data sends a TCP reset, which could discard the response.
-                        await _drain(reader)
+                        await _discard_input(reader)
                         return
 
                 # The relay takes the connection, which from here on has no timeout.
@@ -245,17 +250,19 @@ class HttpServer:
         writer: asyncio.StreamWriter,
     ) -> None:
         """Respond to a request with the application. A ``scope`` that is a status rejects the request instead."""
-        body: bytes | HTTPStatus
         if isinstance(scope, HTTPStatus):
-            body = scope
-        else:
-            body = await self._read_body(scope, parser, reader, writer)
-        if isinstance(body, HTTPStatus):
-            writer.write(_error_response(body))
-            await writer.drain()
+            await _reject(writer, scope)
             return
 
-        assert isinstance(scope, dict)
+        body = await self._read_body(scope, parser, reader, writer)
+        if isinstance(body, HTTPStatus):
+            await _reject(writer, body)
+            return
+
+        await self._call_application(scope, body, writer)
+
+    async def _call_application(self, scope: Event, body: bytes, writer: asyncio.StreamWriter) -> None:
+        """Have the application answer a request. If it fails before it has begun its response, answer 500."""
         started = False
 
         async def receive() -> Event:
@@ -278,8 +285,7 @@ class HttpServer:
         except Exception as error:
             self._log.failed("a request failed", error, path=scope["path"])
             if not started:
-                writer.write(_error_response(HTTPStatus.INTERNAL_SERVER_ERROR))
-                await writer.drain()
+                await _reject(writer, HTTPStatus.INTERNAL_SERVER_ERROR)
 
 
 def _host_and_port(address: str, name: str) -> tuple[str, int]:
@@ -335,9 +341,15 @@ async def _read_request(parser: h11.Connection, reader: asyncio.StreamReader) ->
     return scope, received
 
 
-async def _drain(reader: asyncio.StreamReader) -> None:
+async def _reject(writer: asyncio.StreamWriter, status: HTTPStatus) -> None:
+    """Send an error response."""
+    writer.write(_error_response(status))
+    await writer.drain()
+
+
+async def _discard_input(reader: asyncio.StreamReader) -> None:
     """Discard what the client still sends, up to a bounded amount."""
-    for _ in range(16):
+    for _ in range(_MAX_DISCARDED_READS):
         if not await reader.read(MAX_HEAD_BYTES):
             return
 

@@ -4,7 +4,8 @@ It returns a byte stream, over which the caller runs the federation's mutual TLS
 
     TCP -> [TLS to the proxy] -> [HTTP CONNECT] -> [TLS to the ingress] -> [WebSocket]
 
-No layer here is trusted with confidentiality or integrity: an ingress or an inspecting proxy sees only TLS records.
+An *ingress* is the web server or load balancer in front of a hub, and the *tunnel* is the WebSocket through it. No layer
+here is trusted with confidentiality or integrity: an ingress or an inspecting proxy sees only TLS records.
 
 References: RFC 9110, section 9.3.6 (CONNECT); RFC 6455 (WebSocket).
 """
@@ -135,14 +136,7 @@ class Dialer:
         except TimeoutError:
             reason = f"connection timed out after {seconds:g} s; a firewall may be blocking it, or the host is down"
         except ConnectionRefusedError:
-            reason = "connection refused: nothing is listening on that port"
-            if self.proxy is not None:
-                reason = "connection refused; check the proxy's address"
-            elif self.direct and self.endpoint.loopback and self._peer == "the hub":
-                reason = (
-                    "connection refused: nothing is listening on this loopback address. If the hub is on another "
-                    "machine, its operator must set listen and address in hub.toml, and issue a new invitation"
-                )
+            reason = self._explain_refusal()
         except (OSError, UnicodeError) as error:
             reason = str(error)
             if isinstance(error, OSError) and error.errno:
@@ -151,6 +145,17 @@ class Dialer:
         if self.proxy is not None:
             reason = f"{self.proxy}: {reason}"
         raise Unreachable(reason)
+
+    def _explain_refusal(self) -> str:
+        """Return the likely cause of a refused TCP connection."""
+        if self.proxy is not None:
+            return "connection refused; check the proxy's address"
+        if self.direct and self.endpoint.loopback and self._peer == "the hub":
+            return (
+                "connection refused: nothing is listening on this loopback address. If the hub is on another "
+                "machine, its operator must set listen and address in hub.toml, and issue a new invitation"
+            )
+        return "connection refused: nothing is listening on that port"
 
     async def _pass_proxy(self, stream: Stream, proxy: Proxy) -> Stream:
         """Ask the proxy to CONNECT to the endpoint, and return the stream that then leads there."""
@@ -168,6 +173,7 @@ class Dialer:
         return stream
 
     def _advise_on_proxy(self, response: h11.Response | h11.InformationalResponse, proxy: Proxy) -> str:
+        """Return the remedy for a proxy's refusal of CONNECT, as text that continues the error after a colon."""
         if response.status_code == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
             offers = b" ".join(value.lower() for name, value in response.headers if name == b"proxy-authenticate")
             if offers and b"basic" not in offers:
@@ -185,6 +191,7 @@ class Dialer:
         return advice
 
     async def _open_tunnel(self, stream: Stream, url: TunnelUrl) -> Stream:
+        """Upgrade the connection to the ingress to a WebSocket, and return the stream inside it."""
         if url.secure:
             stream = await self._start_tls(stream, url.endpoint.host.removesuffix("."))
 
@@ -195,19 +202,10 @@ class Dialer:
         # Web application firewalls commonly reject a request without a User-Agent.
         headers = [*protocol.connect().headers.raw_items(), ("User-Agent", "hansa")]
         response, received = await _exchange(stream, h11.Request(method="GET", target=url.path, headers=headers))
-        status = response.status_code
-        if status != HTTPStatus.SWITCHING_PROTOCOLS:
-            hint = _TUNNEL_HINTS.get(status, "")
-            if status < HTTPStatus.MULTIPLE_CHOICES:
-                hint = "the ingress does not upgrade to WebSocket, or serves something else at this path"
-            elif status < HTTPStatus.BAD_REQUEST:
-                hint = "redirects are not followed; use the final address, and exempt its path from any login"
+        if response.status_code != HTTPStatus.SWITCHING_PROTOCOLS:
+            raise Unreachable(_explain_failed_upgrade(response))
 
-            reason = f"answered {_name_status(response)}"
-            if hint:
-                reason += f": {hint}"
-            raise Unreachable(reason)
-
+        # h11 has read the status, for a precise error. The same bytes now complete the WebSocket library's handshake.
         protocol.receive_data(received)
         if protocol.handshake_exc is not None or protocol.subprotocol != SUBPROTOCOL:
             raise Unreachable("leads to a WebSocket server that is not a hub's tunnel; check the path")
@@ -264,6 +262,7 @@ def load_outer_context(ca_file: str) -> ssl.SSLContext:
 
 @lru_cache(maxsize=4)
 def _build_context(ca_file: str, _cache_key: object) -> ssl.SSLContext:
+    """Build the TLS context. ``_cache_key`` is not read: it changes with the CA files, and so invalidates the cache."""
     context = ssl.create_default_context()
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13's default rejects the CAs of many inspecting proxies
     context.set_alpn_protocols(["http/1.1"])
@@ -290,6 +289,22 @@ async def _exchange(stream: Stream, request: h11.Request) -> tuple[h11.Response 
             raise ConnectionResetError
         received += data
         connection.receive_data(data)
+
+
+def _explain_failed_upgrade(response: h11.Response | h11.InformationalResponse) -> str:
+    """Describe an ingress's response that is no upgrade to WebSocket, with its likely cause if one is known."""
+    status = response.status_code
+    if status < HTTPStatus.MULTIPLE_CHOICES:
+        hint = "the ingress does not upgrade to WebSocket, or serves something else at this path"
+    elif status < HTTPStatus.BAD_REQUEST:
+        hint = "redirects are not followed; use the final address, and exempt its path from any login"
+    else:
+        hint = _TUNNEL_HINTS.get(status, "")
+
+    reason = f"answered {_name_status(response)}"
+    if hint:
+        reason += f": {hint}"
+    return reason
 
 
 def _name_status(response: h11.Response | h11.InformationalResponse) -> str:

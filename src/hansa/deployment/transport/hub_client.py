@@ -42,6 +42,8 @@ REQUEST_TIMEOUT: Final = 30.0
 """Default request timeout, in seconds."""
 SUBMIT_TIMEOUT: Final = 3600.0
 """Timeout for a submission. The hub reads its plan, which may import large libraries, after the owner's earlier ones."""
+_HANDSHAKE_TIMEOUT: Final = 10.0
+"""Timeout for a greeting or a version probe, in seconds."""
 
 
 @final
@@ -96,11 +98,11 @@ class Caller:
             HansaError: as :meth:`ask`.
         """
         try:
-            await self.ask(versions.make_hub_probe(), api.Done, 10.0)
+            await self.ask(versions.make_hub_probe(), api.Done, _HANDSHAKE_TIMEOUT)
         except MessageError as error:
             if versions.rejects_hub_probe(error):
                 with contextlib.suppress(HansaError):
-                    await self.ask(versions.make_hub_notice(), api.Done, 10.0)
+                    await self.ask(versions.make_hub_notice(), api.Done, _HANDSHAKE_TIMEOUT)
                 raise versions.reject_first_release("the hub", "this machine") from None
 
     async def submit(self, request: api.Submit, files: Mapping[str, Path]) -> api.Submitted:
@@ -117,6 +119,9 @@ class Caller:
         method: grpc.aio.StreamUnaryMultiCallable[bytes, bytes] = self._channel.stream_unary(rpc.SUBMIT)
         with contextlib.ExitStack() as stack:
             handles = {name: stack.enter_context(path.open("rb")) for name, path in sorted(files.items())}
+
+            # gRPC runs the generator below once `call` exists. It cannot raise to this caller, so for an oversized file it
+            # sets `rejection` and ends the upload, and the error of the failed call is replaced by that.
             rejection: HansaError | None = None
 
             async def frames() -> AsyncIterator[bytes]:
@@ -250,7 +255,7 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
         async with rpc.channel_of(credentials, address) as channel:
             caller = Caller(channel, address, credentials.member, user=credentials.user)
             try:
-                greeting = await caller.ask(api.Greet(version("hansa"), packets.PROTOCOL), api.Greeting, 10.0)
+                greeting = await _greet(caller)
                 versions.require_hub_protocol(greeting.software, greeting.protocol, greeting.oldest)
                 if credentials.member or credentials.user:
                     _require_delegation(greeting, credentials)
@@ -262,6 +267,7 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
                     last_error = await diagnose_member(credentials, address)
                 continue
 
+            # This hub answers, so no other is tried, whatever happens in the caller's block.
             try:
                 yield caller
             except (Unreachable, VersionMismatch):
@@ -275,6 +281,11 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
             return
 
     raise last_error
+
+
+async def _greet(hub: Caller) -> api.Greeting:
+    """Exchange versions with the hub. Its answer also names the identity as which it treats the caller."""
+    return await hub.ask(api.Greet(version("hansa"), packets.PROTOCOL), api.Greeting, _HANDSHAKE_TIMEOUT)
 
 
 async def _explain_failure(hub: Caller) -> None:
@@ -327,6 +338,7 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
     if existing is not None:
         return apply_node_network(existing)
 
+    # While the hub may have certified the new keys in an earlier request, a rejection alone must not delete them.
     enrolment = Enrolment.begin(home, invitation, now)
     maybe_certified = enrolment.again
     last_error: HansaError = IdentityError("the invitation contains no hub address")
@@ -371,7 +383,7 @@ async def _accepts_client(hub: Caller) -> bool:
     A hub with a wrong clock rejects every client, but may still return a certificate that it issued earlier.
     """
     try:
-        await hub.ask(api.Greet(version("hansa"), packets.PROTOCOL), api.Greeting, 10.0)
+        await _greet(hub)
     except HansaError:
         return False
     return True

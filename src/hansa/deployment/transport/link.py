@@ -5,6 +5,13 @@ until the receiver has stored it durably, so a broken stream loses nothing. On r
 position on each lane and resume from there, even within a large body. Lanes are scheduled round-robin, one piece at a
 time, so that one run's model does not block other runs.
 
+A parcel is sent as a ``Sending`` header. A small body is *inline* in that header. A large one is a file in the spool, and
+follows in *pieces*; the receiver writes them to a *draft* file. The receiver answers with ``Received`` or ``Refused``,
+either of which acknowledges the lane up to that sequence number. The lane with the empty name carries control messages.
+
+:meth:`Link.serve` runs two tasks. ``_write_loop`` sends what is queued, whenever ``_wake`` is set, and ``_read_loop``
+dispatches the peer's packets to the ``_on_`` methods, which end in ``_deliver``.
+
 Most of a small message's cost is per commit and per packet. Its receipt is therefore committed lazily, usually together
 with the reply, and the acknowledgement is then sent in the reply's packet.
 """
@@ -118,17 +125,22 @@ class Link:
     room: int
     whole: bool = False
     send_slots: SendSlots = field(default_factory=SendSlots)
+
+    # By run: the send state of its lane, and the large body that is being received on it.
     _lanes: dict[str, _Outgoing] = field(default_factory=dict)
     _incoming: dict[str, _Incoming] = field(default_factory=dict)
+
     # What waits to be written: lanes that may have parcels, transient messages, and the acknowledgement of each lane.
     _ready_lanes: deque[str] = field(default_factory=deque)
     _messages: deque[Message] = field(default_factory=deque)
-    _received: dict[str, int] = field(default_factory=dict)
+    _pending_acks: dict[str, int] = field(default_factory=dict)
     _wake: asyncio.Event = field(default_factory=asyncio.Event)
-    _packets: int = 0  # counts signs of life: every packet from the peer, and each with parcels that it accepted
+
+    # The peer's liveness.
+    _signs_of_life: int = 0  # counts every packet from the peer, and each with parcels that it accepted
     heard_farewell: bool = field(default=False, init=False)  # whether the peer ended the last stream in order
     connected: asyncio.Event = field(default_factory=asyncio.Event)
-    probed: asyncio.Event = field(default_factory=asyncio.Event)
+    probed: asyncio.Event = field(default_factory=asyncio.Event)  # set when the peer answers a probe
 
     def lanes(self) -> list[Lane]:
         """Return the receive position on each lane, for the stream handshake."""
@@ -139,7 +151,7 @@ class Link:
         return [Lane(run, seq, *self._partial(run)) for run, seq in received.items()]
 
     def greet(self, epoch: str, keep: Collection[str] = ()) -> bool:
-        """Record the epoch with which the peer connects, and return whether it has changed.
+        """Record the epoch, the ID of its database, with which the peer connects, and return whether it has changed.
 
         If it has, the peer's lanes are reset, except those of the runs in ``keep``.
 
@@ -167,7 +179,7 @@ class Link:
         """
         self._resume_lanes(received)
         self._wake.set()
-        self.mailbox.listen(self.peer, self._ready)
+        self.mailbox.listen(self.peer, self._mark_ready)
         self.connected.set()
 
         tasks = [
@@ -200,7 +212,7 @@ class Link:
         self._messages.clear()
         self._ready_lanes.clear()
         self._lanes.clear()
-        self._received.clear()
+        self._pending_acks.clear()
 
         # A rejected body is not resumed on a new stream.
         rejected_runs = [run for run, transfer in self._incoming.items() if transfer.draft is None]
@@ -230,7 +242,7 @@ class Link:
 
         Other traffic counts because on a slow connection the probe may be queued behind a large body.
         """
-        before = self._packets
+        before = self._signs_of_life
         try:
             async with asyncio.timeout(seconds):
                 # A message queued before the stream is up would be lost.
@@ -239,7 +251,7 @@ class Link:
                 self.send(Probe(secrets.randbits(63)))
                 await self.probed.wait()
         except TimeoutError:
-            return self._packets > before
+            return self._signs_of_life > before
 
         return True
 
@@ -252,11 +264,13 @@ class Link:
         self.send_slots.leave((self.peer, run))
         transfer = self._incoming.get(run)
         if transfer is not None and transfer.draft is not None:
+            # An entry without a draft makes `_on_piece` discard the pieces that are still in flight.
             self._abandon(run)
             self._incoming[run] = _Incoming(transfer.parcel, transfer.sending, None)
             self._deliver(transfer.parcel, MessageRefused("the run has ended"))
 
-    def _ready(self, run: str) -> None:
+    def _mark_ready(self, run: str) -> None:
+        """Queue a lane that may have something to send, and wake the write loop."""
         if run not in self._ready_lanes:
             self._ready_lanes.append(run)
         self._wake.set()
@@ -274,7 +288,7 @@ class Link:
             await self._wake.wait()
             self._wake.clear()
 
-            while self._received or self._messages or self._ready_lanes:
+            while self._pending_acks or self._messages or self._ready_lanes:
                 # Commit before each packet, so that a crash cannot undo what the peer knows. No parcel is queued lazily,
                 # and acknowledgements are queued after their commit, which a Farewell must not overtake.
                 if self._messages:
@@ -286,9 +300,9 @@ class Link:
                 if batch is not None:
                     await write(encode(batch))
                     if batch.parcels:
-                        self._packets += 1
-                elif self._received:
-                    run, seq = self._received.popitem()
+                        self._signs_of_life += 1
+                elif self._pending_acks:
+                    run, seq = self._pending_acks.popitem()
                     await write(encode(Received(run, seq)))
                 elif self._messages:
                     message = self._messages.popleft()
@@ -299,15 +313,15 @@ class Link:
                     await self._send_next(write)
 
     def _next_lane(self) -> str:
-        # The control lane, whose name is empty, goes first: its messages about a run must precede the run's own.
+        """Return the ready lane to serve next. The control lane goes first: its messages about a run precede the run's own."""
         if "" in self._ready_lanes:
             return ""
         return self._ready_lanes[0]
 
     def _next_batch(self) -> Batch | None:
         """Take the pending acknowledgements and the next lane's leading small parcels; None if there are none."""
-        ack_count = min(len(self._received), packets.MAX_BATCH)
-        acks = [Received(*self._received.popitem()) for _ in range(ack_count)]
+        ack_count = min(len(self._pending_acks), packets.MAX_BATCH)
+        acks = [Received(*self._pending_acks.popitem()) for _ in range(ack_count)]
         headers = self._take_small_parcels(self._next_lane()) if self._ready_lanes else []
         return Batch(acks, headers) if acks or headers else None
 
@@ -330,7 +344,8 @@ class Link:
         if headers:
             self.send_slots.leave((self.peer, run))  # in case it waited with a large parcel that was withdrawn
             self._ready_lanes.remove(run)
-            if len(headers) < len(parcels) or len(parcels) == packets.MAX_BATCH:
+            may_have_more = len(headers) < len(parcels) or len(parcels) == packets.MAX_BATCH
+            if may_have_more:
                 self._ready_lanes.append(run)
 
         return headers
@@ -349,7 +364,7 @@ class Link:
             self._ready_lanes.append(run)
             with self.send_slots.sending((self.peer, run)):
                 await write(packet)
-            self._packets += 1
+            self._signs_of_life += 1
 
     def _next_header(self, run: str, lane: _Outgoing) -> bytes | None:
         """Return the header packet of a lane's next parcel, with the body if it is inline; None if none can be sent."""
@@ -364,7 +379,8 @@ class Link:
             lane.sent = parcel.seq
             return encode(_make_header(parcel, 0))
 
-        if not self.send_slots.enter((self.peer, run), partial(self._ready, run)):
+        # If no slot is free, the lane is made ready again when its turn comes.
+        if not self.send_slots.enter((self.peer, run), partial(self._mark_ready, run)):
             return None
 
         lane.data = self.spool.map(parcel.body.blob)
@@ -393,6 +409,7 @@ class Link:
         return packet
 
     def _finish_send(self, run: str, lane: _Outgoing) -> None:
+        """End the transfer of a lane's large body, complete or not, and free its send slot."""
         assert lane.parcel is not None
         lane.sent = lane.parcel.seq
         lane.parcel = None
@@ -406,7 +423,7 @@ class Link:
             if packet is None:
                 return ""
 
-            self._packets += 1
+            self._signs_of_life += 1
             if len(self._messages) > _MAX_QUEUED_MESSAGES:
                 raise LinkError(f"{self.peer} is not reading its replies; closing the stream")
 
@@ -445,6 +462,7 @@ class Link:
 
     def _on_ack(self, run: str, seq: int) -> bool:
         """Record the peer's cumulative acknowledgement up to ``seq``, and return whether it is new."""
+        # The peer may refuse a large body before it has all of it, so the parcel in flight counts as sent.
         lane = self._lanes.get(run)
         if lane is None:
             last = 0
@@ -553,8 +571,8 @@ class Link:
         self.mailbox.pin(parcel.body.blob)
         if refusal is not None and not self.mailbox.has_lane(self.peer, parcel.run):
             pass  # store no state for a lane that the peer made up
-        elif not self.mailbox.accept(self.peer, parcel.run, parcel.seq):
-            refusal = None  # the parcel was accepted or refused when it first arrived
+        elif not self.mailbox.accept(self.peer, parcel.run, parcel.seq):  # This also advances the lane.
+            refusal = None  # It is a duplicate, which was accepted or refused when it first arrived.
             self.database.expedite()
         elif refusal is None:
             try:
@@ -565,17 +583,19 @@ class Link:
 
         self.mailbox.unpin(parcel.body.blob)  # the application holds the file by now, if it needs it
         if refusal is None:
-            self.database.after_commit(lambda: self._confirm(parcel.run, parcel.seq))
+            self.database.after_commit(lambda: self._queue_ack(parcel.run, parcel.seq))
         else:
             answer = Refused(parcel.run, parcel.seq, packets.sentence(str(refusal)))
             self.database.after_commit(lambda: self.send(answer))
             self.database.expedite()
 
-    def _confirm(self, run: str, seq: int) -> None:
-        self._received[run] = seq
+    def _queue_ack(self, run: str, seq: int) -> None:
+        """Queue a lane's acknowledgement. It is cumulative, so it replaces one that was not sent yet."""
+        self._pending_acks[run] = seq
         self._wake.set()
 
     def _abandon(self, run: str) -> None:
+        """Give up the large body that is being received on a lane, and delete its draft."""
         transfer = self._incoming.pop(run)
         self._update_incoming_bytes()
         if transfer.draft is not None:
@@ -583,6 +603,7 @@ class Link:
                 transfer.draft.abandon()
 
     def _update_incoming_bytes(self) -> None:
+        """Tell the mailbox how much spool space this peer's unfinished bodies will take."""
         sizes = [transfer.parcel.body.size for transfer in self._incoming.values() if transfer.draft is not None]
         self.mailbox.incoming[self.peer] = sum(sizes)
 

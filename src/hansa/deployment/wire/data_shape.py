@@ -1,4 +1,9 @@
-"""The shape of a party's dataset, which the model must fit and on which all parties of a run must agree."""
+"""The shape of a party's dataset, which the model must fit and on which all parties of a run must agree.
+
+Each node sends its shape with its acceptance, and the hub compares them. A shape holds digests in place of the names of
+columns, categories and classes, so it does not disclose them. Data is *lazy* if only the learner opens it, and a *folded*
+digest is one of names in lower case, by which parties match whose names differ only in case.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +19,7 @@ import numpy as np
 
 from hansa.core.examples import Examples, LocalData
 from hansa.core.table import Reading
+from hansa.core.tensor import Array
 from hansa.errors import DataError
 
 if TYPE_CHECKING:
@@ -101,9 +107,10 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         x = np.zeros((rows, *self.features), np.int64 if self.tokens else np.float32)
         y = np.zeros((rows, *self.targets), np.int64 if self.classes else np.float32)
         if self.classes:
-            y.reshape(rows, -1)[:] = np.arange(rows)[:, None]
+            y.reshape(rows, -1)[:] = np.arange(rows)[:, None]  # Row i has class i, so that every class occurs.
 
-        return Examples(x, y, np.zeros(0, np.int64))
+        no_rows = np.zeros(0, np.int64)
+        return Examples(x, y, no_rows)
 
     def __str__(self) -> str:
         if self.names.startswith(_QUERY):
@@ -157,12 +164,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
         matches_ignoring_case = self._folded == other._folded
         if not matches_ignoring_case:
-            for column, (code, other_code) in enumerate(zip(self.codes, other.codes, strict=False), start=1):
-                if code != other_code:
-                    raise DataError(
-                        f"feature column {column} of its table has different categories or a different scale than the "
-                        "other parties'; add a codebook to the plan"
-                    )
+            self._require_same_codes(other)
 
         same_inputs = self.features == other.features and self.tokens == other.tokens
         same_outputs = self.targets == other.targets and self._class_count == other._class_count
@@ -172,6 +174,15 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         same_names = self.names == other.names and len(self.codes) == len(other.codes)
         if not (matches_ignoring_case or same_names):
             raise DataError("its feature or class names, or their order, differ from the other parties'")
+
+    def _require_same_codes(self, other: DataShape) -> None:
+        """Check that the columns that both tables have are encoded alike, and name the first that is not."""
+        for column, (code, other_code) in enumerate(zip(self.codes, other.codes, strict=False), start=1):
+            if code != other_code:
+                raise DataError(
+                    f"feature column {column} of its table has different categories or a different scale than the "
+                    "other parties'; add a codebook to the plan"
+                )
 
     def _require_same_reading(self, other: DataShape) -> None:
         """Check that two parties read a query's columns in the same way."""
@@ -280,34 +291,42 @@ def shape_of(data: FederatedData) -> DataShape:
     x, y = data.example.base
     names, codes = _digest_encoding(data.features, data.classes, data.codes)
 
-    if y.dtype.kind == "f":  # regression
-        classes = 0
-    else:
-        classes = len(data.classes) or int(y.max(initial=0)) + 1
-    if math.prod(y.shape[1:]) > 1:
-        classes = min(classes, 1)
     features = x.shape[1:] if all(x.shape[1:]) else ()  # a table may hold only ids and labels
     shape = DataShape(
         features=features,
         tokens=x.dtype.kind in "iu",
         targets=y.shape[1:],
-        classes=classes,
+        classes=_count_classes(y, data.classes),
         names=names,
         standardize=data.standardize,
         codes=codes,
     )
-    if "reading" in data.recipe:
+
+    is_table = "reading" in data.recipe
+    if is_table:
         folded = _digest_folded_encoding(data.features, data.classes, data.codes)
         if folded != (names, codes):
             shape = msgspec.structs.replace(shape, folded=_digest_shortly(json.dumps(folded)))
 
+    # The fields' limits are only checked when a struct is decoded, so the shape is converted once.
     try:
         return msgspec.convert(msgspec.to_builtins(shape), DataShape)
     except msgspec.ValidationError as error:
         raise DataError(f"this data shape exceeds the wire format's limits: {error}") from None
 
 
+def _count_classes(y: Array, class_names: Sequence[str]) -> int:
+    """Return :attr:`DataShape.classes` for the targets ``y``, whose first axis is the examples."""
+    if y.dtype.kind == "f":  # regression
+        return 0
+
+    classes = len(class_names) or int(y.max(initial=0)) + 1
+    has_several_targets = math.prod(y.shape[1:]) > 1  # as tokens and masks do
+    return min(classes, 1) if has_several_targets else classes
+
+
 def _shape_of_lazy(example: LocalData, classes: Sequence[str]) -> DataShape:
+    """Return the shape of lazy data, of which only the first example's shape and perhaps the class names are known."""
     names = _LAZY
     if classes:
         names += sha256(json.dumps(list(classes)).encode()).hexdigest()[:32]

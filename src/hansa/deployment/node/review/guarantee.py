@@ -1,4 +1,8 @@
-"""A run's privacy guarantee and its cost, explained for a reader who is not a cryptographer."""
+"""A run's privacy guarantee and its cost, explained for a reader who is not a cryptographer.
+
+This builds two sections of the review that an owner reads before approving a run. A section has a *lead*, which is its
+summary, and a list of items. Its *tone* marks it as "good", "bad", or "open" if it deserves the reader's attention.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ from hansa.privacy.statement import Statement
 
 WEAK_EPSILON: Final = 10.0
 """The epsilon above which a guarantee is not marked as good: e^10 is over 20,000."""
+# How two neighbouring datasets differ, by a DP claim's unit and adjacency.
 _CHANGES: Final = {
     ("example", "add/remove"): "Adding or removing one record",
     ("example", "replace-one"): "Changing one record",
@@ -30,6 +35,7 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
     """Describe the guarantee. It is marked as good only if DP with a moderate epsilon covers the model and whole records."""
     items = [Item("Warning", as_sentence(text), tone="open") for text in statement.warnings]
 
+    # A model that builds on earlier runs has a further guarantee, for all of them together.
     covers_earlier_runs = True
     for guarantee in statement.model_guarantees:
         text = as_sentence(str(guarantee))
@@ -65,7 +71,7 @@ def _describe_threats(statement: Statement) -> Iterator[Item]:
 
     main_model, *other_models = statement.threats
     gloss = _SEMI_HONEST if "semi-honest" in main_model.lower() else ""
-    sentences = re.split(r"(?<=\.) (?=[A-Z])", main_model)
+    sentences = re.split(r"(?<=\.) (?=[A-Z])", main_model)  # at a space between a full stop and a capital
     yield Item("Threat model", gloss, points=tuple(sentences))
 
     if other_models:
@@ -79,11 +85,8 @@ def _summarize(statement: Statement) -> tuple[str, Tone]:
 
     if statement.dp:
         claims = "; ".join(f"{_format_parameters(claim)} for {_UNITS[claim.unit]}" for claim in statement.dp)
-        strong = any(
-            claim.unit != "label" and claim.epsilon is not None and claim.epsilon <= WEAK_EPSILON
-            for claim in statement.dp
-        )
-        return f"Differential privacy: {claims}.", "good" if strong else "open"
+        tone: Tone = "good" if any(_is_strong(claim) for claim in statement.dp) else "open"
+        return f"Differential privacy: {claims}.", tone
 
     if not statement.denies_dp:  # a protocol's own promise, or a node of 0.2.0
         return as_sentence(statement.own_guarantee.removeprefix("that of the threat model, and ")), ""
@@ -94,6 +97,11 @@ def _summarize(statement: Statement) -> tuple[str, Tone]:
     return f"{no_dp} Only the protocol limits what the receivers learn.", "open"
 
 
+def _is_strong(claim: DPClaim) -> bool:
+    """Return whether a claim protects whole records, and not only their labels, with a moderate epsilon."""
+    return claim.unit != "label" and claim.epsilon is not None and claim.epsilon <= WEAK_EPSILON
+
+
 def _format_parameters(claim: DPClaim) -> str:
     if claim.epsilon is None:
         return "ε not computed"
@@ -101,6 +109,7 @@ def _format_parameters(claim: DPClaim) -> str:
 
 
 def _explain_claim(claim: DPClaim, reports_metrics: bool) -> Iterator[Item]:
+    """Yield what a DP claim means, what it assumes, what it does not cover, and its mechanism."""
     if claim.epsilon is not None:
         yield Item("What it means", _explain_epsilon(claim, claim.epsilon))
 
@@ -164,6 +173,7 @@ def describe_cost(budget: BudgetFacts, dataset: str) -> Section:
 
 
 def _summarize_cost(budget: BudgetFacts, dataset: str) -> str:
+    """Return the lead of the cost section: the run's epsilon, and what then remains of the dataset's limit."""
     if budget.cost is None:
         return (
             "This run has no privacy budget, so it is not counted. "

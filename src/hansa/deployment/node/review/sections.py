@@ -1,4 +1,9 @@
-"""The sections of a review, in the order in which they are read, and the comparison with an earlier plan."""
+"""The sections of a review, in the order in which they are read, and the comparison with an earlier plan.
+
+A *review* is what a node's owner reads before approving a run. It is built from the plan's privacy ``Statement`` and from
+the ``RunFacts`` that the node adds. Names and plan text come from the submitter, so they are escaped with
+``unmistakable`` before they are shown.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +58,7 @@ def review_run(request: PendingRun) -> list[Section]:
 
 
 def _describe_submission(request: PendingRun, statement: Statement | None, facts: RunFacts | None) -> Section:
+    """Describe who asks for the run, what it computes, and who has approved it so far."""
     items: list[Item] = []
     if statement is not None:
         items += _describe_method(statement)
@@ -105,6 +111,7 @@ def _describe_participation(facts: RunFacts) -> Iterator[Item]:
 
 
 def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -> Section:
+    """Describe the dataset that the run reads: its source, its size, and the columns that are used."""
     title = "Which data"
     data = facts.data
     if data is None:
@@ -180,7 +187,7 @@ def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
 
     lines = []
     for line in _keep_changes(_diff_plans(request.before, request.plan)):
-        marker = line[0]
+        marker = line[0]  # "+", "-" or a space
         text = _escape(line[1:])
         if text == "[data]" and _is_canonical(request):
             text += UNUSED_NOTE
@@ -199,7 +206,10 @@ def _diff_plans(old_plan: str, new_plan: str) -> list[str]:
 
 
 def _keep_changes(lines: list[str]) -> list[str]:
-    """Keep the changed lines of a diff, each after the unchanged header of its table and that table's ``name``."""
+    """Keep the changed lines of a diff, each after the unchanged header of its table and that table's ``name``.
+
+    Each line begins with the diff's marker: "+", "-", or a space if it is unchanged.
+    """
     kept: list[str] = []
     context: list[str] = []  # the header and name of the current table, until they are shown
     for line in lines:
@@ -209,10 +219,13 @@ def _keep_changes(lines: list[str]) -> list[str]:
         elif line.startswith(" name = ") and context:
             context.append(line)
         elif is_change:
-            if not line.startswith(("+[", "-[")):
+            is_added_header = line.startswith("+[")
+            is_removed_header = line.startswith("-[")
+            if not (is_added_header or is_removed_header):
                 kept += context
             kept.append(line)
-            if not line.startswith("-["):  # after a removed header, the new plan is still in the same table
+
+            if not is_removed_header:  # after a removed header, the new plan is still in the same table
                 context = []
 
     return kept
@@ -238,12 +251,14 @@ def list_plan_lines(request: PendingRun) -> list[tuple[str, bool]]:
 
 
 def _format_query(query: Mapping[str, Any]) -> str:
+    """Return an analytics query as ``name: key = value, ...``, in the standard spelling."""
     query = to_standard({"query": query})["query"]
     settings = ", ".join(f"{key} = {inline(value)}" for key, value in query.items() if key != "name" and value != [])
     return f"{query.get('name', '')}: {settings}".removesuffix(": ")
 
 
 def _escape(text: str) -> str:
+    """Escape untrusted text without shortening it."""
     return unmistakable(text, len(text))
 
 

@@ -1,7 +1,7 @@
 """Resolve region, endpoint and credentials for S3 in the order of AWS's own tools: variables first, then the profile.
 
-Static keys are read here. Profiles that assume a role, use SSO or run a credential process need botocore. Without any
-keys, the S3 client asks for the role of the pod, container or instance.
+The S3 client is the library obstore. Static keys are read here. Profiles that assume a role, use SSO or run a credential
+process need botocore. Without any keys, the S3 client asks for the role of the pod, container or instance.
 
 References: AWS SDKs and Tools Reference Guide, "Settings reference" and "Standardized credential providers".
 """
@@ -72,9 +72,10 @@ def read_aws_settings(bucket: str) -> AwsSettings:
     if dynamic_settings and not _get_variable("AWS_ACCESS_KEY_ID"):
         return AwsSettings(config, ca_bundle, _make_provider(dynamic_settings[0], name, region))
 
-    # Also static keys go through a provider: obstore would mix its configuration with a stray AWS_SESSION_TOKEN.
+    # Static keys also go through a provider, because obstore would mix its configuration with a stray AWS_SESSION_TOKEN.
     keys = _read_keys(profile)
-    return AwsSettings(config, ca_bundle, keys.copy if keys else None)
+    static_provider = keys.copy if keys else None
+    return AwsSettings(config, ca_bundle, static_provider)
 
 
 def _get_variable(*names: str) -> str:
@@ -86,6 +87,7 @@ def _get_variable(*names: str) -> str:
 
 
 def _get_setting(profile: Mapping[str, str], key: str) -> str:
+    """Return a setting from its environment variable ``AWS_<KEY>``, or else from the profile."""
     return _get_variable(f"AWS_{key.upper()}") or profile.get(key, "")
 
 
@@ -174,6 +176,7 @@ def _to_credentials(source: Mapping[str, str], spell: Callable[[str], str]) -> d
 
 
 def _make_provider(setting: str, profile: str, region: str) -> Callable[[], dict[str, Any]]:
+    """Return a function that gets current credentials from botocore. ``setting`` is the one that needs it, for errors."""
     try:
         from botocore.session import Session
     except ImportError:
@@ -187,12 +190,9 @@ def _make_provider(setting: str, profile: str, region: str) -> Callable[[], dict
         try:
             keys = session.get_credentials().get_frozen_credentials()
         except Exception as error:  # botocore passes on the errors of parsers and of the credential process
-            # Its text may quote the output of that process, or a proxy's password.
-            response = getattr(error, "response", None)
-            code = re.sub(r"\W", "", str(response.get("Error", {}).get("Code"))) if isinstance(response, dict) else ""
             raise Unavailable(
                 f"{setting} in the AWS profile {profile or 'default'!r} gave no credentials: "
-                f"{code[:60] or type(error).__name__}; for details run: aws sts get-caller-identity"
+                f"{_name_error(error)}; for details run: aws sts get-caller-identity"
             ) from None
 
         # botocore caches and refreshes, so obstore may ask again soon.
@@ -207,11 +207,22 @@ def _make_provider(setting: str, profile: str, region: str) -> Callable[[], dict
     return provide
 
 
+def _name_error(error: Exception) -> str:
+    """Return AWS's code for an error, or else its class. Its text may quote a process's output or a proxy's password."""
+    response = getattr(error, "response", None)
+    code = ""
+    if isinstance(response, dict):
+        code = re.sub(r"\W", "", str(response.get("Error", {}).get("Code")))
+    return code[:60] or type(error).__name__
+
+
 def _read_profile(name: str) -> tuple[dict[str, str], Mapping[str, str]]:
     """Return a profile, merged from both files, and its ``services`` section."""
     config = _read_file("AWS_CONFIG_FILE", "config")
     credentials = _read_file("AWS_SHARED_CREDENTIALS_FILE", "credentials")
     name = name or "default"
+
+    # The config file prefixes a section's title with "profile", which is optional only for the default one.
     titles = ("default", "profile default") if name == "default" else (f"profile {name}",)
     sections = [config[title] for title in titles if title in config]
     if name in credentials:
@@ -227,6 +238,7 @@ def _read_profile(name: str) -> tuple[dict[str, str], Mapping[str, str]]:
 
 
 def _read_file(variable: str, file: str) -> dict[str, dict[str, str]]:
+    """Return the sections of the file that ``variable`` names, by default ``~/.aws/<file>``; none if it is missing."""
     path = Path(os.path.expanduser(_get_variable(variable) or f"~/.aws/{file}"))
     parser = configparser.RawConfigParser()
     try:

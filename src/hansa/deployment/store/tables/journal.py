@@ -1,5 +1,16 @@
 """The write-ahead journal of a machine's programs, stored in the database.
 
+A program is recovered by replaying it from its last checkpoint, with the logged result of each effect. Four tables hold
+what that needs:
+
+- ``states``: each party's last checkpoint.
+- ``steps``: the result of each effect since then, such as a received message or a computed value.
+- ``deliveries``: the received messages. One is ``taken`` once a step has consumed it, and is deleted at the next checkpoint.
+- ``programs``: one row per party, with the fields of a :class:`~hansa.deployment.wire.worker_messages.Setup` that describe
+  its progress, and the number of its programs that have ``ended``.
+
+A row whose body is a spool file *holds* that file through the mailbox, and must *release* it when the row is deleted.
+
 :class:`hansa.deployment.worker.journal.Journal` is the reference for how a worker's messages become the setup of its
 replacement. A message is durable before any message that depends on it leaves the machine. Steps and sends
 stay in memory until their transaction commits, so those of a program that saves or ends before then are never written.
@@ -31,12 +42,14 @@ from hansa.deployment.wire.worker_messages import (
 
 _INPUT_PREFIX: Final = "[inputs] "
 """Key prefix for input model files in ``states``. It is not valid in a party name, so the keys cannot collide."""
+_NO_VALUE: Final = (None, None, None, "")
+"""The columns ``tag``, ``size``, ``inline`` and ``blob`` of a step without a value."""
 
 
 @final
 @dataclass(slots=True)
 class _Tail:
-    """A program's unwritten steps, its number of unwritten sends, and the trail after the last of them."""
+    """A program's unwritten steps, its number of unwritten sends, and its ``trail``, a running digest, after the last send."""
 
     steps: list[Step] = field(default_factory=list)
     sent: int = 0
@@ -83,7 +96,7 @@ class Journal:
         return Body(*rows[0]) if rows else None
 
     def record(self, run: str, party: str, message: Message) -> None:
-        """Record a worker's message."""
+        """Record a worker's report. The start of a program, a checkpoint and its end each truncate its journal."""
         if isinstance(message, Stepped):
             self._tail(run, party).steps.append(message.step)
             if message.step.value is not None:
@@ -153,7 +166,7 @@ class Journal:
         return None if file is None else ("", file)
 
     def progress(self, run: str, party: str) -> tuple[float, int]:
-        """Return a marker that changes whenever the program advances, for detecting crash loops."""
+        """Return a party's clock and its number of ended programs. One changes whenever it advances, so crash loops show."""
         self._flush()
         ((time, ended),) = self._db.read("SELECT time, ended FROM programs WHERE run = ? AND party = ?", run, party)
         return time, ended
@@ -189,7 +202,10 @@ class Journal:
     def _tail(self, run: str, party: str) -> _Tail:
         """Return a program's unwritten records, and arrange for them to be written with this transaction."""
         self._db.before_commit(self._flush)
-        return self._tails.get((run, party)) or self._tails.setdefault((run, party), _Tail())
+        key = (run, party)
+        if key not in self._tails:
+            self._tails[key] = _Tail()
+        return self._tails[key]
 
     def _flush(self) -> None:
         """Write the steps and sends that are still in memory."""
@@ -197,7 +213,7 @@ class Journal:
         while self._tails:
             (run, party), tail = self._tails.popitem()
             for step in tail.steps:
-                value = (None, None, None, "") if step.value is None else astuple(step.value)
+                value = _NO_VALUE if step.value is None else astuple(step.value)
                 db.write(
                     "INSERT INTO steps (run, party, kind, time, delivery, signature, tag, size, inline, blob)"
                     " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
@@ -220,12 +236,16 @@ class Journal:
                 db.write(statement, tail.sent, tail.trail, run, party)
 
     def _mark_taken(self, run: str, steps: list[Step]) -> None:
+        """Mark the deliveries that these steps have consumed, so that the next truncation deletes them."""
         for step in steps:
             if step.kind == "took":
                 self._db.write("UPDATE deliveries SET taken = 1 WHERE number = ? AND run = ?", step.delivery, run)
 
     def _truncate(self, run: str, party: str, time: float, assignments: str, *values: Any) -> None:
-        """Truncate the party's journal at a checkpoint or program boundary, and set further columns of its program."""
+        """Truncate the party's journal at a checkpoint or program boundary.
+
+        ``assignments`` is SQL that sets further columns of its row in ``programs``, and ``values`` fill its placeholders.
+        """
         self._db.write(
             f"UPDATE programs SET {assignments}, since = ?, time = ?, sent = 0, trail = x'' WHERE run = ? AND party = ?",  # noqa: S608 - constant SQL
             *values,
@@ -265,11 +285,13 @@ class Journal:
         )
 
     def _forget_steps(self, where: str, *values: Any) -> None:
+        """Delete the steps that match an SQL condition, and release their files."""
         for (blob,) in self._db.read(f"SELECT blob FROM steps WHERE blob <> '' AND {where}", *values):  # noqa: S608 - constant SQL
             self._mailbox.release(blob)
         self._db.write(f"DELETE FROM steps WHERE {where}", *values)  # noqa: S608 - constant SQL
 
     def _forget_states(self, where: str, *values: Any) -> None:
+        """Delete the saved states that match an SQL condition, and release their files."""
         for (blob,) in self._db.read(f"SELECT blob FROM states WHERE {where}", *values):  # noqa: S608 - constant SQL
             self._mailbox.release(blob)
         self._db.write(f"DELETE FROM states WHERE {where}", *values)  # noqa: S608 - constant SQL
@@ -279,6 +301,7 @@ class Journal:
         return Body(*rows[0]) if rows else None
 
     def _store_state(self, run: str, party: str, body: Body) -> None:
+        """Replace a party's saved state. The new file is held before the old one is released, since they may be the same."""
         previous = self._state(run, party)
         self._mailbox.hold(body)
         self._db.write(
@@ -295,6 +318,7 @@ class Journal:
             self._mailbox.release(previous.blob)
 
     def _forget_deliveries(self, where: str, *values: Any) -> None:
+        """Delete the deliveries that match an SQL condition, and release their files."""
         for (blob,) in self._db.read(f"SELECT blob FROM deliveries WHERE {where}", *values):  # noqa: S608 - constant SQL
             self._mailbox.release(blob)
         self._db.write(f"DELETE FROM deliveries WHERE {where}", *values)  # noqa: S608 - constant SQL
