@@ -3,6 +3,15 @@
 A run ends when all self-starting programs have finished, an indispensable program fails, too few parties remain, or
 its time limit expires. A machine that hosts a self-starting or indispensable program may be offline for
 :data:`LOST_AFTER` seconds. Rounds stop waiting for any other after ``[limits] offline_timeout``, if they reach their quorum.
+
+These terms decide what the loss of a party means:
+
+- A *self-starting* program begins with the run, as a server's or a peer's does. Any other is started by a message.
+- An *irreplaceable* party is one without which the plan cannot continue; see :func:`.lifecycle.causes.is_irreplaceable`.
+- An *indispensable* party is irreplaceable, or is the last self-starting one. Its loss fails the run. Any other party is
+  *dropped*, and the run fails only if no round can reach its quorum any more.
+
+Dropping a party may end the run, which deletes its state. Methods therefore check again that the run is still in ``_states``.
 """
 
 from __future__ import annotations
@@ -165,7 +174,7 @@ class Running:
         for party, used in self._table.sent_since(run, record.started or 0.0).items():
             self._quota_used[run, party] = used  # a hub restart must not reset the quota
 
-        spec = self._spec(record, seats)
+        spec = self._build_spec(record, seats)
         assert self.supervisor is not None
         self.supervisor.begin(spec)
 
@@ -178,7 +187,7 @@ class Running:
         self._run_events.schedule(run, max(1.0, self.settings.limits.max_run_time - elapsed), self._time_out)
         self._failures.recover(record, [party for party in state.failed if self._is_indispensable(run, party)])
 
-    def _spec(self, record: Record, seats: Mapping[str, Seat]) -> RunSpec:
+    def _build_spec(self, record: Record, seats: Mapping[str, Seat]) -> RunSpec:
         """Build the supervisor's specification of a run with these participants."""
         plan = record.described
         hosts = {party: seat.host for party, seat in seats.items()}
@@ -214,7 +223,7 @@ class Running:
     async def rehearse(self, record: Record, seats: Collection[Seat]) -> Ending | None:
         """Dry-run the start of the hub's programs before any party is started. Return the failure, or None on success."""
         assert self.supervisor is not None
-        spec = self._spec(record, {seat.party: seat for seat in seats})
+        spec = self._build_spec(record, {seat.party: seat for seat in seats})
         for party, host in spec.hosts.items():
             if host == HUB and spec.role_of(party) in spec.starting:
                 failure = await self.supervisor.rehearse(spec, party)
@@ -301,7 +310,7 @@ class Running:
 
         plan = self._run_events.get(run).described
         parties = [seat.party for seat in self._states[run].seats.values() if seat.host == node]
-        is_self_starting = any(self._starts(run, party) for party in parties)
+        is_self_starting = any(self._is_self_starting(run, party) for party in parties)
         if not is_self_starting and not any(causes.is_irreplaceable(plan, party) for party in parties):
             return
 
@@ -317,6 +326,7 @@ class Running:
         self._reconnect_timers[run, node] = timer
 
     def _on_all_offline(self, run: str, seconds: float) -> None:
+        """Fail a run whose nodes have all been offline for ``seconds``."""
         self._reconnect_timers.pop((run, ANY_MACHINE), None)
         if not self._has_live_node(run):
             cause = f"no party has been available for {seconds:g} s"
@@ -349,7 +359,14 @@ class Running:
     def _continue_without(
         self, run: str, node: str, kind: str, cause: str, remedy: str, all_programs: bool = False
     ) -> None:
-        """Continue without a node's self-starting programs (all its programs if ``all_programs``), or fail the run."""
+        """Continue without a node's self-starting programs, or fail the run if one of its parties is indispensable.
+
+        Args:
+            run, node: the run, and the node that it has lost.
+            kind, cause, remedy: describe the loss, as in :class:`Ending`.
+            all_programs: whether all of the node's parties leave the run for good, as after a revocation. Otherwise the node is
+                only offline, and its other parties may return.
+        """
         seats = [seat for seat in self._list_accepted(run) if seat.host == node and not seat.finished]
         for seat in seats:
             if self._is_indispensable(run, seat.party):
@@ -364,13 +381,17 @@ class Running:
             if all_programs:
                 self._states[run].left.add(seat.party)
                 self._drop(run, failure, LEFT, record=True)
-            elif self._starts(run, seat.party):
+            elif self._is_self_starting(run, seat.party):
                 self._drop(run, failure, FAILED, record=True)
 
     def _drop(self, run: str, failure: Ending, outcome: int, *, record: bool = False) -> None:
         """Continue without a party that has failed or left, or fail the run if no round can reach its quorum any more.
 
-        With ``record``, the loss becomes an event. It precedes the end of a run that was waiting only for this party.
+        Args:
+            run: the run's ID.
+            failure: names the party and the cause, and is the run's end if it fails now.
+            outcome: ``FAILED`` or ``LEFT``, for the party's seat.
+            record: whether the loss becomes an event. It precedes the end of a run that was waiting only for this party.
         """
         party = failure.party
         state = self._states[run]
@@ -391,7 +412,7 @@ class Running:
 
         self.absentees.announce(run)
         self._await_any_node(run)
-        if self._starts(run, party):
+        if self._is_self_starting(run, party):
             self._finish(run, party, outcome)
 
     # Messages from programs on nodes.
@@ -402,12 +423,12 @@ class Running:
         Raises:
             MessageRefused: the party may not send this message, or has exceeded its quota.
         """
-        if not isinstance(message, Trouble) and not self._starts(message.run, message.party):
+        if not isinstance(message, Trouble) and not self._is_self_starting(message.run, message.party):
             raise MessageRefused(f"'{message.party}' is not a self-starting party and may not send this message")
 
-        self._count(record, message.party, len(encode(message)))
+        self._charge_quota(record, message.party, len(encode(message)))
         if isinstance(message, Report):
-            self._report(record.run, message.party, message.progress)
+            self._record_report(record.run, message.party, message.progress)
         elif isinstance(message, Trouble):
             self._apply_trouble(message)
         else:
@@ -417,11 +438,11 @@ class Running:
         """Record that a node rejected a message. Rejections are subject to the same quota as its programs' messages."""
         if any(seat.host == node for seat in self._get_seats(run).values()):
             with contextlib.suppress(MessageRefused):
-                self._count(self._run_events.get(run), node, len(reason))
+                self._charge_quota(self._run_events.get(run), node, len(reason))
                 rejected = events.MessageRejected(reason)
                 self._table.add_event(self._run_events.clock(), run, rejected.kind, str(rejected), node, code=rejected)
 
-    def _count(self, record: Record, party: str, size: int) -> None:
+    def _charge_quota(self, record: Record, party: str, size: int) -> None:
         """Charge a message to a party's quota.
 
         Raises:
@@ -512,8 +533,8 @@ class Running:
         if record is not None and spec.run in self._states:
             frame = self._mailbox.frame(body)
             try:
-                self._count(record, party, len(frame))
-                self._report(spec.run, party, translation.upgrade_progress(frame))
+                self._charge_quota(record, party, len(frame))
+                self._record_report(spec.run, party, translation.upgrade_progress(frame))
             except MessageError as error:  # the report includes metrics supplied by other parties
                 self._run_events.log.warning("report rejected", run=spec.run, party=party, reason=str(error))
 
@@ -545,7 +566,7 @@ class Running:
 
     # State transitions.
 
-    def _report(self, run: str, party: str, frame: bytes) -> None:
+    def _record_report(self, run: str, party: str, frame: bytes) -> None:
         """Record a party's progress report.
 
         Raises:
@@ -616,25 +637,29 @@ class Running:
     def _complete_without_offline(self, run: str) -> None:
         """Complete a decentralized run once all its peers have finished, except those that are offline."""
         starting = self._list_starting(run)
+        if not any(seat.finished == SUCCEEDED for seat in starting):
+            return
+
         unfinished = [seat.party for seat in starting if not seat.finished]
-        if any(seat.finished == SUCCEEDED for seat in starting) and set(unfinished) <= set(
-            self.absentees.get_offline(run)
-        ):
-            for party in unfinished:
-                self._table.set_finished(run, party, FAILED)
-                self._run_events.record(run, events.NoFinalModel(party), party=party)
-            self._end(run, Ending("completed"))
+        offline = self.absentees.get_offline(run)
+        if not set(unfinished) <= set(offline):
+            return
+
+        for party in unfinished:
+            self._table.set_finished(run, party, FAILED)
+            self._run_events.record(run, events.NoFinalModel(party), party=party)
+        self._end(run, Ending("completed"))
 
     def _time_out(self, run: str) -> None:
+        """Fail a run that has reached the hub's time limit."""
         cause = f"timeout: the run exceeded the hub's limit of {self.settings.limits.max_run_time:g} s"
-        self._end(
-            run, failed("time-limit", cause, "", f"raise [limits] max_run_time in hub.toml, then: hansa resume {run}")
-        )
+        remedy = f"raise [limits] max_run_time in hub.toml, then: hansa resume {run}"
+        self._end(run, failed("time-limit", cause, "", remedy))
 
     def _list_starting(self, run: str) -> list[Seat]:
-        return [seat for seat in self._list_accepted(run) if self._starts(run, seat.party)]
+        return [seat for seat in self._list_accepted(run) if self._is_self_starting(run, seat.party)]
 
-    def _starts(self, run: str, party: str) -> bool:
+    def _is_self_starting(self, run: str, party: str) -> bool:
         """Return whether a party's program is self-starting, as a server's or a peer's is, and not invited by a message."""
         plan = self._run_events.get(run).described
         return plan.roles[plan.role_of(party)].starts
@@ -643,7 +668,7 @@ class Running:
         """Return whether the party is irreplaceable, or the last self-starting party that has neither failed nor left."""
         if causes.is_irreplaceable(self._run_events.get(run).described, party):
             return True
-        if not self._starts(run, party):
+        if not self._is_self_starting(run, party):
             return False
 
         others = [seat for seat in self._list_starting(run) if seat.party != party]
