@@ -62,6 +62,7 @@ _SIGNATURE_BYTES = 64
 _MAX_NAME_BYTES = 255
 
 _Read: TypeAlias = "Callable[[int, int], bytes | memoryview]"
+"""``read(start, count)`` returns bytes of the input. The result may be valid only until the next read."""
 _Write: TypeAlias = Callable[[bytes], object]
 
 
@@ -280,6 +281,7 @@ def open_sealed(
         _check_context(header.envelope, expected)
         transcript = _check_signature(header, read, theirs, _public(mine))
 
+        # The commitment, which follows the header, shows whether this is the key that the sender used.
         key, commitment = _derive_key_and_commitment(_exchange(mine.agree, header.ephemeral), transcript)
         if not hmac.compare_digest(commitment, _read_exactly(read, len(header.raw), _KEY_BYTES)):
             raise _decryption_error()
@@ -312,6 +314,7 @@ def _build_header(
     sender: SealingPublic,
     receiver: SealingPublic,
 ) -> Header:
+    """Validate an envelope's fields and encode them as a header, for a plaintext of ``length`` bytes."""
     log2_segment = segment.bit_length() - 1
     if not _MIN_LOG2_SEGMENT <= log2_segment <= _MAX_LOG2_SEGMENT or segment != 1 << log2_segment:
         raise SealError(f"segment size must be a power of two from 1 KiB to 1 MiB, got {segment} bytes")
@@ -358,6 +361,8 @@ def _encode_names(envelope: Envelope) -> bytes:
 
 
 def _read_header(size: int, read: _Read) -> Header:
+    """Parse the header of an envelope of ``size`` bytes, checking each length before it is used."""
+    # The magic number and the version are checked first, so that foreign input is not reported as truncated.
     prefix = bytes(read(0, min(size, _FIXED.size)))
     if prefix[:4] != _MAGIC[: len(prefix)]:
         raise SealError("not an envelope: bad magic number")
@@ -408,6 +413,7 @@ def _decode_names(encoded: bytes) -> dict[str, str]:
 
 
 def _check_size(header: Header, size: int, limit: int) -> None:
+    """Check the plaintext's length against ``limit``, and the envelope's actual ``size`` against its header."""
     if header.length > limit:
         raise SealError(f"envelope too large: {header.length} bytes, limit {limit}")
     if size != header.size:
@@ -415,6 +421,7 @@ def _check_size(header: Header, size: int, limit: int) -> None:
 
 
 def _check_context(actual: Envelope, expected: Envelope) -> None:
+    """Check that an envelope names the expected run, machines, parties and tag, and has the next sequence number."""
     for name in _NAMES:
         actual_value = getattr(actual, name)
         expected_value = getattr(expected, name)
@@ -461,15 +468,18 @@ def _write_segments(header: Header, read: _Read, write: _Write, cipher: ChaCha20
 
 
 def _hash_transcript(header: Header, sender: SealingPublic, receiver: SealingPublic) -> bytes:
+    """Return the transcript, which binds the key, the segments and the signature to the header and to both hosts."""
     keys = sender.sign + sender.agree + receiver.sign + receiver.agree
     return hashlib.sha256(b"hansa.seal/1 transcript\0" + header.raw + keys).digest()
 
 
 def _build_signed_data(transcript: bytes, commitment: bytes, digest: bytes) -> bytes:
+    """Return the bytes that the sender signs; ``digest`` is that over all ciphertext segments."""
     return b"hansa.seal/1 signature\0" + transcript + commitment + digest
 
 
 def _exchange(private_key: X25519PrivateKey, peer_public_key: bytes) -> bytes:
+    """Return the X25519 shared secret."""
     try:
         return private_key.exchange(X25519PublicKey.from_public_bytes(peer_public_key))
     except ValueError:
@@ -477,11 +487,13 @@ def _exchange(private_key: X25519PrivateKey, peer_public_key: bytes) -> bytes:
 
 
 def _derive_key_and_commitment(secret: bytes, transcript: bytes) -> tuple[bytes, bytes]:
+    """Derive the encryption key and its public commitment from the shared secret."""
     key_material = HKDF(SHA256(), 2 * _KEY_BYTES, salt=b"hansa.seal/1 key", info=transcript).derive(secret)
     return key_material[:_KEY_BYTES], key_material[_KEY_BYTES:]
 
 
 def _nonce(header: Header, index: int) -> bytes:
+    """Return a segment's 12-byte STREAM nonce. Marking the last segment makes a truncated ciphertext fail."""
     is_last = index == header.segments - 1
     return struct.pack("<QI", index, is_last)
 
@@ -497,11 +509,13 @@ def _iter_segments(header: Header) -> Iterator[tuple[int, int, int]]:
 
 @lru_cache(maxsize=1024)
 def _verifier(sign: bytes) -> Ed25519PublicKey:
+    """Return the parsed form of a signing key. It is cached, since a peer sends many messages."""
     return Ed25519PublicKey.from_public_bytes(sign)
 
 
 @lru_cache(maxsize=8)
 def _public(keys: SealingKeys) -> SealingPublic:
+    """Return this host's public keys, without deriving them again for each message."""
     return keys.public
 
 
@@ -511,6 +525,7 @@ def _decryption_error() -> SealError:
 
 
 def _read_exactly(read: _Read, start: int, count: int) -> bytes | memoryview:
+    """Read ``count`` bytes. The input's size was checked before, so a short read means that its file has changed."""
     piece = read(start, count)
     if len(piece) != count:
         raise StoreError("a file changed while it was being sealed or opened; retry when no process is writing to it")
@@ -583,6 +598,7 @@ def _open_target(to: Path | None) -> Iterator[tuple[_Write, Callable[[], bytes |
 
 
 def _write_all(to: Path, file: BinaryIO, piece: bytes) -> None:
+    """Write all of ``piece`` to an unbuffered file, which may take only a part in each call."""
     view = memoryview(piece)
     try:
         while view:

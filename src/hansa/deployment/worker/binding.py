@@ -69,7 +69,9 @@ PLAN: Final = "@plan"
 SCHEMA: Final = "@schema"
 """The entry that asks a worker for the dataset's catalogue entry instead of its shape."""
 _Check: TypeAlias = Callable[[Shard, bool], Reading]
+"""The argument ``check`` of :func:`measure`."""
 _Admit: TypeAlias = Callable[[FederatedData], object]
+"""The argument ``admit`` of :func:`measure`."""
 
 
 @final
@@ -210,6 +212,7 @@ def resolve_paths(binding: Binding, folder: Path) -> Binding:
 
         query = _resolve_query(scheme, query, folder)
 
+    # An SQL source without a file is the only one whose location may contain a question mark.
     if "?" in rest and (path or scheme != "sql"):
         raise DataError(f"{rest}: a path cannot contain '?', which starts the options; move the file")
 
@@ -236,6 +239,7 @@ def _resolve_query(scheme: str, query: str, folder: Path) -> str:
 
 
 def _resolve_path(rest: str, folder: Path) -> str:
+    """Resolve a path, or a glob pattern, against ``folder``."""
     path = folder / rest
     if Path(rest).is_absolute() or not glob.has_magic(rest) or path.is_file():
         return str(path)
@@ -287,6 +291,7 @@ def _list_patterns(binding: Binding) -> list[str]:
 
 
 def _expand_pattern(pattern: str) -> list[str]:
+    """Return the files that a pattern matches. An existing path is taken literally, even if it looks like a pattern."""
     return [pattern] if os.path.exists(pattern) else glob.glob(pattern)
 
 
@@ -351,13 +356,8 @@ def load(
     if form == "table":
         federated = convert_form(federated, form)
 
-    if not isinstance(federated, Tables):
-        if binding.partition is not None:
-            if unit == "client":
-                require_independent_clients(find_dependence(federated, unit))
-            federated = split_for_unit(federated, unit)
-        elif many:
-            federated = split_for_unit(federated, unit, secret=secret)
+    if not isinstance(federated, Tables):  # a query reads all rows of a table, so it needs no split
+        federated = _split_for_dp(federated, binding, many, unit, secret)
 
     federated = signatures.align_to_earlier(convert_form(federated, form), entries)
     if many:
@@ -374,8 +374,19 @@ def load(
     return shard
 
 
+def _split_for_dp(data: FederatedData, binding: Binding, owns_data: bool, unit: str, secret: bytes) -> FederatedData:
+    """Return the data with the train/test split that the DP ``unit`` needs; see :func:`hansa.data.split_for_unit`."""
+    if binding.partition is None:
+        return split_for_unit(data, unit, secret=secret) if owns_data else data
+
+    # All machines split the same source, and must agree on the result, so none uses its secret.
+    if unit == "client":
+        require_independent_clients(find_dependence(data, unit))
+    return split_for_unit(data, unit)
+
+
 def _get_own_shard(binding: Binding, data: FederatedData) -> Shard:
-    """Return this party's shard. Its owner bound the party, weight and split columns for other uses than queries."""
+    """Return this party's shard. Its table hides the columns that name the party, weight or split, so no query reads them."""
     shard = data.shard(_get_party_index(binding, data))
     if shard.table is None:
         return shard
@@ -439,7 +450,13 @@ def measure(
         return _measure_for_query(binding, convert_form(data, form), check, declared_only)
     if declared_only:
         _require_declarations(data)
+    return _measure_for_training(binding, data, screen, form, entries)
 
+
+def _measure_for_training(
+    binding: Binding, data: FederatedData, screen: str, form: Form, entries: Mapping[str, Any]
+) -> Measured:
+    """Measure the shape of the data as the run would encode it, and the size of this party's training set."""
     aligned = data if form == "table" else signatures.align_to_earlier(data, entries)
     mixed_by = find_dependence(aligned, "example", trains=False)
     shape = add_units(shape_of(aligned), get_units(data.recipe))
@@ -484,6 +501,7 @@ def _measure_for_query(binding: Binding, data: FederatedData, check: _Check, dec
     except ConfigError as error:
         if isinstance(error, DataError) and not isinstance(error, ColumnError):
             raise  # it may quote a cell
+        # A refusal has two texts: one that may leave this machine, and the full one for its owner.
         public = f"{error.public}; see the node's log" if isinstance(error, ColumnError) else str(error)
         return Measured(shape_of_reading(Reading()), refusal=(public, str(error)))
 
@@ -515,8 +533,8 @@ def _find_smallest_batch(train: LocalData) -> int | UnsetType:
     if type(batches) is not torch_data.BatchSampler or not isinstance(batches.sampler, Sized):
         return UNSET
 
-    remainder = 0 if batches.drop_last else len(batches.sampler) % batches.batch_size
-    return int(remainder or batches.batch_size)
+    last_batch_size = 0 if batches.drop_last else len(batches.sampler) % batches.batch_size
+    return int(last_batch_size or batches.batch_size)
 
 
 def _load_partitioned(
@@ -536,14 +554,7 @@ def _load_partitioned(
                 return _partition_lazily(source, binding)
             dataset = _reindex_classes(source, binding.classes)
 
-        if binding.partition is None:
-            if dataset.ids is not None:  # vertical FL splits the intersection, which no party knows in advance
-                return Columns({"party": dataset})
-            if form != "table":
-                _reject_global_standardization(dataset)
-            return dataset.partition(IID(), parties=1, seed=binding.seed, test=binding.test)
-
-        return dataset.partition(binding.partition, parties=binding.parties, seed=binding.seed, test=binding.test)
+        return _partition(dataset, binding, form)
     except HansaError:
         raise
     except Exception as error:  # third-party sources and partitioners may raise anything
@@ -552,6 +563,18 @@ def _load_partitioned(
         if lines and lines[0]:
             cause += f": {lines[0]}"
         raise DataError(f"{redact(binding.source)} cannot be used: {cause}") from error
+
+
+def _partition(dataset: Dataset, binding: Binding, form: Form) -> FederatedData:
+    """Split a dataset among the binding's parties, and into training and test rows."""
+    if binding.partition is not None:
+        return dataset.partition(binding.partition, parties=binding.parties, seed=binding.seed, test=binding.test)
+
+    if dataset.ids is not None:  # vertical FL splits the intersection, which no party knows in advance
+        return Columns({"party": dataset})
+    if form != "table":
+        _reject_global_standardization(dataset)
+    return dataset.partition(IID(), parties=1, seed=binding.seed, test=binding.test)
 
 
 def _read_source(binding: Binding, lazy: str) -> Dataset | LocalDataset:
@@ -570,6 +593,7 @@ def _read_source(binding: Binding, lazy: str) -> Dataset | LocalDataset:
 
 
 def _partition_lazily(source: LocalDataset, binding: Binding) -> FederatedData:
+    """Like :func:`_partition`, for a source that stays lazy."""
     if binding.classes:
         if source.with_classes is None:
             raise DataError(f"{source.name} numbers its own labels, so the binding cannot set classes")
@@ -581,6 +605,7 @@ def _partition_lazily(source: LocalDataset, binding: Binding) -> FederatedData:
 
 
 def _reject_global_standardization(dataset: Dataset) -> None:
+    """Reject ``standardize=global`` in a source that holds only this party's rows."""
     if dataset.standardize == "global":
         raise DataError(
             f"{dataset.name}: standardize=global needs all parties' rows, but this party has only its own; use "
@@ -601,6 +626,7 @@ def population(binding: Binding) -> tuple[FederatedData, str]:
 
 
 def _get_party_index(binding: Binding, federated: FederatedData) -> int:
+    """Return the index of this party's shard, which the binding gives as an index or as a name."""
     if binding.partition is None:
         return 0
     if isinstance(binding.party, int):
@@ -618,11 +644,12 @@ def _reindex_classes(dataset: Dataset, classes: tuple[str, ...]) -> Dataset:
     if not classes:
         return dataset
 
+    # The table still describes the dataset with its new labels, so its link to the old arrays is removed.
     raw = replace(dataset.raw, derived=None) if dataset.has_table else dataset.raw
     if raw.table is not None:
         raw = replace(raw, table=raw.table.with_classes(classes))
 
-    if raw.error:
+    if raw.error:  # only a query can read this table, and it has no labels
         return replace(dataset, raw=raw)
     if not dataset.classes:
         raise DataError(f"{dataset.name} has real-valued targets, so the binding cannot set classes")

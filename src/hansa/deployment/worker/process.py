@@ -2,6 +2,10 @@
 
 A spare process is pre-started with the libraries imported, which hides the start-up latency. Durability is entirely
 the owner's job, so a worker can be killed at any time: :meth:`Worker.stop` is equivalent to a crash.
+
+The *owner* is the node or hub process. Its :class:`Workers` hands out child processes, each connected by a socket. A
+child either answers one short request (to describe a plan or measure data) and becomes a spare again, or is wrapped in
+a :class:`Worker` and runs one party until it is stopped.
 """
 
 from __future__ import annotations
@@ -153,7 +157,7 @@ class Workers:
         self._groups = groups
         self._environment = select_environment(os.environ, inherit)
         self._environment.update(environment or {})
-        self._spare_tasks: list[asyncio.Task[_Child]] = []
+        self._spare_tasks: list[asyncio.Task[_Child]] = []  # each spare as the task that starts it, first to use first
         self._started: set[Worker] = set()
 
     def warm(self) -> None:
@@ -235,6 +239,7 @@ class Workers:
         return worker
 
     def _ended(self, worker: Worker) -> None:
+        """Forget a worker whose process has ended, and its cgroup."""
         self._started.discard(worker)
         if self._groups is not None:
             self._groups.forget(worker.pid)
@@ -260,6 +265,7 @@ class Workers:
         return await self._spawn()
 
     async def _spawn(self) -> _Child:
+        """Start a worker process in a process group of its own, so that it can be killed with its children."""
         parent_socket, child_socket = socket.socketpair()
         try:
             process = await asyncio.create_subprocess_exec(
@@ -389,6 +395,7 @@ class Worker:
 
 
 def _describe_exit(status: int) -> str:
+    """Describe an exit status, which is negative for a signal."""
     if status >= 0:
         return f"its process exited with status {status}"
     try:
@@ -398,6 +405,8 @@ def _describe_exit(status: int) -> str:
 
 
 def _wrap_in_task(child: _Child) -> asyncio.Task[_Child]:
+    """Return a running process in the form in which the pool keeps its spares."""
+
     async def ready() -> _Child:
         return child
 

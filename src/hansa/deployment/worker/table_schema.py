@@ -53,6 +53,7 @@ def describe_schema(binding: Binding) -> DatasetEntry:
         names = [name for name in table.names if name not in table.auxiliary and name != table.weight]
         _require_publishable([*names, *table.ids])
 
+        # If an option names a column of the file, its first line is certainly a header.
         has_known_header = table.target or table.ids or "header" in options
         if source.raw.table is not None and not has_known_header:
             _require_header(table)
@@ -75,6 +76,7 @@ def describe_schema(binding: Binding) -> DatasetEntry:
 
 
 def _require_publishable(names: list[str]) -> None:
+    """Check that the catalogue can hold these column names."""
     if len(names) > MAX_COLUMNS or any(len(name) > MAX_LABEL_CHARS for name in names):
         raise DataError(f"the catalogue holds at most {MAX_COLUMNS} columns, of {MAX_LABEL_CHARS} characters a name")
 
@@ -87,12 +89,14 @@ def _limit_classes(classes: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _find_role(table: Table, name: str) -> ColumnRole:
+    """Return how a model would use a column."""
     if name == table.target:
         return "target"
     return "outcome" if name in table.outcomes else "feature"
 
 
 def _find_type(table: Table, name: str) -> ColumnType:
+    """Return a column's coarse type; ``"unknown"`` if it cannot be parsed."""
     try:
         column = table[name]
     except DataError:
