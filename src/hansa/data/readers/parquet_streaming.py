@@ -66,6 +66,7 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
 def _stream_features(
     source: str, paths: Sequence[Path], features_path: Path, target: str, party: str, drop: Sequence[str]
 ) -> Dataset | None:
+    """Copy the features to ``features_path``, and return a dataset that maps them; None unless all are numeric."""
     try:
         from pyarrow import ArrowException, parquet, types
     except ImportError as error:
@@ -95,6 +96,7 @@ def _stream_features(
             f"{paths[0]} cannot be read as Parquet, or cannot be copied to {features_path.parent}: {error}"
         ) from error
 
+    # Replace the skeleton's placeholder feature by the real ones, recorded as plain numeric columns.
     recipe = {"columns": features, "reading": {"target": "", "codebook": {name: {} for name in features}}}
     codes = dict.fromkeys(features, "")
     return replace(skeleton, x=np.asarray(x), features=tuple(features), codes=codes, recipe=recipe)

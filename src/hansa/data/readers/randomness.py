@@ -1,4 +1,8 @@
-"""Detection of random transforms, of which a dataset that is read once into arrays would keep a single draw."""
+"""Detection of random transforms, of which a dataset that is read once into arrays would keep a single draw.
+
+The caller compares :func:`hash_generators` before and after its first read, to see whether anything drew random numbers.
+:func:`find_change` then reads examples again, many more of them after a draw, and looks for one that has changed.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +97,7 @@ def hash_generators(root: object) -> bytes:
 
 
 def _list_children(value: Any) -> list[Any]:
+    """Return the objects that ``value`` refers to; of a container, which may hold the data, only the first few."""
     if isinstance(value, ModuleType | type):
         return []
     if isinstance(value, dict | list | tuple):

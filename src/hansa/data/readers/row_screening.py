@@ -3,6 +3,9 @@
 A node's refusal reaches the hub, so it must not depend on one row. Within :func:`screen_rows`, the csv, parquet and npz
 sources drop each row that they would reject, and log it for the owner. Defects of the file, or of most of its rows,
 are still errors.
+
+:func:`screen_table` marks the invalid cells of each column, and removes the rows that have one. A table that is read for
+an analytics query keeps its rows instead, and its invalid cells become missing values.
 """
 
 from __future__ import annotations
@@ -78,9 +81,11 @@ def is_screening() -> bool:
 def screen_table(table: RawTable, options: TableOptions) -> RawTable:
     """Return ``table`` without its invalid rows; outside :func:`screen_rows`, return it unchanged."""
     screen = _ACTIVE.get()
-    if screen is not None and skips_features():
+    if screen is None:
+        return table
+    if skips_features():  # the table is read for a query
         return _screen_cells(table, options, screen)
-    if screen is None or options.ids:
+    if options.ids:
         return table
     if options.event or options.exposure:
         raise DataError("event= and exposure= are not supported under row-level differential privacy; remove them")
@@ -93,6 +98,7 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
         names.append(options.target)
     invalid = {name: _find_invalid_cells(name, table.columns[name], options, screen) for name in names}
 
+    # These columns are checked only for missing values.
     auxiliary_columns = {options.party, options.weight, get_split_column(options.split_by)}
     for name in auxiliary_columns & (table.columns.keys() - {""}):
         markers = options.spelling.missing_markers(name)
@@ -189,9 +195,18 @@ def _find_invalid_labels(targets: Array, screen: _Screen) -> Mask:
 def _select_valid_rows(
     invalid: Mapping[str, Mask], size: int, locate: Callable[[int], str]
 ) -> npt.NDArray[np.intp] | None:
-    """Return the indices of the valid rows and log the others; None if all are valid, or at most half."""
+    """Return the indices of the valid rows, and log the others; None to keep all rows.
+
+    All are kept if none is invalid, and also if half or more are. A defect of so many rows lies in the options rather
+    than in the data, and the reader's error explains it.
+
+    Args:
+        invalid: the mask of the invalid cells of each column.
+        size: the number of rows.
+        locate: describes where a row comes from.
+    """
     skipped = np.logical_or.reduce([np.zeros(size, bool), *invalid.values()])
-    if not 0 < skipped.sum() < size / 2:  # a defect of most rows is one of the options, which the reader explains
+    if not 0 < skipped.sum() < size / 2:
         return None
 
     for name, mask in invalid.items():
@@ -223,6 +238,7 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
         declared = screen.classes
     is_categorical = bool(declared) or name in options.encode or (has_classes and options.task == "classification")
 
+    # The checks work on the distinct texts. Markers always mean a missing value, and placeholders only among numbers.
     markers = value_format.missing_markers(name)
     counts = Counter(cells)
     texts = counts.keys() - markers
@@ -239,6 +255,7 @@ def _find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, 
     elif is_mostly_words:
         valid = _select_valid_categories(name, words, counts, declared, options, screen)
     else:
+        # A number must fit into float32 after the codebook's standardization.
         valid = {text for text, number in numbers.items() if abs((number - code.mean) / code.std) <= _FLOAT32_MAX}
         if has_classes and screen.drops_unique and not skips_features():  # a query reads numbers as they are
             valid = _drop_unique_classes(valid, counts, options, screen)
@@ -295,7 +312,10 @@ def _drop_unique_classes(
 
 
 def _list_shared_values(values: Mapping[str, str], counts: Mapping[str, int], screen: _Screen) -> set[str]:
-    """Return the values of an undeclared vocabulary; ``values`` maps each cell text to its value."""
+    """Return the values that may become classes or categories: all, or with ``drops_unique`` those of several rows.
+
+    ``values`` maps each cell text to its value, since several spellings may name one.
+    """
     totals = Counter[str]()
     for text, value in values.items():
         totals[value] += counts[text]

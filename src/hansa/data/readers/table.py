@@ -76,7 +76,7 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
         dataset = _build_dataset(table, options, name, held_out)
         options.spelling.evidence.release_table()
         return dataset
-    except DataError as failure:
+    except DataError as failure:  # every error must name the source, once
         if str(failure).startswith(name):
             raise failure from None
         raise DataError(f"{name}: {failure}") from None
@@ -302,6 +302,7 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
 
 
 def _parse_columns(table: RawTable, options: TableOptions) -> _ParsedColumns:
+    """Parse the cells of each column that has a role; the others are not read."""
     split_name = get_split_column(options.split_by)
     features = [parse_column(column, table, options) for column in list_feature_columns(table, options)]
     if options.target:
@@ -398,6 +399,8 @@ def _read_ids(table: RawTable, options: TableOptions, rows: Rows) -> Array:
     ids = np.empty((len(rows), len(options.ids)), np.dtypes.StringDType())
     for index, name in enumerate(options.ids):
         strings = table.columns[name]
+
+        # The rows are in ascending order, so a mask selects them without holding all their strings at once.
         is_selected = np.bincount(rows, minlength=len(strings)).astype(bool)
         selected = compress(strings, is_selected)
         for start in range(0, len(rows), _IDS_PER_CHUNK):

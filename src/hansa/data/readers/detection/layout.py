@@ -1,4 +1,9 @@
-"""Detection of a CSV file's delimiter and of the line at which its table starts."""
+"""Detection of a CSV file's delimiter and of the line at which its table starts.
+
+Exports often have titles or notes above the header, so the two depend on each other. :func:`detect_layout` therefore
+splits a sample of lines at each candidate delimiter, finds the header under that delimiter, and keeps the candidate
+whose rows fit their header best.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ _SNIFF_CHARS: Final = 1 << 20
 _MAX_FOOTER_ROWS: Final = 10
 _LETTER: Final = re.compile(r"[^\W\d_]")
 _ABSENT: Final = frozenset(("na", "n/a", "#n/a", "<na>", "nan", "nat", "null", "none", "missing", "unknown", "inf"))
+"""Words that stand in for a number in a row of data, and so are not taken for a column's name."""
 _STARTS_LIKE_NUMBER: Final = re.compile(r"[-+(−$€£¥ ]*[.,]?\d")
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?\s*')
 """A first line that names the delimiter, which Excel writes and obeys."""
@@ -44,6 +50,38 @@ class _Fit(NamedTuple):
     delimiter: str
     lines_above: int
     score: _Score
+
+
+class _Columns(NamedTuple):
+    """What a table's rows of data show about its columns.
+
+    Args:
+        width: the number of columns.
+        filled: the indices of the columns that have values.
+        numeric: those of them that hold mostly numbers.
+    """
+
+    width: int
+    filled: list[int]
+    numeric: list[int]
+
+
+class _RowTraits(NamedTuple):
+    """How a row compares with the table's columns.
+
+    Args:
+        cells: its cells, aligned with the columns.
+        is_complete: whether it has a cell for each column that needs a name.
+        is_text: whether it has the table's width, and no number in a numeric column.
+        has_text_for_numbers: whether it is text although there are numeric columns, which suggests a header.
+        may_be_data: whether it has the table's width, and more cells than a title would.
+    """
+
+    cells: Sequence[str]
+    is_complete: bool
+    is_text: bool
+    has_text_for_numbers: bool
+    may_be_data: bool
 
 
 def detect_layout(
@@ -145,41 +183,70 @@ def find_header(rows: Sequence[Sequence[str]], after_blank: Collection[int] = ()
     if len(rows) < 2:
         return 0
 
-    # The second half of the sample is data. It shows which columns have values, and which of them are mostly numbers.
+    columns = _describe_columns(rows)
+    header = _find_first_candidate(rows, columns)
+    if header is None:
+        return 0
+
+    # A note may have the table's width too, so look for a better header between the candidate and the data.
+    for index in range(header + 1, len(rows) - 1):
+        row = rows[index]
+        traits = _describe_row(row, columns)
+        resembles_header = traits.is_complete and traits.has_text_for_numbers
+        if resembles_header and (index in after_blank or _is_note(rows[header], columns.width, columns.numeric)):
+            # The earlier candidate was a note, unless this row is data with missing values.
+            if all(_is_column_name(traits.cells[column]) for column in columns.numeric):
+                header = index
+        elif traits.may_be_data and not _is_note(row, columns.width, numeric=()):
+            break
+
+    return header
+
+
+def _find_first_candidate(rows: Sequence[Sequence[str]], columns: _Columns) -> int | None:
+    """Return the index of the first row that may be the header; None if the data begins before any such row."""
+    for index, row in enumerate(rows[:-1]):
+        traits = _describe_row(row, columns)
+
+        # A header may hold numbers, such as years, only if nothing but titles precedes it.
+        if traits.is_complete and (traits.is_text or all(_count_filled(above) < 2 for above in rows[:index])):
+            return index
+
+        is_comment = row[0].startswith("#")
+        if traits.may_be_data and not is_comment and not traits.has_text_for_numbers:
+            break
+
+    return None
+
+
+def _describe_columns(rows: Sequence[Sequence[str]]) -> _Columns:
+    """Describe the columns from the second half of the sample, which is taken to be data."""
     width = _find_width(rows)
     body = [row for row in rows[len(rows) // 2 :] if len(row) == width]
     filled = [column for column in range(width) if any(row[column] for row in body)]
     numeric = [column for column in filled if 2 * sum(_is_number(row[column]) for row in body) >= len(body)]
+    return _Columns(width, filled, numeric)
 
+
+def _describe_row(row: Sequence[str], columns: _Columns) -> _RowTraits:
     # In a table of three or more columns, the first may be an index without a name.
-    must_be_named = [column for column in filled if column > 0 or width < 3]
+    width = columns.width
+    may_have_index = width >= 3
+    lacks_index_cell = may_have_index and len(row) == width - 1  # R writes no header for its row names
+    cells = ["", *row] if lacks_index_cell else row
 
-    header: int | None = None
-    for index, row in enumerate(rows[:-1]):
-        lacks_index_name = width > 2 and len(row) == width - 1  # R writes no header for its row names
-        cells = ["", *row] if lacks_index_name else row
+    fits = len(cells) >= width and not any(cells[width:])
+    is_complete = fits and all(cells[column] for column in columns.filled if column > 0 or not may_have_index)
+    is_text = fits and not any(_is_number(cells[column]) for column in columns.numeric)
+    is_sparse = _count_filled(row) <= max(1, len(columns.filled) // 2)
 
-        fits = len(cells) >= width and not any(cells[width:])
-        is_complete = fits and all(cells[column] for column in must_be_named)
-        is_text = fits and not any(_is_number(cells[column]) for column in numeric)
-        has_text_for_numbers = bool(numeric) and is_text
-        is_sparse = _count_filled(row) <= max(1, len(filled) // 2)
-        may_be_data = fits and not is_sparse
-
-        if header is None:
-            # A header may hold numbers, such as years, only if nothing but titles precedes it.
-            if is_complete and (is_text or all(_count_filled(above) < 2 for above in rows[:index])):
-                header = index
-            elif may_be_data and not row[0].startswith("#") and not has_text_for_numbers:
-                break
-        elif is_complete and has_text_for_numbers and (index in after_blank or _is_note(rows[header], width, numeric)):
-            # The earlier candidate was a note, unless this row is data with missing values.
-            if all(_is_column_name(cells[column]) for column in numeric):
-                header = index
-        elif may_be_data and not _is_note(row, width, ()):
-            break
-
-    return header or 0
+    return _RowTraits(
+        cells=cells,
+        is_complete=is_complete,
+        is_text=is_text,
+        has_text_for_numbers=is_text and bool(columns.numeric),
+        may_be_data=fits and not is_sparse,
+    )
 
 
 def _count_filled(row: Sequence[str]) -> int:

@@ -1,7 +1,9 @@
 """Detection under DP, where one row must not change how the others are read.
 
-The format is the one that most rows have, and the other rows are invalid. Where some cells have two readings, the winner
-must lead by :data:`MIN_LEAD` rows; a smaller lead is an error. Neighbouring tables thus never get different readings.
+The format is the one that most rows have, and the other rows are invalid. A *reading* is the values that the cells have
+under one convention: a decimal mark, or an order of day and month. Where some cells have two readings, as 1,234 and
+01/02/2024 do, the winner must lead by :data:`MIN_LEAD` rows; a smaller lead is an error. Neighbouring tables thus never
+get different readings.
 """
 
 from __future__ import annotations
@@ -45,17 +47,18 @@ def read_by_majority(
     if not groups:
         return {}
 
-    # Sorting first breaks a tie independently of the order of the rows.
+    # Keep the unit, or the dates, that most rows have. Sorting first breaks a tie independently of the rows' order.
     unit = max(sorted(groups, key=str), key=lambda unit: _count_rows(groups[unit], counts))
     group = groups[unit]
     holds_dates = unit is None
 
+    # Rank the readings by the number of rows that are valid under them.
     conventions: Sequence[str] = (DAY_FIRST, MONTH_FIRST) if holds_dates else (marks or ["."])
     readings = [_read_group(group, plain, convention) for convention in conventions]
     winner, *others = sorted(readings, key=lambda reading: -_count_rows(reading, counts))
     runner_up = others[0] if others else winner
 
-    ambiguous = {text for text, value in winner.items() if runner_up.get(text, value) != value}
+    ambiguous = {text for text, value in winner.items() if text in runner_up and runner_up[text] != value}
     lead = _count_rows(winner, counts) - _count_rows(runner_up, counts)
     if not ambiguous or lead >= MIN_LEAD:
         return winner

@@ -54,6 +54,8 @@ def get_formats(recipe: Mapping[str, Any]) -> dict[str, ColumnFormat]:
     """Return each column's recorded format. A separator or date order on which the files disagree is left unknown."""
     formats: dict[str, ColumnFormat] = {}
     for name, entries in _group_by_column(recipe.get("detected", {}).values()).items():
+        # A file in which the order made no difference does not count against the others. If no single order remains,
+        # UNAMBIGUOUS still marks the column as dates.
         date_orders = _collect(entries, "dates")
         date_order = _get_only(date_orders - {UNAMBIGUOUS})
         if date_orders and not date_order:
@@ -93,6 +95,8 @@ def require_same_units(name: str, units: Mapping[str, str]) -> None:
 
 def merge_recipes(recipes: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
     """Return the parties' common recipe with all their records; empty if they differ in more than their spelling.
+
+    A recipe's *spelling* is how a party's files write their values, such as the delimiter or the decimal mark.
 
     Raises:
         DataError: a column's unit differs between parties.
@@ -153,7 +157,8 @@ def _describe_file(entry: Mapping[str, Any]) -> str:
 def _omit_spelling(recipe: Mapping[str, Any]) -> dict[str, Any]:
     """Return what parties must agree on: a recipe without layouts and formats, but with its missing-value markers."""
     reading = dict(recipe.get("reading", {}))
-    na_options = {key: value for key, value in reading.pop("spelling", {}).items() if "na" in key.split("_")}
+    spelling = reading.pop("spelling", {})
+    na_options = {key: value for key, value in spelling.items() if "na" in key.split("_")}  # such as na_values
     others = {key: value for key, value in recipe.items() if key not in ("detected", "layout", "reading")}
     return {**others, "reading": reading, **na_options}
 

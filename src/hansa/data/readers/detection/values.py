@@ -1,7 +1,11 @@
 """Detection of one column's format in one file, from all its distinct cells.
 
-A reading is accepted if it alone fits every cell. Where two fit and give different values, the file's other columns
-decide, then the format that was recorded in training; otherwise the error names both readings and the deciding option.
+A *convention* is a decimal mark or a date order, and a *reading* is the values that the cells have under it. A reading is
+accepted if it alone fits every cell. Where two fit and give different values, the file's other columns decide, then the
+format that was recorded in training; otherwise the error names both readings and the deciding option.
+
+In a *screened* file, which is read under DP, one row must not decide how the others are read. The file's other columns
+then cannot settle a doubt, since a single cell of theirs may be the evidence.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Final, NamedTuple, final
+from typing import Final, NamedTuple, TypeVar, final
 
 from hansa.data.readers.detection import dates, numbers
 from hansa.data.readers.detection.categories import parse_boolean
@@ -21,11 +25,14 @@ from hansa.data.readers.detection.numbers import Quantity, find_period_grouped
 from hansa.errors import DataError
 
 UNAMBIGUOUS: Final = "unambiguous"
+"""The recorded date order of a column whose values do not depend on the order."""
 TIME_OF_DAY: Final = "hh:mm"
 _MIN_MEASUREMENTS: Final = 6
 _STRPTIME_PIVOT: Final = 69
 """Two-digit years below this one are 20xx for ``%y``."""
 _DIRECTIVES: Final = {DAY_FIRST: "dmy", MONTH_FIRST: "mdy", YEAR_FIRST: "ymd"}
+
+_Parts = TypeVar("_Parts", Quantity, DateFields)
 
 
 class Reading(NamedTuple):
@@ -74,7 +81,7 @@ def detect_numbers(cells: Cells, marks: Sequence[str]) -> Reading | None:
     Raises:
         DataError: the units or separators are inconsistent, or two readings remain.
     """
-    quantities = {text: quantity for text in cells.texts if (quantity := numbers.split_quantity(text))}
+    quantities = _split_cells(cells.texts, numbers.split_quantity)
     expects_numbers = cells.has_many or cells.name in cells.evidence.numeric
     if len(quantities) < len(cells.texts):
         _reject_stray_cell(cells, quantities)
@@ -108,6 +115,16 @@ def detect_numbers(cells: Cells, marks: Sequence[str]) -> Reading | None:
     return Reading(readings[decimal], ColumnFormat(decimal=recorded_decimal, thousands=thousands, unit=unit))
 
 
+def _split_cells(texts: Sequence[str], split: Callable[[str], _Parts | None]) -> dict[str, _Parts]:
+    """Return the parts of each cell that ``split`` recognizes; the other cells are left out."""
+    parts_by_text = {}
+    for text in texts:
+        parts = split(text)
+        if parts:
+            parts_by_text[text] = parts
+    return parts_by_text
+
+
 def _explain_separators(cells: Cells, quantities: Mapping[str, Quantity], marks: Sequence[str]) -> DataError:
     """Return the error for a column that no decimal mark fits. It quotes a cell that contradicts the best one."""
 
@@ -129,9 +146,10 @@ def detect_dates(cells: Cells, is_required: bool) -> Reading | None:
     Raises:
         DataError: a cell is not a date like the others, or two readings remain.
     """
-    fields = {text: date for text in cells.texts if (date := dates.split_date(text))}
+    fields = _split_cells(cells.texts, dates.split_date)
     if len(fields) < len(cells.texts):
-        if not is_required and len(fields) <= max(len(cells.texts) / 2, 2):
+        are_most_dates = len(fields) > max(len(cells.texts) / 2, 2)
+        if not is_required and not are_most_dates:
             return None
         odd = next(text for text in cells.texts if text not in fields)
         serial = " (a serial number's epoch depends on the program, so export dates as text)" if odd.isdigit() else ""
@@ -223,20 +241,38 @@ def _choose_decimal(cells: Cells, example: str, readings: Mapping[str, Mapping[s
     layout = cells.evidence.get_layout(cells.file)
     proven = cells.evidence.find_conventions(cells.file) & readings.keys()  # by the file's other columns
     has_period = "." in quantity.digits
-    is_doubtful = layout.is_screened or (has_period and not layout.delimiter)  # a typed source's 1.234 may be a float
 
-    if has_period and is_doubtful and "," not in proven:
+    # A source without a delimiter is typed, such as a workbook, so its 1.234 may be the text of a float.
+    may_be_float = has_period and not layout.delimiter
+    trusts_other_columns = not layout.is_screened and not may_be_float
+
+    if has_period and not trusts_other_columns and "," not in proven:
         return "."
-    if len(proven) == 1 and not is_doubtful:
+    if len(proven) == 1 and trusts_other_columns:
         return next(iter(proven))
     if not proven:
         recalled = _recall_decimal(cells, layout.delimiter)
         if recalled:
             return recalled
 
+    return _default_to_point(cells, example, readings, quantity, has_decimal_commas="," in proven)
+
+
+def _default_to_point(
+    cells: Cells,
+    example: str,
+    readings: Mapping[str, Mapping[str, float]],
+    quantity: Quantity,
+    has_decimal_commas: bool,
+) -> str:
+    """Return the decimal point for a column that no evidence decides, or raise where that default is not safe.
+
+    ``has_decimal_commas`` tells whether another column of the file has them.
+    """
+    delimiter = cells.evidence.get_layout(cells.file).delimiter
     with_point = f"{readings['.'][example]:.15g}"
     with_comma = f"{readings[','][example]:.15g}"
-    if not has_period:
+    if "." not in quantity.digits:
         raise cells.reject(
             example, f"it is ambiguous, either {with_point} (set thousands=,) or {with_comma} (set decimal=,)"
         )
@@ -246,9 +282,9 @@ def _choose_decimal(cells: Cells, example: str, readings: Mapping[str, Mapping[s
         f"it is ambiguous, either {with_comma} (set thousands=. and decimal=,) or "
         f"{with_point} (set decimal=. and thousands=,)"
     )
-    if "," in proven or (quantity.unit == "€" and layout.delimiter == ";"):
+    if has_decimal_commas or (quantity.unit == "€" and delimiter == ";"):
         raise cells.reject(example, choices)
-    if layout.delimiter == ";":
+    if delimiter == ";":
         warnings.warn(
             f"column '{cells.name}' holds {cells.locate(example)}, read as a fraction: {choices}", stacklevel=2
         )
@@ -291,6 +327,7 @@ def _choose_order(cells: Cells, example: str, readings: Mapping[str, Mapping[str
     if cells.recorded.dates in readings:
         return cells.recorded.dates
 
+    # Nothing decides it, so the error offers each reading with the date_format that selects it.
     separator = next(mark for mark in example if mark in "-/.")
     year_directive = "Y" if len(date.fields[2]) == 4 else "y"
     choices = []
@@ -325,6 +362,7 @@ def _are_labels(cells: Cells, quantities: Mapping[str, Quantity]) -> bool:
 
 def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str | None:
     """Return the column's unit, or None if its suffixes are part of codes. Zero and money may omit the unit."""
+    # A bare zero is not counted. Stripping zeros and separators leaves nothing of it.
     units = Counter(quantity.unit for quantity in quantities.values() if quantity.unit or quantity.digits.strip("0.,"))
     if any(map(numbers.is_currency, units)):
         del units[""]
@@ -332,6 +370,7 @@ def _require_one_unit(cells: Cells, quantities: Mapping[str, Quantity]) -> str |
     if len(units) < 2:
         return next(iter(units), "")
 
+    # Several suffixes are an error if they are units or factors such as k and M. Otherwise the cells are codes.
     has_known_unit = any(numbers.is_known_unit(unit) for unit in units)
     are_all_scaling = all(unit[-1:] in numbers.SCALING_UNITS for unit in units if unit)
     if not has_known_unit and not are_all_scaling:

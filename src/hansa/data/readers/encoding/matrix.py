@@ -1,4 +1,7 @@
-"""Assembly of encoded columns into a feature matrix of the final dtype."""
+"""Assembly of encoded columns into a feature matrix of the final dtype.
+
+Each encoded column is a *block* of adjacent features: one for a number or an ordinal code, several for a one-hot encoding.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +42,7 @@ def build_matrix(blocks: Sequence[EncodedColumn], dtype: npt.DTypeLike) -> Array
             last = min(first + _COLUMNS_PER_TILE, len(blocks))
             _write_columns(blocks[first:last], x[:, starts[first] : starts[last]])
 
+        # Imputed values are kept apart from a column's own values, and overwrite its missing rows here.
         for block, start in zip(blocks, starts, strict=False):
             if block.fills is not None:
                 rows, fills = block.fills
@@ -60,6 +64,7 @@ def _write_columns(blocks: Sequence[EncodedColumn], out: Array) -> None:
         for block in blocks:
             width = len(block.features)
             if block.one_hot:
+                # If there are fewer features than categories, the first categories are those without a feature.
                 codes = np.arange(len(block.categories) - width, len(block.categories), dtype=block.values.dtype)
                 tile[feature : feature + width] = codes[:, None] == block.values[rows]
             else:
@@ -70,6 +75,7 @@ def _write_columns(blocks: Sequence[EncodedColumn], out: Array) -> None:
 
 
 def _scale(block: EncodedColumn, values: Array) -> Array:
+    """Return ``values`` standardized by the block's mean and standard deviation."""
     mean, deviation = block.scale
     if block.scale == (0.0, 1.0):
         return values
@@ -92,6 +98,7 @@ def require_finite(
     if max(-minimum.reduce(x, axis=None), maximum.reduce(x, axis=None)) <= _FLOAT32_MAX:
         return
 
+    # Otherwise, encode each numeric column again in float64, to find the value or to saturate the column.
     start = 0
     for block in blocks:
         if not block.categories:

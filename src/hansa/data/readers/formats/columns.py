@@ -85,6 +85,7 @@ def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableO
     if isinstance(values, np.ndarray) and values.dtype.kind in "iuf":
         return pa.array(values, from_pandas=True)
 
+    # NaN is the only value that differs from itself.
     values = [None if isinstance(value, float | Decimal) and value != value else value for value in values]  # noqa: PLR0124
     kinds = _collect_types(values)
     if kinds & {list, dict, bytes, memoryview}:
@@ -106,7 +107,8 @@ def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableO
         values = [dt.datetime.combine(value, dt.time()) if type(value) is dt.date else value for value in values]
         kinds = {dt.datetime}
 
-    if kinds <= {int, float} or kinds in ({str}, {bool}, {dt.date}, {dt.datetime}):
+    has_single_type = kinds <= {int, float} or kinds in ({str}, {bool}, {dt.date}, {dt.datetime})
+    if has_single_type:
         try:
             return pa.array(values)
         except (pa.ArrowException, OverflowError):
@@ -134,6 +136,8 @@ def format_cell(value: object) -> str:
     """
     if isinstance(value, dt.timedelta):
         value = value.total_seconds()
-    if isinstance(value, bool) or (isinstance(value, float) and value.is_integer() and abs(value) < 2**53):
+    if isinstance(value, bool):
+        return str(int(value))
+    if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:  # larger floats may have been rounded
         return str(int(value))
     return json.dumps(value) if isinstance(value, list | dict) else str(value)

@@ -37,22 +37,10 @@ def read_excel(
     """Read one worksheet, without titles above the header, totals and notes below the table, or empty rows and columns."""
     calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "excel")
     skipped = parse_count("skiprows", skiprows)
-    try:
-        check_workbook_size(path)
-        with path.open("rb") as file:  # a file object is recognized by its content, a path by its suffix
-            workbook = calamine.CalamineWorkbook.from_filelike(file)
-            worksheet = _select_sheet(workbook, calamine, sheet, options, path)
-            rows = _read_rows(worksheet, skipped)
-    except (calamine.CalamineError, OSError, EOFError, zlib.error, zipfile.BadZipFile) as error:
-        raise DataError(
-            f"{path} cannot be read as an Excel workbook: {error}; if it has a password, save a copy without one"
-        ) from error
-    except BaseException as error:
-        if type(error).__name__ != "PanicException":  # how Rust reports some kinds of damage
-            raise
-        raise DataError(f"{path} cannot be read as an Excel workbook: it is damaged") from None
+    sheet_name, rows = _read_sheet(calamine, path, sheet, skipped, options)
 
-    where = f"{path}, sheet '{worksheet.name}'"
+    # With header=, the sheet has no row of names. With skiprows=, it is the first row that remains.
+    where = f"{path}, sheet '{sheet_name}'"
     start = 0 if header or skipped else _find_header(rows, options)
     body = rows[start:] if header else rows[start + 1 :]
     if not body:
@@ -69,11 +57,32 @@ def read_excel(
         names = _format_cells([rows[start].cells[index] for index in used])
         columns = [columns[index] for index in used]
 
+    # Totals and notes are recognized in a copy of the table as text, and then left out of the typed table.
     origins = RowOrigins.of(f"{path.name}, row", [row.number for row in body])
     layout = FileLayout(lines_above=rows[start].number - 1)
     text_columns = {name: _format_cells(cells) for name, cells in zip(names, columns, strict=True)}
     text = RawTable(text_columns, origins, (path.stem,), layouts=[layout])
     return _build(names, columns, text, where, options)
+
+
+def _read_sheet(
+    calamine: Any, path: Path, sheet: str | int, skipped: int, options: TableOptions
+) -> tuple[str, list[_Row]]:
+    """Open the workbook, and return the name and the non-empty rows of the selected sheet."""
+    try:
+        check_workbook_size(path)
+        with path.open("rb") as file:  # a file object is recognized by its content, a path by its suffix
+            workbook = calamine.CalamineWorkbook.from_filelike(file)
+            worksheet = _select_sheet(workbook, calamine, sheet, options, path)
+            return worksheet.name, _read_rows(worksheet, skipped)
+    except (calamine.CalamineError, OSError, EOFError, zlib.error, zipfile.BadZipFile) as error:
+        raise DataError(
+            f"{path} cannot be read as an Excel workbook: {error}; if it has a password, save a copy without one"
+        ) from error
+    except BaseException as error:
+        if type(error).__name__ != "PanicException":  # how Rust reports some kinds of damage
+            raise
+        raise DataError(f"{path} cannot be read as an Excel workbook: it is damaged") from None
 
 
 def _find_used_columns(header: _Row, columns: Sequence[Sequence[Any]], where: str) -> list[int]:
@@ -192,12 +201,15 @@ def _format_cells(cells: Sequence[Any]) -> list[str]:
 
 
 def _list_wanted(options: TableOptions) -> set[str]:
+    """Return the case-folded names of the columns that the options refer to, such as the target."""
     return {column.casefold() for _, column in options.named_columns}
 
 
 def _fold_cells(cells: Sequence[Any]) -> set[str]:
+    """Return the case-folded texts of a row's cells, for comparison with the wanted names."""
     return {format_cell(cell).strip().casefold() for cell in cells if cell is not None}
 
 
 def _count_cells(cells: Sequence[Any]) -> int:
+    """Return the number of cells that are not empty."""
     return len(cells) - cells.count(None)

@@ -69,10 +69,12 @@ def read_libsvm(
 
 
 def _parse(path: Path) -> _Entries:
+    """Parse a file whose lines have the form ``LABEL [qid:N] INDEX:VALUE ... [# comment]``."""
     entries = _Entries(
         lines=array("I"), labels=array("d"), queries=[], rows=array("I"), indices=array("I"), values=array("d")
     )
-    for number, line in enumerate(read_decoded(path, "").removesuffix("\x1a").splitlines(), 1):
+    text = read_decoded(path, "").removesuffix("\x1a")  # the end-of-file character of DOS
+    for number, line in enumerate(text.splitlines(), 1):
         fields = line.partition("#")[0].split()
         if not fields:
             continue
@@ -90,7 +92,8 @@ def _parse(path: Path) -> _Entries:
                 f"{path}, line {number} is not in libsvm format; expected one label and INDEX:VALUE pairs, as in '1 3:0.5 7:1'"
             ) from None
 
-        entries.rows.extend([len(entries.lines)] * len(pairs))
+        row = len(entries.lines)
+        entries.rows.extend([row] * len(pairs))
         entries.lines.append(number)
 
     return entries

@@ -46,10 +46,12 @@ def read_statistics_file(
         remedy = "; set the file's encoding, such as encoding=cp1252 or encoding=utf-8" if is_encoding else ""
         raise DataError(f"{path} cannot be read as a {program} file: {error}{remedy}") from error
 
-    values = [
-        _apply_labels(name, list(cells), labels[name], use_labels, options) if labels.get(name) else cells
-        for name, cells in columns.items()
-    ]
+    values = []
+    for name, cells in columns.items():
+        if labels.get(name):
+            values.append(_apply_labels(name, list(cells), labels[name], use_labels, options))
+        else:
+            values.append(cells)
     rows = len(values[0]) if values else 0
     origins = RowOrigins.of(f"{path.name}, row", range(1, rows + 1))
 
@@ -81,7 +83,15 @@ def _read(pyreadstat: Any, path: Path, scheme: str, encoding: str) -> tuple[dict
 def _apply_labels(
     name: str, cells: list[Any], labels: Mapping[Any, str], use_labels: bool | None, options: TableOptions
 ) -> list[Any]:
-    """Replace a column's codes by their value labels if it is categorical."""
+    """Replace a column's codes by their value labels if it is categorical.
+
+    Args:
+        name, cells: the column.
+        labels: the label of each code, such as ``{1: "male", 2: "female"}``.
+        use_labels: the option ``value_labels``; None to decide by the column.
+        options: the source's options. A role or a codebook entry of the column takes precedence over ``use_labels``.
+    """
+    # The codes that occur, with their text, except for NaN and those whose text or label marks a missing value.
     markers = options.spelling.missing_markers(name)
     codes = {cell: format_cell(cell) for cell in set(cells) if cell is not None and cell == cell}  # noqa: PLR0124
     present = {cell: text for cell, text in codes.items() if text not in markers and labels.get(cell) not in markers}
@@ -93,10 +103,16 @@ def _apply_labels(
         use_labels = not label_texts.isdisjoint(options.codebook[name].categories)
     elif name == options.target and (options.threshold is not None or options.task == "regression"):
         use_labels = False
-    elif use_labels is None:
+    elif use_labels is None and is_screening():
         # With differential privacy, one unlabelled value must not change the encoding of the other rows.
-        use_labels = len(labels) > 1 if is_screening() else present.keys() <= labels.keys()
+        use_labels = len(labels) > 1
+    elif use_labels is None:
+        use_labels = present.keys() <= labels.keys()  # every code has a label
+
+    if use_labels:
+        replacements = {cell: labels.get(cell, text) for cell, text in present.items()}
+    else:
+        replacements = {cell: cell for cell in present}
 
     # A cell without a replacement becomes missing.
-    replacements = {cell: labels.get(cell, text) if use_labels else cell for cell, text in present.items()}
     return [replacements.get(cell) for cell in cells]

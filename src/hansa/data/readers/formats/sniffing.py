@@ -68,13 +68,17 @@ def sniff_scheme(path: Path) -> str:
 
 
 def _sniff_text(text: str) -> str:
+    """Return ``"jsonl"`` or ``"libsvm"`` if the start of a text file has that format, and otherwise an empty string."""
     if _JSON.match(text):
         return "jsonl"
 
     uncommented = [line.partition("#")[0].strip() for line in text.splitlines()[:50]]
     lines = [line for line in uncommented if line]
-    if len(text) >= _HEAD_BYTES // 2 and lines:
-        lines[-1] = lines[-1].rpartition(" ")[0] or "0"  # the last entry may be truncated
+
+    # If the text is only the head of the file, its last entry may be cut off. UTF-16 takes two bytes per character.
+    may_be_truncated = len(text) >= _HEAD_BYTES // 2
+    if may_be_truncated and lines:
+        lines[-1] = lines[-1].rpartition(" ")[0] or "0"  # a bare label is a valid line
 
     if any(":" in line for line in lines) and all(map(_LIBSVM.fullmatch, lines)):
         return "libsvm"

@@ -54,8 +54,8 @@ def resolve_connection(location: str) -> str:
 
 def build_query(query: str, query_file: str, table: str) -> str:
     """Return the statement that one of the three options gives; empty if none is set."""
-    given = [option for option in (query, query_file, table) if option]
-    if len(given) > 1:
+    set_options = [option for option in (query, query_file, table) if option]
+    if len(set_options) > 1:
         raise DataError("set only one of query=, query_file= and table=")
     if table:
         return _select_all(*table.split("."))
@@ -64,9 +64,10 @@ def build_query(query: str, query_file: str, table: str) -> str:
 
 def read_query(location: str, settings: Mapping[str, str], options: TableOptions) -> RawTable:
     """Read the rows to predict, in the database's order, from a source such as ``sql:env:DSN?table=applicants``."""
-    # The source arrives as a path, in which "//" has become "/".
-    is_altered = "/" in settings.get("query", "") or re.match(r"postgres[\w+]*:/", location)
-    if is_altered or settings.keys() - {"query", "query_file", "table"}:
+    # The source arrives as a path, in which "//" has become "/". A URL, or a query with a slash, may thus be corrupt.
+    may_be_corrupt = "/" in settings.get("query", "") or re.match(r"postgres[\w+]*:/", location)
+    has_other_settings = settings.keys() - {"query", "query_file", "table"}
+    if may_be_corrupt or has_other_settings:
         raise DataError("to predict from SQL, write sql:FILE, sql:env:NAME or sql:file:PATH with table= or query_file=")
 
     statement = build_query(settings.get("query", ""), settings.get("query_file", ""), settings.get("table", ""))
@@ -151,6 +152,7 @@ def _read_file(path: str) -> str:
 
 
 def _select_all(*name: str) -> str:
+    """Return the query for a whole table, whose name is given in parts, such as its schema and its own name."""
     quoted_parts = ['"' + part.replace('"', '""') + '"' for part in name]
     return "SELECT * FROM " + ".".join(quoted_parts)  # noqa: S608
 
@@ -162,6 +164,7 @@ def _fetch(cursor: Any) -> _Result:
 
 
 def _build(result: _Result, query: str, options: TableOptions, *, name: str, stem: str, sort: bool) -> RawTable:
+    """Build the table of a query's result; with ``sort``, its rows are sorted unless the query orders them."""
     names, rows = result
     if sort and not _is_ordered(query):
         # Without ORDER BY a database may return any order, and a seeded split would differ between runs.

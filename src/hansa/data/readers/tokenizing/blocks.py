@@ -3,6 +3,10 @@
 All return the fields that :mod:`csv` would, and the numbers that ``float`` would. A column is *plain* if each cell is
 a default missing-value marker, or a number below 1e15 in magnitude without a leading zero. Any other column may hold
 codes or long ids, so it is kept as text.
+
+:class:`Tokenizer` chooses the method for each block. The two fast ones apply only if each line is one row and the
+quoting is regular; :mod:`csv` handles the rest. Each method returns its own kind of :class:`Block`, from which the caller
+reads the columns.
 """
 
 from __future__ import annotations
@@ -25,6 +29,8 @@ _MAX_PLAIN: Final = 1e15
 _HASH_MULTIPLIER: Final = 0x9E3779B97F4A7C15
 _MAX_SLOW_SHARE: Final = 0.05
 """The fraction of long or unusual numbers in a block from which PyArrow is faster than NumPy."""
+_MAX_FAST_LENGTH: Final = 16
+"""A number with more characters than this counts as long."""
 _LEADING_ZERO: Final = re.compile(r"\n0[^.\n]")
 _NAN_FOR_MISSING: Final = dict.fromkeys(MISSING, "nan")
 
@@ -81,6 +87,7 @@ class Tokenizer:
         if b"\r" in data and _has_lone_carriage_return(octets, line_ends):
             raise IrregularCsv
 
+        # The previous block's share is known only now, because it grows as the caller reads that block's columns.
         if isinstance(self._previous, _NumpyBlock) and self._previous.slow_share >= _MAX_SLOW_SHARE:
             self._uses_arrow = find_spec("pyarrow") is not None
 
@@ -115,17 +122,22 @@ class Tokenizer:
     def _split(self, data: bytes, quotes: Array, lines: int) -> _NumpyBlock | None:
         """Locate the fields with NumPy; return None unless each line is one row."""
         octets = np.frombuffer(data, np.uint8)
-        ends = np.flatnonzero((octets == ord(self._delimiter)) | (octets == ord("\n")))
+        ends = np.flatnonzero((octets == ord(self._delimiter)) | (octets == ord("\n")))  # where each field ends
         if len(ends) > lines * self._width and len(quotes):
-            is_outside_quotes = np.searchsorted(quotes, ends) % 2 == 0
+            is_outside_quotes = np.searchsorted(quotes, ends) % 2 == 0  # an even number of quotes precedes it
             ends = ends[is_outside_quotes]
 
-        # Each line must have the same number of fields, and each quote must be closed in the field that opens it.
+        # Each line must have the same number of fields.
         line_ends = ends[self._width - 1 :: self._width]
         if len(ends) != lines * self._width or (octets[line_ends] != ord("\n")).any():
             return None
-        if len(quotes) and (np.searchsorted(ends, quotes[::2]) != np.searchsorted(ends, quotes[1::2])).any():
-            return None
+
+        # Each quote must be closed in the field that opens it.
+        if len(quotes):
+            opening_fields = np.searchsorted(ends, quotes[::2])
+            closing_fields = np.searchsorted(ends, quotes[1::2])
+            if (opening_fields != closing_fields).any():
+                return None
 
         # Field i of a line lies strictly between bounds[i] and bounds[i + 1]. The last one ends before a CR.
         bounds = np.empty((self._width + 1, lines), np.intp)
@@ -140,6 +152,7 @@ class Tokenizer:
         if (bounds[-1] - bounds[0]).max() > limit and np.diff(bounds, axis=0).max() > limit:
             return None
 
+        # The parsers load a fixed number of bytes before a field's end, so the first field needs padding in front.
         bounds += PADDING
         return _NumpyBlock(bytes(PADDING) + data + b"\n", bounds)
 
@@ -240,7 +253,15 @@ class _PythonBlock:
 
 @final
 class _NumpyBlock:
-    """A block whose fields stay in its bytes. ``slow_share`` is the share of long or unusual numbers."""
+    """A block whose fields stay in its bytes.
+
+    Args:
+        data: the padded bytes.
+        bounds: the positions of the separators around the fields, shape (columns + 1, rows).
+
+    Attributes:
+        slow_share: the fraction of all fields that are long or unusual numbers, among the columns read so far.
+    """
 
     def __init__(self, data: bytes, bounds: Array) -> None:
         self._data = data
@@ -254,7 +275,7 @@ class _NumpyBlock:
         ends = self._bounds[column + 1]
         first = self._octets.take(starts)
         quoted = first == ord('"')
-        if quoted.any():
+        if quoted.any():  # the mask moves both ends of a quoted field inwards by one byte
             return starts + quoted, ends - quoted, self._octets.take(starts + quoted)
 
         return starts, ends, first
@@ -262,8 +283,8 @@ class _NumpyBlock:
     def _decode(self, starts: Array, ends: Array) -> list[str]:
         """Gather fields into one string, because splitting it is several times faster than slicing each field."""
         lengths = ends - starts + 1  # each field takes the byte after it along, which becomes a NUL separator
-        stops = np.cumsum(lengths)
-        source_offsets = np.repeat(ends + 1 - stops, lengths)
+        stops = np.cumsum(lengths)  # where each field ends in the gathered bytes
+        source_offsets = np.repeat(ends + 1 - stops, lengths)  # from each gathered byte to its place in the block
         gathered = self._octets.take(source_offsets + np.arange(stops[-1]))
         gathered[stops - 1] = 0
         return gathered[:-1].tobytes().decode().replace('""', '"').split("\0")
@@ -290,7 +311,7 @@ class _NumpyBlock:
                     return None
                 numbers[rows] = others
 
-        is_slow = (~parsed & (lengths > 0)) | (lengths > 16)
+        is_slow = (~parsed & (lengths > 0)) | (lengths > _MAX_FAST_LENGTH)
         self.slow_share += np.count_nonzero(is_slow) / self._bounds[1:].size
         return numbers
 
@@ -311,17 +332,20 @@ class _NumpyBlock:
         Returns:
             One row of each group and each row's group, or None if different fields have the same hash.
         """
+        # Each field is loaded as a few 64-bit words, and hashed with its length by a xorshift-multiply hash.
         words = load_words(self._data, ends, lengths, max(int(lengths.max()), 1)).T
         hashes = lengths.astype(np.uint64)
         for word in words:
             hashes = (hashes ^ (hashes >> 29)) * _HASH_MULTIPLIER + word
 
+        # Number the distinct hashes, and pick one row that has each.
         ordered = np.sort(hashes)
         distinct = ordered[np.append(True, ordered[1:] != ordered[:-1])]
         codes = np.searchsorted(distinct, hashes)
         samples = np.empty(len(distinct), np.intp)
         samples[codes] = np.arange(len(codes))
 
+        # There is no collision if every field equals the sample of its group.
         if all((part[samples][codes] == part).all() for part in (lengths, *words)):
             return samples, codes
         return None
@@ -333,7 +357,7 @@ def _may_have_leading_zero(octets: Array, delimiter: str) -> bool:
         return True
 
     before = octets[:-2]
-    starts_field = (before <= ord('"')) | (before == ord(delimiter))
+    starts_field = (before <= ord('"')) | (before == ord(delimiter))  # all white space sorts below the quote
     is_zero = octets[1:-1] == ord("0")
     precedes_digit = octets[2:] - ord("0") < 10  # smaller bytes wrap around
     return bool((starts_field & is_zero & precedes_digit).any())
@@ -379,6 +403,7 @@ class _ArrowBlock:
         array = self._table[str(column)].chunk(0)
         numbers = _view(array, np.float64)
         if array.null_count:
+            # The array's first buffer has one bit per value, which is 0 for a missing one.
             valid = np.unpackbits(np.frombuffer(array.buffers()[0], np.uint8), count=len(array), bitorder="little")
             numbers = np.where(valid.view(bool), numbers, np.nan)
 

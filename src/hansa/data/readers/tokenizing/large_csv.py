@@ -2,6 +2,10 @@
 
 It handles regular files only. For any other it raises :class:`IrregularCsv`, and the reference parser in
 :mod:`hansa.data.readers.csv` takes over, so the results and errors of the two are the same.
+
+The file is cut into blocks of whole lines, which :mod:`hansa.data.readers.tokenizing.blocks` splits into fields. A column
+of *plain* numbers, as that module defines them, is stored as float64, and any other as strings. The text of a numeric
+column is not kept; :class:`_TextSource` reads it from the file again if it is needed.
 """
 
 from __future__ import annotations
@@ -29,6 +33,9 @@ _BYTES_PER_COLUMN: Final = 1 << 16
 _MAX_BLOCK_BYTES: Final = 1 << 25
 _MAX_DICTIONARY: Final = 1 << 16
 """With more distinct strings than this, a dictionary takes more memory than the text."""
+_MAX_LINES_BACK: Final = 100
+"""How many lines a block's end may move back in order to lie outside quotes."""
+_MAX_SINGLE_COLUMN_PASSES: Final = 2
 _ASCII_SUPERSETS: Final = ("utf-8", "ascii", "cp125", "iso8859", "mac-", "cp437", "cp85", "koi8")
 
 
@@ -69,7 +76,9 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
     strings: dict[int, _StringBuilder] = {}
     line_numbers = bytearray()
     line = body.skipped
-    for block, row_lines, lines in _tokenize(body, numbers, strings):
+
+    # The tokenizer reads the keys of both dicts anew for each block, so it follows the changes below.
+    for block, row_lines, lines in _tokenize(body, numeric=numbers, textual=strings):
         is_first_block = line == body.skipped
         for column in list(numbers):
             values = block.read_numbers(column)
@@ -88,7 +97,8 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
 
     # A column that turned out to be text after the first block has lost its earlier cells, and takes a second pass.
     columns = {column: builder.finish() for column, builder in strings.items()}
-    columns |= _read_strings(body, set(range(body.width)) - numbers.keys() - strings.keys())
+    late_text_columns = set(range(body.width)) - numbers.keys() - strings.keys()
+    columns |= _read_strings(body, late_text_columns)
 
     source.unread = set(numbers)
     for column, buffer in numbers.items():
@@ -148,19 +158,12 @@ def _iter_blocks(body: CsvBody, size: int) -> Iterator[bytes]:
     search_size = size
     with closing(iter_line_chunks(body.path)) as chunks:
         for chunk in chunks:
-            if not pending and not skipped:
+            is_start_of_file = not pending and not skipped
+            if is_start_of_file:
                 chunk = chunk.removeprefix(codecs.BOM_UTF8)
 
             pending += chunk
-            while skipped < body.skipped:
-                end = pending.find(b"\n") + 1
-                if not end:
-                    break
-                if b"\r" in pending[:end].removesuffix(b"\r\n"):
-                    raise IrregularCsv
-                del pending[:end]
-                skipped += 1
-
+            skipped += _remove_lines(pending, body.skipped - skipped)
             while skipped == body.skipped and len(pending) >= search_size:
                 end = find_block_end(pending, search_size)
                 if end:
@@ -178,6 +181,19 @@ def _iter_blocks(body: CsvBody, size: int) -> Iterator[bytes]:
         yield rest + b"\n"
 
 
+def _remove_lines(data: bytearray, count: int) -> int:
+    """Remove up to ``count`` complete lines from the start of ``data``, and return how many were removed."""
+    for removed in range(count):
+        end = data.find(b"\n") + 1
+        if not end:
+            return removed
+        if b"\r" in data[:end].removesuffix(b"\r\n"):  # the reference parser would count a lone CR as a line's end
+            raise IrregularCsv
+        del data[:end]
+
+    return count
+
+
 def find_block_end(data: bytearray, size: int) -> int:
     """Return the end of one of the last lines within ``size`` bytes, after an even number of quotes if possible."""
     last_line_end = data.rfind(b"\n", 0, size) + 1
@@ -185,13 +201,15 @@ def find_block_end(data: bytearray, size: int) -> int:
     # Go back line by line while the end lies within quotes.
     end = last_line_end
     quotes = data.count(b'"', 0, end) if b'"' in data else 0
-    for _ in range(100):
+    for _ in range(_MAX_LINES_BACK):
         if quotes % 2 == 0:
             return end
 
         start = data.rfind(b"\n", 0, end - 1) + 1
         quotes -= data.count(b'"', start, end)
         end = start
+
+        # An end of 0 makes the caller search a larger block, which must not go on without limit.
         if not end and size > _MAX_BLOCK_BYTES:
             break
 
@@ -233,7 +251,13 @@ class _StringBuilder:
 
 @final
 class _TextSource:
-    """Reads the text of numeric columns from the file again, for the few options and errors that need it."""
+    """Reads the text of numeric columns from the file again, for the few options and errors that need it.
+
+    Create it before the first pass over the file, since it notes the file's version then.
+
+    Attributes:
+        unread: the numeric columns whose text has not been read; the caller sets it after the first pass.
+    """
 
     def __init__(self, body: CsvBody) -> None:
         self._body = body
@@ -251,8 +275,9 @@ class _TextSource:
         """Return a column's text, or None if the file has changed."""
         with suppress(OSError, DataError, IrregularCsv):
             if column in self.unread and self._get_version(self._body.path) == self._version:
-                self._passes += 1  # the third pass reads all remaining columns, so that time stays linear
-                columns = [column] if self._passes < 3 else self.unread
+                # After a few passes for single columns, one pass reads all the others, so that time stays linear.
+                self._passes += 1
+                columns = [column] if self._passes <= _MAX_SINGLE_COLUMN_PASSES else self.unread
                 self._texts |= _read_strings(self._body, columns)
                 self.unread -= self._texts.keys()
         return self._texts.get(column)
