@@ -84,7 +84,8 @@ def compute_logits(learner: Learner, params: Params, x: Array) -> Array:
         DataError: the model is not a classifier.
     """
     logits: Array = _without_dp(learner).predict(params, x)
-    if logits.ndim != 2 or logits.shape[1] < 2 or getattr(learner, "loss", "cross_entropy") == "mse":
+    is_regression = logits.ndim != 2 or logits.shape[1] < 2 or getattr(learner, "loss", "cross_entropy") == "mse"
+    if is_regression:
         raise DataError(f"{type(learner).__name__} is a regression model here, but distillation needs class logits")
     return logits.astype(np.float32)
 
@@ -122,9 +123,10 @@ def train_chain(
     """
     networks = [_without_dp(learner) for learner in learners]
     flats = [model.flat.copy() for model in models]  # the optimizer updates them in place
-    slots = [optimizer_step.start(settings.optimizer, flat[None]) for flat in flats]
+    optimizer_states = [optimizer_step.start(settings.optimizer, flat[None]) for flat in flats]
+
     temperature = settings.temperature
-    targets = None if logits is None else softmax(logits / temperature)
+    teacher_probabilities = None if logits is None else softmax(logits / temperature)
     n_batches = math.ceil(len(x) / settings.batch_size)
 
     step = 0
@@ -133,19 +135,15 @@ def train_chain(
             current_models = [model.replaced(flat) for model, flat in zip(models, flats, strict=True)]
             key = rng.child("step", step)
 
-            # The forward pass, which keeps the input of each link.
-            inputs = []
-            output = x[rows]
-            for network, model in zip(networks, current_models, strict=True):
-                inputs.append(output)
-                output = network.forward(model, output, key)
+            inputs, output = _forward_chain(networks, current_models, x[rows], key)
 
             # The gradient of the loss on the labels, plus that of the distillation loss.
             output_grad = np.zeros(output.shape)
             if y is not None:
                 _, output_grad = with_standard_names(networks[-1]).loss_and_grad(output, y[rows])
-            if targets is not None:
-                output_grad = output_grad + temperature * (softmax(output / temperature) - targets[rows]) / len(rows)
+            if teacher_probabilities is not None:
+                difference = softmax(output / temperature) - teacher_probabilities[rows]
+                output_grad = output_grad + temperature * difference / len(rows)
 
             # The backward pass, which updates each link and hands the gradient on to the one before.
             rate = learning_rate(settings.optimizer, LocalWork(), epoch, step)
@@ -154,11 +152,21 @@ def train_chain(
                 gradient, output_grad = networks[link].backward(current_models[link], inputs[link], output_grad, key)
                 flat = flats[link]
                 gradient = gradient.astype(flat.dtype)
-                optimizer_step.step(settings.optimizer, flat[None], gradient[None], slots[link], rate, step)
+                optimizer_step.step(settings.optimizer, flat[None], gradient[None], optimizer_states[link], rate, step)
 
             step += 1
 
     return [model.replaced(flat) for model, flat in zip(models, flats, strict=True)]
+
+
+def _forward_chain(networks: Sequence[Any], models: Sequence[Params], x: Array, rng: Key) -> tuple[list[Array], Array]:
+    """Return the input of each link of a chain, which the backward pass needs, and the last link's output."""
+    inputs = []
+    output = x
+    for network, model in zip(networks, models, strict=True):
+        inputs.append(output)
+        output = network.forward(model, output, rng)
+    return inputs, output
 
 
 def softmax(logits: Array) -> Array:
@@ -174,4 +182,6 @@ def softmax(logits: Array) -> Array:
 
 def _without_dp(learner: Learner) -> Any:
     """Return the learner without DP-SGD, which protects local examples and is not needed for public ones."""
-    return dataclasses.replace(learner, private=None) if uses_dp_sgd(learner) else learner  # type: ignore[type-var]
+    if not uses_dp_sgd(learner):
+        return learner
+    return dataclasses.replace(learner, private=None)  # type: ignore[type-var]

@@ -54,16 +54,18 @@ def export(
     check_extension(file)
 
     try:
-        if isinstance(run, SavedRun) and file.suffix == ".md":
+        if not isinstance(run, SavedRun):
+            _write(run, file, shape)
+        elif file.suffix == ".md":
             file.write_bytes(model_card(run, license).encode())
-        elif isinstance(run, SavedRun) and file.suffix == ".safetensors" and not (party or best):
+        elif file.suffix == ".safetensors" and not (party or best):  # the run's own model file is copied as it is
             run.params  # noqa: B018 - raises where there is no model
             file.write_bytes((run.folder / model_file.FILE).read_bytes())
         else:
-            artifact = run.artifact(party=party, best=best) if isinstance(run, SavedRun) else run
-            _write(artifact, file, shape)
+            _write(run.artifact(party=party, best=best), file, shape)
     except (OSError, SafetensorError) as error:
-        raise ConfigError(f"{file} cannot be written: {getattr(error, 'strerror', '') or error}") from None
+        reason = getattr(error, "strerror", "") or error
+        raise ConfigError(f"{file} cannot be written: {reason}") from None
 
 
 def check_extension(file: Path) -> None:
@@ -73,6 +75,7 @@ def check_extension(file: Path) -> None:
 
 
 def _write(artifact: ModelArtifact, file: Path, shape: Sequence[int]) -> None:
+    """Write one model in the format of the file's extension."""
     learner = artifact.learner
     params = artifact.params
     if file.suffix == ".md":
@@ -91,6 +94,7 @@ def _write(artifact: ModelArtifact, file: Path, shape: Sequence[int]) -> None:
 
 
 def _export_onnx(artifact: ModelArtifact, shape: Sequence[int]) -> bytes:
+    """Return a model's ONNX file, with its columns, classes and origin as metadata."""
     signature = artifact.signature
     recipe = artifact.recipe
     metadata = {

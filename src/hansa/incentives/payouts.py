@@ -56,15 +56,19 @@ def payouts(
             f"payouts: a floor of {floor} for {len(credits)} parties takes more than the budget of {budget}"
         )
 
+    exact = _divide_budget(_compute_shares(credits), budget_cents, floor_cents, cap_cents)
+    cents = _round_to_cents(exact, budget_cents)
+    return {party: cents[party] / _CENTS for party in credits}
+
+
+def _compute_shares(credits: Mapping[str, float]) -> dict[str, float]:
+    """Return each credit as a fraction of the largest, or 0 if it earns nothing; sorted by party."""
     largest = max([0.0, *credits.values()])
     shares = {}
     for party in sorted(credits):
         is_earning = credits[party] > _NEGLIGIBLE * largest
         shares[party] = credits[party] / largest if is_earning else 0.0
-
-    exact = _divide_budget(shares, budget_cents, floor_cents, cap_cents)
-    cents = _round_to_cents(exact, budget_cents)
-    return {party: cents[party] / _CENTS for party in credits}
+    return shares
 
 
 def _divide_budget(shares: Mapping[str, float], budget: int, floor: int, cap: int) -> dict[str, float]:
@@ -78,7 +82,9 @@ def _divide_budget(shares: Mapping[str, float], budget: int, floor: int, cap: in
 
     # The total is piecewise linear in the rate, with a breakpoint wherever a party leaves the floor or reaches the cap.
     earning = [share for share in shares.values() if share]
-    breakpoints = sorted({0.0, *(bound / share for share in earning for bound in (floor, cap))})
+    breakpoints = {0.0}
+    for share in earning:
+        breakpoints |= {floor / share, cap / share}
     rate = max(candidate for candidate in breakpoints if total_at(candidate) <= budget)
 
     # Beyond the last affordable breakpoint, the total grows with the shares of the parties between floor and cap.
@@ -94,7 +100,7 @@ def _round_to_cents(exact: Mapping[str, float], budget: int) -> dict[str, int]:
     cents = {party: math.floor(amount + 1e-6) for party, amount in exact.items()}
     leftover = min(budget, round(math.fsum(exact.values()))) - sum(cents.values())
 
-    by_remainder = sorted(cents, key=lambda party: (cents[party] - exact[party], party))
+    by_remainder = sorted(cents, key=lambda party: (cents[party] - exact[party], party))  # the largest comes first
     for party in by_remainder[:leftover]:
         cents[party] += 1
     return cents

@@ -1,4 +1,10 @@
-"""The privacy statement of a plan: who receives which messages, what protects them, and the resulting guarantee."""
+"""The privacy statement of a plan: who receives which messages, what protects them, and the resulting guarantee.
+
+:func:`statement` collects what the plan's components declare about themselves into a :class:`Statement`. The guarantee
+appears twice in it: as data in ``dp`` (:mod:`hansa.privacy.claims`), and as prose in ``guarantee``
+(:mod:`hansa.privacy.guarantee_text`). A runtime that knows the origin of the run's inputs then calls
+:meth:`Statement.with_lineage`, which composes the guarantee with theirs (:mod:`hansa.privacy.lineage`).
+"""
 
 from __future__ import annotations
 
@@ -166,8 +172,9 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     @property
     def model_guarantees(self) -> tuple[ModelGuarantee, ...]:
         """Each claim of ``dp``, composed with the ancestors; empty if there are none."""
-        claims = self._claims if self.ancestors else None
-        return tuple(compose(claim, self.ancestors, self.fingerprints) for claim in claims or ())
+        if not self.ancestors:
+            return ()
+        return tuple(compose(claim, self.ancestors, self.fingerprints) for claim in self._claims or ())
 
     def with_lineage(self, ancestors: Iterable[Ancestor], fingerprints: Collection[str]) -> Statement:
         """Return the statement of a run with these ancestors, on the data with these fingerprints."""
@@ -228,6 +235,7 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return rows
 
     def _guarantee_rows(self) -> list[tuple[str, str]]:
+        """Return the rows of each DP claim and of the visibility; without claims, the guarantee in prose."""
         if not self.dp:
             return [("guarantee", self.guarantee)]
 
@@ -242,6 +250,7 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return rows
 
     def _construction_rows(self) -> list[tuple[str, str]]:
+        """Return a row of constructions for each level of maturity, and where the unpublished ones are specified."""
         rows = []
         for maturity, label in MATURITY_LABELS.items():
             listed = [used for used in self.constructions if used.maturity == maturity]
@@ -301,7 +310,9 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     components = (plan.protocol, plan.protocol.question, *parts)
     threats = dict.fromkeys(text for component in components for text in find_threat_model(component))
 
+    # Some constructions are used only from a certain number of parties. If that is unknown, all are listed.
     parties = population or (plan.data and plan.data.population)
+    constructions = tuple(used for used in plan.constructions if not parties or parties >= used.min_parties)
     result = Statement(
         method=_summarize(plan.protocol, "protocols"),
         model=_summarize(plan.learner, "learners") if "learner" in plan.protocol.uses else "",
@@ -313,7 +324,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
         dp=claims,
         visibility=describe_visibility(plan, parts, claims),
         warnings=_list_warnings(plan, parts, terms),
-        constructions=tuple(used for used in plan.constructions if not parties or parties >= used.min_parties),
+        constructions=constructions,
     )
 
     # The plan only names its inputs; a runtime that knows their origin replaces these.
@@ -340,6 +351,7 @@ def _list_protections(plan: Plan, parts: Sequence[Any], population: int | None) 
 
 
 def _list_warnings(plan: Plan, parts: Sequence[Any], terms: Terms) -> tuple[str, ...]:
+    """Return what a user should read before running the plan, whose aggregation stages are ``parts``."""
     warnings = []
     if plan.code:
         warnings.append(_BUNDLED_CODE.format(plan.code))
@@ -433,6 +445,7 @@ def _summarize_docstring(kind: type) -> str:
 
 
 def _list_stages(plan: Plan) -> Sequence[Any]:
+    """Return the plan's aggregation stages; none if its protocol does not aggregate."""
     return stages(plan.aggregation) if "aggregation" in plan.protocol.uses else []
 
 
@@ -442,15 +455,15 @@ def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
         return ""
 
     terms = plan.protocol.terms()
-    parts = stages(plan.aggregation)
+    all_stages = stages(plan.aggregation)
     cohort = len(terms.named) if terms.named is not None else terms.cohort or population
 
     # In a hierarchy the secure sums are those of the regions, several of which make up one server round.
-    cohort, means = getattr(plan.protocol, "leaf_means", (cohort, 0))
-    rounding = stage.describe_rounding(cohort, parts[: parts.index(stage)])
-    if rounding and means:
+    cohort, means_per_region = getattr(plan.protocol, "leaf_means", (cohort, 0))
+    rounding = stage.describe_rounding(cohort, all_stages[: all_stages.index(stage)])
+    if rounding and means_per_region:
         rounding += (
-            f". That covers every region's mean; a server round adds up {means} of them per region, and the weighted"
+            f". That covers every region's mean; a server round adds up {means_per_region} of them per region, and the weighted"
             " means of the higher levels do not enlarge the error"
         )
 
@@ -459,6 +472,7 @@ def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
 
 
 def _list_disclosures(plan: Plan) -> tuple[Disclosure, ...]:
+    """Return what each role, and the run's owner, learns from each class of message that it receives."""
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
 
     disclosures = []

@@ -15,7 +15,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import numpy as np
 
@@ -27,6 +27,13 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError, NotAuthorized, StoreError
 
 _DAY: Final = 86_400.0
+
+
+class _Request(NamedTuple):
+    """An answered request: its Unix time, and its number of rows."""
+
+    time: float
+    rows: int
 
 
 @final
@@ -75,23 +82,13 @@ class RateLimitedModel:
 
         self._learner = learner
         self._params = params
-        self._numbers = numbers
+        self._is_regression = numbers
         self._log = log
-        self._rows = rows
+        self._quota = rows
         self._clock = clock
-        # The time and the number of rows of each caller's answered requests, oldest first.
-        self._answered: defaultdict[str, deque[tuple[float, int]]] = defaultdict(deque)
-        self._lock = threading.Lock()
 
-        try:
-            lines = log.read_text(encoding="utf-8").splitlines() if log.exists() else []
-            for line in map(json.loads, lines):
-                if line["answered"]:
-                    self._answered[line["caller"]].append((line["time"], line["rows"]))
-        except (OSError, ValueError, KeyError, TypeError) as error:
-            raise StoreError(
-                f"{log} is not a request log, or is damaged: {error}; remove only the damaged lines, because deleting the log resets all quotas"
-            ) from None
+        self._answered = _read_log(log)
+        self._lock = threading.Lock()  # it guards ``_answered`` and the log
 
     def answer(self, caller: str, x: Array) -> Array:
         """Return the predicted class of each row, or the predicted value for regression.
@@ -105,24 +102,31 @@ class RateLimitedModel:
             NotAuthorized: the request exceeds the caller's quota.
             StoreError: the request cannot be logged.
         """
+        self._charge(caller, len(x))
+        output = np.asarray(self._learner.predict(self._params, x))
+        return self._without_confidences(x, output)
+
+    def _charge(self, caller: str, rows: int) -> None:
+        """Log a request, and deduct its rows from the caller's quota or else reject it."""
         with self._lock:
             now = self._clock()
             window = self._answered[caller]
-            while window and window[0][0] <= now - _DAY:
+            while window and window[0].time <= now - _DAY:
                 window.popleft()
 
-            remaining = self._rows - sum(rows for _, rows in window)
-            allowed = len(x) <= remaining
-            self._write({"time": now, "caller": caller, "rows": len(x), "answered": allowed})
+            remaining = self._quota - sum(request.rows for request in window)
+            allowed = rows <= remaining
+            self._append_to_log({"time": now, "caller": caller, "rows": rows, "answered": allowed})
             if not allowed:
                 raise NotAuthorized(
-                    f"rate limit exceeded: {caller!r} requested {len(x):,} rows, but has {remaining:,} of {self._rows:,} left in this 24-hour window"
+                    f"rate limit exceeded: {caller!r} requested {rows:,} rows, but has {remaining:,} of {self._quota:,}"
+                    " left in this 24-hour window"
                 )
 
-            window.append((now, len(x)))
-        return self._without_confidences(x, np.asarray(self._learner.predict(self._params, x)))
+            window.append(_Request(now, rows))
 
     def _without_confidences(self, x: Array, output: Array) -> Array:
+        """Reduce the model's output to one class or value per row."""
         rows = len(x)
 
         # A network also accepts extra batch dimensions, which would bypass the per-row quota.
@@ -130,18 +134,18 @@ class RateLimitedModel:
             raise ConfigError(
                 f"the model returns outputs of shape {output.shape} for {rows:,} rows, expected one prediction per row"
             )
-        if output.ndim == 2 and output.shape[1] > 1:
-            return predict_classes(self._learner, self._params, x, output)
-        if self._numbers is None:
-            raise ConfigError(
-                "the model has a single output: pass RateLimitedModel numbers=True for regression, or False for binary classification"
-            )
-        if self._numbers:
-            return output.reshape(rows)
 
+        has_single_output = output.ndim == 1 or output.shape[1] <= 1
+        if has_single_output and self._is_regression is None:
+            raise ConfigError(
+                "the model has a single output: pass RateLimitedModel numbers=True for regression, or False for binary"
+                " classification"
+            )
+        if has_single_output and self._is_regression:
+            return output.reshape(rows)
         return predict_classes(self._learner, self._params, x, output)
 
-    def _write(self, line: dict[str, object]) -> None:
+    def _append_to_log(self, line: dict[str, object]) -> None:
         try:
             descriptor = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             with open(descriptor, "a", encoding="utf-8") as file:
@@ -150,3 +154,19 @@ class RateLimitedModel:
             raise StoreError(
                 f"{self._log} cannot be written: {error.strerror}; requests are rejected until it can be"
             ) from None
+
+
+def _read_log(log: Path) -> defaultdict[str, deque[_Request]]:
+    """Return each caller's answered requests, oldest first."""
+    answered: defaultdict[str, deque[_Request]] = defaultdict(deque)
+    try:
+        lines = log.read_text(encoding="utf-8").splitlines() if log.exists() else []
+        for entry in map(json.loads, lines):
+            if entry["answered"]:
+                answered[entry["caller"]].append(_Request(entry["time"], entry["rows"]))
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise StoreError(
+            f"{log} is not a request log, or is damaged: {error}; remove only the damaged lines, because deleting the"
+            " log resets all quotas"
+        ) from None
+    return answered

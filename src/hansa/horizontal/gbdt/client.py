@@ -1,5 +1,9 @@
 """The client side of horizontal GBDT: the local sums and gradient histograms that answer the server's requests.
 
+A client's program answers one request and ends. Between requests, :class:`RowScores` keeps each row's bins and its
+current raw score, so the server sends only the trees that are new. A request's ``number`` is the boosting round, and its
+``round`` is its sequence number among all requests.
+
 :mod:`hansa.horizontal.gbdt.server` has the server's side, the references and the threat model.
 """
 
@@ -27,11 +31,14 @@ from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, grow_local_
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_unweighted
 from hansa.horizontal.gbdt.setup import count_for_binning
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask, SumTask, make_exact_sum
+from hansa.learners.boosting import grower
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
-from hansa.learners.boosting.grower import build_histograms as bin_sums
 from hansa.learners.boosting.losses import LOSSES, compute_cox_grad_hess, compute_risk_terms
+
+_PLAIN: Final = Algorithm(lambda params, slots, *_: (params.flat, slots))
+"""An algorithm without personalization, so that a client evaluates the model that it receives."""
 
 
 class RowScores(Message, frozen=True):
@@ -55,6 +62,7 @@ class RowScores(Message, frozen=True):
 
 async def run_tree_client(learner: GrowsTrees, aggregation: Aggregation[Any, Any], me: Party) -> None:
     """Run the client program for bagging or cyclic training: answer one request."""
+    # The request that started this program has already arrived, so a timeout means that it is of another kind.
     try:
         server, task = await me.recv(TreeTask, within=0.0)
     except DeadlineExpired:
@@ -96,10 +104,6 @@ async def run_histogram_client(
         # Withdraw so that the server stops waiting. The runtime keeps the traceback for the client's owner.
         await me.send(server, Withdraw(task.round, type(error).__name__))
         raise
-
-
-_PLAIN: Final = Algorithm(lambda params, slots, *_: (params.flat, slots))
-"""An algorithm without personalization, so that a client evaluates the model that it receives."""
 
 
 async def _compute_local_sums(
@@ -144,7 +148,8 @@ async def _update_scores(
     grown = None if isinstance(task, MedianTask) else task.grown
     from_scratch = isinstance(task, TreeTask) and task.whole
     next_number = 1 if state is None else state.number + 1
-    if grown is None or not (from_scratch or task.number == next_number):
+    can_catch_up = from_scratch or task.number == next_number
+    if grown is None or not can_catch_up:
         raise MessageError(f"trees of round {task.number}, and this party has no scores of the round before")
 
     if from_scratch and state is not None:
@@ -160,14 +165,16 @@ def _add_trees(learner: BoostedTrees, data: Examples, state: RowScores | None, n
     """Return the state with the scores of the trees ``grown`` added. The first call also bins the rows."""
     trees = learner.trees(grown)
     if state is None:
-        state = RowScores(0, Tensor(trees.bins.codes(data.x)), Tensor(np.tile(trees.start, (len(data), 1))))
-    added = trees.scores_of(state.codes.array) - trees.start
+        base_scores = np.tile(trees.start, (len(data), 1))
+        state = RowScores(number=0, codes=Tensor(trees.bins.codes(data.x)), scores=Tensor(base_scores))
+
+    added = trees.scores_of(state.codes.array) - trees.start  # the state's scores already include the base score
     return replaced(state, number=number, scores=Tensor(state.scores.array + added))
 
 
 async def _add_noise(noise: HistogramNoise, me: Party, state: RowScores, task: LeafTask, sums: Array) -> Array:
     """Return the client's histograms with DP noise, rounded to fixed-point units."""
-    units = task.units
+    units = task.units  # those of the gradient, the Hessian and the count
     noise.require_allowed(task.round, state.answered, task.leaves.array, units[:2])
     await me.save(replaced(state, answered=task.round))  # before the release, so that no request is answered twice
 
@@ -180,21 +187,8 @@ def build_histograms(learner: BoostedTrees, data: Examples, state: RowScores, ta
     growing = learner.trees(task.growing)
     tree_indices = task.leaves.array[:, 0]
     nodes = task.leaves.array[:, 1]
-    scores = state.scores.array
     codes = state.codes.array
-
-    y = learner.targets(len(growing.start), data)
-    weights = get_weights(data)
-    with np.errstate(invalid="ignore"):
-        if growing.loss == "cox" and task.hazards is not None:
-            time_bins = np.searchsorted(task.hazards.array[:, 0], np.abs(y))
-            hazards = task.hazards.array[time_bins, 1:]
-            grad_hess = np.stack(compute_cox_grad_hess(scores, y, weights, hazards), axis=2) * weights[:, None, None]
-        else:
-            grad_hess = LOSSES[growing.loss].differentiate(scores, y, weights)
-
-    # Infinite scores give NaN gradients, which no noise would mask.
-    grad_hess = np.rint(np.nan_to_num(grad_hess) / task.units[:2])
+    grad_hess = _compute_grad_hess(learner, growing, data, state.scores.array, task)
 
     histograms = np.empty((len(nodes), len(codes), growing.bins.count, 3))
     for tree in np.unique(tree_indices).tolist():
@@ -202,9 +196,27 @@ def build_histograms(learner: BoostedTrees, data: Examples, state: RowScores, ta
         row_leaves = _route_sample(learner, growing, tree, codes, rng)
         rows = [np.flatnonzero(row_leaves == node) for node in nodes[in_tree]]
         output = tree % len(growing.start)
-        histograms[in_tree] = bin_sums(codes, rows, grad_hess[:, output], growing.bins.count)
+        histograms[in_tree] = grower.build_histograms(codes, rows, grad_hess[:, output], growing.bins.count)
 
     return histograms
+
+
+def _compute_grad_hess(learner: BoostedTrees, model: Trees, data: Examples, scores: Array, task: LeafTask) -> Array:
+    """Return each row's weighted gradients and Hessians in the task's fixed-point units, shape (rows, outputs, 2)."""
+    y = learner.targets(len(model.start), data)
+    weights = get_weights(data)
+    with np.errstate(invalid="ignore"):
+        if model.loss == "cox" and task.hazards is not None:
+            # The risk sets span all parties, so each row looks up the pooled sums of its time bin.
+            time_edges = task.hazards.array[:, 0]
+            hazards = task.hazards.array[np.searchsorted(time_edges, np.abs(y)), 1:]
+            grad_hess = np.stack(compute_cox_grad_hess(scores, y, weights, hazards), axis=2) * weights[:, None, None]
+        else:
+            grad_hess = LOSSES[model.loss].differentiate(scores, y, weights)
+
+    # Infinite scores give NaN gradients, which no noise would mask.
+    fixed_point: Array = np.rint(np.nan_to_num(grad_hess) / task.units[:2])
+    return fixed_point
 
 
 def _route_sample(learner: BoostedTrees, growing: Trees, tree: int, codes: Array, rng: Key) -> Array:
@@ -226,7 +238,8 @@ def _build_bounded_histograms(
         ConfigError: the rows have sample weights, which would scale the sensitivity.
     """
     require_unweighted(data)
-    classes = np.arange(max(len(learner.trees(task.growing).start), 2))
+    outputs = len(learner.trees(task.growing).start)
+    classes = np.arange(max(outputs, 2))  # a binary classifier has one output
     if data.y.ndim == 1:
         is_known = np.isin(data.y, classes)
         if not is_known.all():

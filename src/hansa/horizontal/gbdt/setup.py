@@ -1,18 +1,25 @@
 """The setup of horizontal GBDT: the bin edges, the base score and the fixed-point units, from sums over all clients.
 
-A client answers each :class:`~hansa.horizontal.gbdt.tasks.BinTask` with
+The search for bin edges takes several rounds. In each, the server (:class:`BinSearch`) proposes thresholds for every
+column, and learns how many of all rows lie below them; :mod:`~hansa.horizontal.gbdt.value_grid` chooses the next ones.
 
-    rows, rows with a weight other than 1
-    sum w, and sum w per class or (sum w y, sum w |y - centre|)      in limbs, whatever their magnitude
-    rows and, if asked, sum w up to each threshold
+With sample weights w and targets y, a client answers each :class:`~hansa.horizontal.gbdt.tasks.BinTask` with one vector
+of three parts:
+
+1. its number of rows, and of rows with a weight other than 1;
+2. sum w, followed by sum w per class, or by sum w y and sum w |y - centre| for numeric targets. These can have any
+   magnitude, so each is split into *limbs* (:mod:`~hansa.aggregation.statistics.wide_sums`);
+3. for each threshold, the number of rows up to it and, if the task asks for it, their sum w.
+
+A *step* is a fixed-point unit: a power of 2 to whose multiples the clients round, so that their sums are exact.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import numpy as np
 
@@ -37,6 +44,11 @@ _SUM_BITS: Final = 40
 _MAX_ROUNDS: Final = 40
 """Ends a search that inconsistent counts would prolong."""
 _SEARCHES_TARGET: Final = ("absolute_error", "cox")
+"""The losses that need quantiles of the target too, which is then searched as one more column after the features."""
+_ROW_COUNTS: Final = 2
+"""The length of an answer's first part."""
+_MEDIAN_TOLERANCE: Final = 2.0**-12
+"""The resolution of the median target, as a fraction of the targets' mean absolute deviation."""
 
 
 @final
@@ -80,12 +92,12 @@ def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask) -> A
     columns = list(data.x.T)
 
     if learner.numbers:
-        targets = [sum_to_limbs(weights * values) for values in (y, np.abs(y - task.centre))]
+        target_sums = [sum_to_limbs(weights * values) for values in (y, np.abs(y - task.centre))]
     else:
-        targets = [sum_to_limbs(weights, y, max(task.outputs, 2))]
+        target_sums = [sum_to_limbs(weights, y, max(task.outputs, 2))]
 
     if learner.loss in _SEARCHES_TARGET:
-        columns.append(np.abs(y) if learner.loss == "cox" else y)
+        columns.append(np.abs(y) if learner.loss == "cox" else y)  # a censored time is negative
 
     if len(columns) != len(task.ends.array):
         raise MessageError(f"a search in {len(task.ends.array)} columns, and this party has {len(columns)}")
@@ -99,7 +111,7 @@ def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask) -> A
     ]
 
     row_counts = np.array([len(y), (weights != 1).sum()])
-    parts = [row_counts, sum_to_limbs(weights), *targets, *counts]
+    parts = [row_counts, sum_to_limbs(weights), *target_sums, *counts]
     return np.concatenate([part.ravel() for part in parts]).astype(np.float64)
 
 
@@ -110,7 +122,8 @@ def count_up_to(column: Array, thresholds: Array, weights: Array | None) -> Arra
     """
     # Sorting the column is several times faster than a binary search for each of its values.
     order = None if weights is None else np.argsort(column)
-    values = (np.sort(column) if order is None else column[order]).astype(np.float64, copy=False)
+    ordered = np.sort(column) if order is None else column[order]
+    values = ordered.astype(np.float64, copy=False)
     ranks = np.searchsorted(np.clip(values, -_MAX, _MAX, out=values), thresholds, side="right")
     if weights is None:
         return ranks[:, None]
@@ -119,9 +132,23 @@ def count_up_to(column: Array, thresholds: Array, weights: Array | None) -> Arra
     return np.stack([ranks, cumulative_weights[ranks]], axis=1)
 
 
+class BinTaskFields(NamedTuple):
+    """The fields that :class:`~hansa.horizontal.gbdt.tasks.BinTask` adds to those of every request, in their order."""
+
+    thresholds: Tensor
+    ends: Tensor
+    outputs: int
+    centre: float
+    weight_step: float
+
+
 @final
 class BinSearch:
-    """The server's side of the setup: it sends :meth:`make_task_fields` and passes the sum to :meth:`update`."""
+    """The server's side of the setup.
+
+    Until the search is :attr:`done`, the server sends a task with :meth:`make_task_fields`, and passes the sum of the
+    answers to :meth:`update`. It then calls :meth:`finish`.
+    """
 
     def __init__(self, learner: BoostedTrees, model: Trees) -> None:
         self._learner = learner
@@ -134,12 +161,14 @@ class BinSearch:
         self._thresholds = [make_first_thresholds()] * n_searched
         self._grids: list[ValueGrid] = []
 
-        # The latest pooled sums. ``_targets`` is the weight of each class, or (sum w y, sum w |y - centre|).
-        self._targets: Array = np.zeros(2 if learner.numbers else max(len(model.start), 2))
+        # These are the latest pooled sums. ``_target_sums`` is the weight of each class, or (sum w y, sum w |y - centre|).
+        self._target_sums: Array = np.zeros(2 if learner.numbers else max(len(model.start), 2))
         self._rows = 0.0
         self._weight = 0.0
-        self._centre = 0.0
-        self._weight_step = 0.0
+
+        # The next task carries these, which follow from the sums so far.
+        self._centre = 0.0  # the mean of numeric targets
+        self._weight_step = 0.0  # it stays 0 unless some row has a sample weight
 
     @property
     def done(self) -> bool:
@@ -158,17 +187,27 @@ class BinSearch:
     @property
     def _summary_size(self) -> int:
         """The length of the part of an answer that precedes the counts up to each threshold."""
-        return 2 + LIMBS * (1 + len(self._targets))
+        return _ROW_COUNTS + LIMBS * (1 + len(self._target_sums))
+
+    @property
+    def _mean_deviation(self) -> float:
+        """The mean absolute deviation of numeric targets. It is from their mean only from the second round on."""
+        return float(self._target_sums[1] / self._weight)
 
     @property
     def _ends(self) -> Array:
         """The end offset of each column's thresholds."""
         return np.cumsum([len(thresholds) for thresholds in self._thresholds])
 
-    def make_task_fields(self) -> tuple[Tensor, Tensor, int, float, float]:
+    def make_task_fields(self) -> BinTaskFields:
         """Return the values of the next task's own fields."""
-        thresholds = np.concatenate(self._thresholds)
-        return Tensor(thresholds), Tensor(self._ends), len(self._model.start), self._centre, self._weight_step
+        return BinTaskFields(
+            thresholds=Tensor(np.concatenate(self._thresholds)),
+            ends=Tensor(self._ends),
+            outputs=len(self._model.start),
+            centre=self._centre,
+            weight_step=self._weight_step,
+        )
 
     def update(self, total: Array) -> None:
         """Refine the grids with the sum of the clients' answers.
@@ -176,17 +215,18 @@ class BinSearch:
         Raises:
             RunError: no client has a row.
         """
-        row_counts, limbs, counts = np.split(np.rint(total), [2, self._summary_size])
+        self._rounds += 1
+
+        row_counts, limbs, counts = np.split(np.rint(total), [_ROW_COUNTS, self._summary_size])
         self._rows, weighted_rows = row_counts
         sums = from_limbs(limbs)
-        self._rounds += 1
         self._weight = float(sums[0])
-        self._targets = sums[1:]
+        self._target_sums = sums[1:]
         if not self._weight > 0:
             raise RunError("the parties have no rows to train on")
 
         if self._learner.numbers:
-            self._centre = float(self._targets[0] / self._weight)
+            self._centre = float(self._target_sums[0] / self._weight)
 
         if weighted_rows and not self._weight_step:  # repeat the first round with weights, now that their unit is known
             self._weight_step = _choose_step(self._weight)
@@ -211,27 +251,21 @@ class BinSearch:
         if self._learner.loss == "cox":
             self._thresholds.append(self._grids[-1].propose_thresholds(TIME_BINS))
         elif self._learner.loss == "absolute_error":
-            tolerance = self._targets[1] / self._weight * 2.0**-12 if self._rounds > 1 else 0.0
+            tolerance = self._mean_deviation * _MEDIAN_TOLERANCE if self._rounds > 1 else 0.0
             self._thresholds.append(self._grids[-1].propose_median_thresholds(tolerance))
 
     def finish(self) -> tuple[Trees, float, Setup]:
         """Return the model with its bins and base score, the fixed-point unit of the gradients, and the rest."""
         count = self._model.bins.count
-        grids = self._grids
-        loss = self._learner.loss
-
-        edges = [grid.choose_edges(count - 1) for grid in grids[: self._columns]]
-        bin_rows = np.zeros((self._columns, count))
-        for rows, grid, column_edges in zip(bin_rows, grids, edges, strict=False):
-            # Repeating the last edge adds empty bins up to the full number. The last bin is for missing values.
-            filler = column_edges[-1] if len(column_edges) else 0.0
-            padded = np.append(column_edges, [filler] * count)[: count - 2]
-            rows[:-1] = grid.count_rows(padded)
-            rows[-1] = self._rows - rows.sum()
-
+        edges = [grid.choose_edges(count - 1) for grid in self._grids[: self._columns]]
+        bin_rows = self._count_bin_rows(edges)
         start, step, hessian_step = self._choose_start_and_steps()
-        spread = float(self._targets[1] / self._weight) if self._learner.numbers else 0.0
-        times = np.append(grids[-1].choose_edges(TIME_BINS), _MAX) if loss == "cox" else np.zeros(0)
+
+        times = np.zeros(0)
+        if self._learner.loss == "cox":
+            times = np.append(self._grids[-1].choose_edges(TIME_BINS), _MAX)
+
+        spread = self._mean_deviation if self._learner.numbers else 0.0
         setup = Setup(
             hessian_step=hessian_step,
             weight=self._weight,
@@ -239,15 +273,27 @@ class BinSearch:
             times=Tensor(times),
             bin_rows=Tensor(bin_rows),
         )
-
         return replace(self._model, bins=Bins(count, tuple(edges)), start=start), step, setup
+
+    def _count_bin_rows(self, edges: Sequence[Array]) -> Array:
+        """Return the pooled number of rows per feature and bin, shape (columns, bins), given each feature's edges."""
+        count = self._model.bins.count
+        bin_rows = np.zeros((self._columns, count))
+        for column, column_edges in enumerate(edges):
+            # Repeating the last edge adds empty bins up to the full number. The last bin is for missing values.
+            filler = column_edges[-1] if len(column_edges) else 0.0
+            padded = np.append(column_edges, [filler] * count)[: count - 2]
+            bin_rows[column, :-1] = self._grids[column].count_rows(padded)
+            bin_rows[column, -1] = self._rows - bin_rows[column].sum()
+        return bin_rows
 
     def _choose_start_and_steps(self) -> tuple[Array, float, float]:
         """Return the base score, and the fixed-point units of the gradients and the Hessians."""
         loss = self._model.loss
         step = _choose_step(self._weight)
-        if loss == "squared_error":
-            return np.array([self._centre]), _choose_step(self._targets[1] or self._weight), step
+        if loss == "squared_error":  # the gradients are the residuals, so they have the target's unit
+            total_deviation = self._target_sums[1]
+            return np.array([self._centre]), _choose_step(total_deviation or self._weight), step
 
         if loss == "poisson":
             start = compute_log_mean(self._centre)
@@ -260,12 +306,13 @@ class BinSearch:
             return np.array([self._grids[-1].median]), step, step
 
         # Classification. The class weights are rescaled to add up to the number of rows.
-        class_weights = self._targets * (self._rows / self._weight)
-        start = LOSSES[loss].start(np.arange(len(self._targets)), class_weights)
+        class_weights = self._target_sums * (self._rows / self._weight)
+        start = LOSSES[loss].start(np.arange(len(self._target_sums)), class_weights)
         step = self._weight_step or 2.0**-PRECISION
         return start, step, step
 
 
 def _choose_step(total: float) -> float:
     """Return the power of 2 in which ``total`` has ``_SUM_BITS`` bits."""
-    return math.ldexp(1.0, math.frexp(total)[1] - _SUM_BITS)
+    _, exponent = math.frexp(total)
+    return math.ldexp(1.0, exponent - _SUM_BITS)

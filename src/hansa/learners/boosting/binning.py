@@ -2,18 +2,24 @@
 
 Each distinct value gets its own bin if there are enough. Otherwise a value with at least a bin's share of the rows gets
 one, and the other bins divide the remaining rows equally. The bins depend only on the order of the values.
+
+The *mass* of a distinct value is its number of rows, or their total sample weight. A value is *heavy* if it has at
+least a bin's mass.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import final
+from typing import Final, final
 
 import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.errors import DataError
+
+_MASS_RESOLUTION: Final = 2.0**30
+"""The number of levels to which the mass of one bin is resolved."""
 
 
 @final
@@ -116,8 +122,11 @@ def compute_bin_mass(masses: Array, bins: int) -> float:
     """
     if len(masses) <= bins:
         return 0.0
-    remaining = np.cumsum(np.sort(masses), dtype=np.float64)[::-1][:bins]  # without the 0, 1, ... heaviest values
-    return float((remaining / np.arange(bins, 0, -1)).min())
+
+    # If the k heaviest values get their own bins, the rest share the other bins. The least such share is the solution.
+    remaining_mass = np.cumsum(np.sort(masses), dtype=np.float64)[::-1][:bins]  # for k = 0, 1, ...
+    remaining_bins = np.arange(bins, 0, -1)
+    return float((remaining_mass / remaining_bins).min())
 
 
 def choose_cuts(masses: Array, bins: int) -> Array:
@@ -133,21 +142,32 @@ def choose_cuts(masses: Array, bins: int) -> Array:
     if len(masses) <= bins:
         return np.arange(len(masses) - 1)
 
-    # Relative masses are rounded so that ties do not depend on the scale of the weights.
-    masses = np.maximum(np.rint(masses / compute_bin_mass(masses, bins) * 2.0**30), 1.0) / 2.0**30
-    bounds = _isolate_heavy_values(masses, bins)
+    # From here on, a full bin has the mass 1. Rounding keeps ties from depending on the scale of the weights.
+    levels = np.rint(masses / compute_bin_mass(masses, bins) * _MASS_RESOLUTION)
+    masses = np.maximum(levels, 1.0) / _MASS_RESOLUTION
 
-    # The bounds cut the values into runs. Each run is divided into bins of equal mass.
+    # Bound i lies just before value i. The heavy values' bounds cut the values into runs, which share the bins.
+    bounds = _isolate_heavy_values(masses, bins)
     cumulative = np.append(0.0, np.minimum(masses, 1.0).cumsum())
     ends = np.array(sorted(bounds))
     bins_per_run = _apportion_bins(np.diff(cumulative[ends]), np.diff(ends), bins)
     for (first, last), run_bins in zip(pairwise(ends.tolist()), bins_per_run.tolist(), strict=True):
-        targets = np.linspace(cumulative[first], cumulative[last], run_bins + 1)[1:-1]
-        above = np.searchsorted(cumulative, targets)
-        is_below_nearer = targets - cumulative[above - 1] <= cumulative[above] - targets
-        bounds.update(np.where(is_below_nearer, above - 1, above).tolist())
+        bounds.update(_divide_run(cumulative, first, last, run_bins))
 
-    return np.array(sorted(bounds)[1:-1], np.intp) - 1
+    inner_bounds = sorted(bounds)[1:-1]
+    return np.array(inner_bounds, np.intp) - 1
+
+
+def _divide_run(cumulative: Array, first: int, last: int, bins: int) -> list[int]:
+    """Return the bounds that divide the run from bound ``first`` to ``last`` into bins of nearly equal mass.
+
+    ``cumulative`` holds the mass before each bound.
+    """
+    targets = np.linspace(cumulative[first], cumulative[last], bins + 1)[1:-1]
+    above = np.searchsorted(cumulative, targets)
+    is_below_nearer = targets - cumulative[above - 1] <= cumulative[above] - targets
+    nearest_bounds: list[int] = np.where(is_below_nearer, above - 1, above).tolist()
+    return nearest_bounds
 
 
 def _isolate_heavy_values(masses: Array, bins: int) -> set[int]:
@@ -175,9 +195,10 @@ def place_edges(below: Array, above: Array) -> Array:
 
     Where float32 separates the pair, e is a rounding boundary, so that every x and its float32 rounding share a bin.
     """
-    below = np.nan_to_num(below)
+    below = np.nan_to_num(below)  # infinities become the extreme finite values
     above = np.nan_to_num(above)
-    middle = np.maximum(np.minimum(below / 2 + above / 2, np.nextafter(above, -np.inf)), below)
+    middle = np.minimum(below / 2 + above / 2, np.nextafter(above, -np.inf))
+    middle = np.maximum(middle, below)
 
     # The export takes an edge that is a float32 to be exact, so one that float32 cannot resolve must not be one.
     nudged = np.nextafter(middle, np.inf)

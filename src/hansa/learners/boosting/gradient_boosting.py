@@ -177,17 +177,23 @@ class GradientBoosting:
 
         bins = bins or Bins.of(x, self.max_bins, self.categorical, weights=weights)
         codes = bins.codes(x)
-        state = Training(settings=self, y=y, weights=weights, categorical=bins.is_categorical, rng=rng or Key.root(0))
-        while growth := state.next_tree():
-            grow_tree(growth, codes, bins.count)
-            state.add(growth)
 
-        return Trees(state.loss, bins, state.start, state.trees[: state.best_tree_count], state.history)
+        training = Training(
+            settings=self, y=y, weights=weights, categorical=bins.is_categorical, rng=rng or Key.root(0)
+        )
+        while growth := training.next_tree():
+            grow_tree(growth, codes, bins.count)
+            training.add(growth)
+
+        return Trees(training.loss, bins, training.start, training.trees[: training.best_tree_count], training.history)
 
 
 @final
 class Training:
     """The state of a boosting run at the party that holds the labels; it needs no features.
+
+    The caller takes a tree from :meth:`next_tree`, grows it from histograms of the features, wherever those are held,
+    and hands it back to :meth:`add`. It repeats this until :meth:`next_tree` returns None.
 
     Args:
         settings: the hyperparameters.
@@ -222,7 +228,7 @@ class Training:
         self.scores = np.tile(self.start, (len(y) + n_test, 1))
         self.trees: list[Tree] = []
         self.history: list[float] = []
-        self._grad_hess: Array = np.zeros(0)
+        self._grad_hess: Array = np.zeros(0)  # of the current round, shape (rows, outputs, 2)
 
     def _select_weighted(self, rows: Array) -> Array:
         """Return the rows that have a positive weight, sorted."""
@@ -236,7 +242,7 @@ class Training:
 
     def next_tree(self) -> Growth | None:
         """Start the next tree, or return None if training has ended."""
-        round, output = divmod(len(self.trees), len(self.start))
+        round, output = divmod(len(self.trees), len(self.start))  # each round has one tree per output
         if output == 0:  # all trees of a round use the gradients at its start
             if self._should_stop(round):
                 return None
@@ -248,7 +254,9 @@ class Training:
             )
 
         grad_hess, rows = self._sample_goss(self._grad_hess[:, output], self.rng.child("sample", round, output))
-        sampled = None if len(rows) == len(self.scores) else np.isin(np.arange(len(self.scores)), rows)
+        sampled = None
+        if len(rows) != len(self.scores):
+            sampled = np.isin(np.arange(len(self.scores)), rows)
 
         # The test rows have no gradients; they are only routed to their leaves.
         padded = np.zeros((len(self.scores), 2))
@@ -256,23 +264,21 @@ class Training:
         return Growth(padded, sampled, self.settings.limits, self.categorical)
 
     def _should_stop(self, round: int) -> bool:
+        """Return whether all rounds are done, or the validation loss has not improved for ``patience`` rounds."""
         if round == self.settings.rounds:
             return True
-        rounds_since_best = len(self.history) - self.best_tree_count // len(self.start)
-        return bool(self.history) and rounds_since_best >= self.settings.patience
+        if not self.history:
+            return False
+
+        best_round = self.best_tree_count // len(self.start)
+        return len(self.history) - best_round >= self.settings.patience
 
     def add(self, growth: Growth) -> None:
         """Add a fully grown tree, and update the scores."""
         tree = growth.tree(self.settings.learning_rate)
         output = len(self.trees) % len(self.start)
-
         if self.loss == "absolute_error":
-            leaves = np.zeros(len(self.scores), np.intp)
-            train = self.train_rows
-            for leaf, rows in growth.rows.items():
-                leaves[rows] = leaf
-            residuals = self.y[train] - self.scores[train, 0]
-            tree = refit_medians(tree, leaves[train], residuals, self.weights[train], self.settings.learning_rate)
+            tree = self._refit_medians(tree, growth)
 
         for leaf, rows in growth.rows.items():
             self.scores[rows, output] += tree.value[leaf]
@@ -284,8 +290,22 @@ class Training:
             losses = LOSSES[self.loss].pointwise(self.scores[rows], self.y[rows], self.weights[rows])
             self.history.append(float(np.average(losses, weights=self.weights[rows])))
 
+    def _refit_medians(self, tree: Tree, growth: Growth) -> Tree:
+        """Set each leaf to the median residual of its training rows, which minimizes the absolute error."""
+        row_leaves = np.zeros(len(self.scores), np.intp)
+        for leaf, rows in growth.rows.items():
+            row_leaves[rows] = leaf
+
+        train = self.train_rows
+        residuals = self.y[train] - self.scores[train, 0]
+        return refit_medians(tree, row_leaves[train], residuals, self.weights[train], self.settings.learning_rate)
+
     def _sample_goss(self, grad_hess: Array, rng: Key) -> tuple[Array, Array]:
-        """Apply GOSS: return all rows' gradients and Hessians, with the small-gradient sample upweighted, and the sample."""
+        """Apply GOSS: keep the rows with the largest gradients, and a random sample of the rest.
+
+        Returns:
+            The gradients and Hessians of all rows, shape (rows, 2), and the indices of the rows that are kept.
+        """
         rows = self.train_rows
         settings = self.settings
         if settings.top_rate == 1:
@@ -293,9 +313,11 @@ class Training:
 
         by_gradient = rows[np.argsort(-np.abs(grad_hess[rows, 0]), kind="stable")]
         n_top = round(settings.top_rate * len(rows))
+        n_sampled = round(settings.other_rate * len(rows))
         rest = by_gradient[n_top:]
-        sampled = rest[rng.permutation(len(rest))[: round(settings.other_rate * len(rows))]]
+        sampled = rest[rng.permutation(len(rest))[:n_sampled]]
+
+        # The sample stands for all of the rest, so it is weighted up.
         grad_hess = grad_hess.copy()
         grad_hess[sampled] *= len(rest) / max(len(sampled), 1)
-
         return grad_hess, np.concatenate([by_gradient[:n_top], sampled])

@@ -167,11 +167,12 @@ def build_histograms(codes: Array, leaves: Sequence[Array], grad_hess: Array, bi
         grad_hess: the gradients and Hessians of all rows, shape (rows, 2).
         bins: the number of bins per feature.
     """
+    # The leaves' histograms of one column lie side by side in ``cells`` counters. Each row has its leaf's offset there.
     rows = np.concatenate([np.zeros(0, np.intp), *leaves])
-    starts = np.repeat(np.arange(len(leaves)) * bins, [len(leaf_rows) for leaf_rows in leaves])
+    leaf_offsets = np.repeat(np.arange(len(leaves)) * bins, [len(leaf_rows) for leaf_rows in leaves])
+    cells = len(leaves) * bins
     gradients, hessians = grad_hess[rows].T
 
-    cells = len(leaves) * bins
     columns_per_block = max(1, _BLOCK // max(len(rows), cells, 1))
     histograms = np.empty((len(leaves), len(codes), bins, 3))
     for start in range(0, len(codes), columns_per_block):
@@ -179,7 +180,8 @@ def build_histograms(codes: Array, leaves: Sequence[Array], grad_hess: Array, bi
         block = codes[columns, rows]
 
         # One key identifies a (column, leaf, bin), so that a single bincount fills all histograms of the block.
-        keys = (block + (starts + cells * np.arange(len(block))[:, None])).ravel()
+        column_offsets = cells * np.arange(len(block))[:, None]
+        keys = (block + (leaf_offsets + column_offsets)).ravel()
         for statistic, values in ((_GRADIENT, gradients), (_HESSIAN, hessians), (_COUNT, None)):
             weights = None if values is None else np.tile(values, len(block))
             sums = np.bincount(keys, weights, len(block) * cells)
@@ -217,10 +219,10 @@ class Frontier:
         # These lists have an entry for each node.
         self._totals = [total]
         self._depths = [0]
-        self._children = [0]
+        self._children = [0]  # the left child, or the node itself at a leaf
 
         self._splits: dict[int, Split] = {}  # the best split of each leaf that has one
-        self._applied: dict[int, Split] = {}
+        self._applied: dict[int, Split] = {}  # the split of each inner node
         self._histograms: dict[int, Array] = {}  # kept until the histograms of the node's children are known
         self.pending = [0] if self._may_split(0) else []
         self._siblings: dict[int, tuple[int, int]] = {}  # the parent and the larger sibling of each pending leaf
@@ -252,10 +254,12 @@ class Frontier:
 
     def select_splits(self) -> list[Split]:
         """Return the splits to apply next, ordered by node; empty if the tree is complete."""
-        if self.limits.leaves is None:
+        if self.limits.leaves is None:  # level-wise growth splits every leaf that it can
             return [self._splits[node] for node in sorted(self._splits)]
         if not self._splits or len(self.leaves) >= self.limits.leaves:
             return []
+
+        # Leaf-wise growth takes the largest gain, and the earliest node on a tie.
         return [max(self._splits.values(), key=lambda split: (split.gain, -split.node))]
 
     def apply_split(self, split: Split) -> int:
@@ -271,6 +275,7 @@ class Frontier:
         self._depths += [self._depths[node] + 1] * 2
         self._totals += [split.sums, self._totals[node] - split.sums]
 
+        # Only the smaller child's histogram is built from its rows. The parent's is kept to derive the other one.
         if not (self._may_split(left) or self._may_split(right)):
             del self._histograms[node]
         elif self._totals[right][_COUNT] < self._totals[left][_COUNT]:
@@ -285,7 +290,7 @@ class Frontier:
     def tree(self, learning_rate: float) -> Tree:
         """Return the tree, with the leaf values -G / (H + l2) scaled by ``learning_rate``."""
         count = len(self._children)
-        bins = len(next(iter(self._applied.values())).left) if self._applied else 1
+        bins = max((len(split.left) for split in self._applied.values()), default=1)  # equal for all splits
         column = np.full(count, -1, np.int32)
         gain = np.zeros(count)
         left = np.zeros((count, bins), np.bool_)
@@ -311,6 +316,7 @@ class Frontier:
         )
 
     def _may_split(self, node: int) -> bool:
+        """Return whether the limits on rows, leaves and depth allow a split of this leaf."""
         limits = self.limits
         has_enough_rows = self._totals[node][_COUNT] >= 2 * limits.min_samples_leaf
         has_room_for_leaf = limits.leaves is None or len(self.leaves) < limits.leaves
@@ -327,6 +333,9 @@ class Growth:
         limits: the tree's constraints.
         categorical: whether each feature is categorical.
         sample_columns: as in :class:`Frontier`.
+
+    Attributes:
+        rows: the rows of each leaf, sampled or not, by node.
     """
 
     def __init__(
@@ -381,7 +390,10 @@ def grow_tree(growth: Growth, codes: Array, bins: int) -> None:
     """Grow a tree to completion on local data, given the bin indices of shape (columns, rows)."""
     growth.find_splits(build_histograms(codes, growth.pending(), growth.grad_hess, bins))
     while splits := growth.select_splits():
-        directions = [split.left[codes[split.column, growth.rows[split.node]]] for split in splits]
+        directions = []
+        for split in splits:
+            row_bins = codes[split.column, growth.rows[split.node]]
+            directions.append(split.left[row_bins])
         growth.apply_split(splits, directions)
         growth.find_splits(build_histograms(codes, growth.pending(), growth.grad_hess, bins))
 
@@ -406,6 +418,7 @@ def find_best_splits(
         categorical: whether each feature is categorical.
         allowed: whether each node may split on each feature; None allows all.
     """
+    # A split cuts the bins in two, in their natural order for a numeric feature. The last bin holds the missing values.
     bins = sums[:, :, :-1]
     missing = sums[:, :, -1:]
     order = np.broadcast_to(np.arange(bins.shape[2]), bins.shape[:3])
@@ -415,25 +428,28 @@ def find_best_splits(
 
     # The left child's sums for every candidate, shape (nodes, columns, directions of missing values, cuts, 3).
     cumulative = bins.cumsum(axis=2)
-    left = np.stack([cumulative, cumulative + missing], axis=2) if missing.any() else cumulative[:, :, None]
-    gain = _split_gains(left, totals[:, None, None, None], limits)
-    if allowed is not None:
-        gain[~allowed] = -np.inf
+    if missing.any():
+        left = np.stack([cumulative, cumulative + missing], axis=2)
+    else:
+        left = cumulative[:, :, None]
 
-    flat = gain.reshape(len(nodes), -1)
+    gains = _split_gains(left, totals[:, None, None, None], limits)
+    if allowed is not None:
+        gains[~allowed] = -np.inf
+
+    gains_by_node = gains.reshape(len(nodes), -1)
     splits = []
-    for index, choice in enumerate(flat.argmax(axis=1).tolist()):
-        if flat[index, choice] <= limits.min_split_gain:
+    for index, best in enumerate(gains_by_node.argmax(axis=1).tolist()):
+        gain = float(gains_by_node[index, best])
+        if gain <= limits.min_split_gain:
             continue
 
-        column, missing_left, cut = map(int, np.unravel_index(choice, gain.shape[1:]))
+        column, missing_left, cut = map(int, np.unravel_index(best, gains.shape[1:]))
         goes_left = np.zeros(sums.shape[2], np.bool_)
         goes_left[order[index, column, : cut + 1]] = True
         goes_left[-1] = missing_left == 1
         left_sums = left[index, column, missing_left, cut].copy()
-        splits.append(
-            Split(node=nodes[index], gain=float(flat[index, choice]), column=column, left=goes_left, sums=left_sums)
-        )
+        splits.append(Split(node=nodes[index], gain=gain, column=column, left=goes_left, sums=left_sums))
 
     return splits
 

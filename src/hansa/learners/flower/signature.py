@@ -61,6 +61,7 @@ def pack_arrays(
             "the Flower app's initial model has no trainable floating-point array; for trees, use the XGBoost learner"
         )
 
+    # Floats travel in the vector. Counters are never averaged, so the signature holds their initial values.
     sent = {spec.name: arrays[spec.name] for spec in specs if spec.role != "counter" and spec.dtype.startswith("float")}
     invalid = [name for name, array in sent.items() if not np.isfinite(array).all()]
     if invalid:
@@ -71,6 +72,7 @@ def pack_arrays(
         for name, array in arrays.items()
         if name not in sent
     }
+
     buffers = [spec.name for spec in specs if spec.name in sent and spec.role != "trainable"]
     common_dtype = np.result_type(*{array.dtype for array in sent.values()})
     params = Params.of(sent, buffers, common_dtype.name)

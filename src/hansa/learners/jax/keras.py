@@ -46,22 +46,27 @@ class KerasAdapter:
 
     @cached_property
     def _model(self) -> Any:
+        """The model whose structure and frozen values the functions use."""
+        # The first use may be inside a traced function, where building must still give concrete values.
         with jax.ensure_compile_time_eval():
             return _build_model(self._make, 0)
 
     @cached_property
     def _exchanged(self) -> dict[tuple[str, str], Entry]:
+        """The variables that the parties exchange, by layer name and variable name."""
         return _name_exchanged(self._model)
 
     def init(self, key: Any, x: Any) -> dict[str, dict[str, Any]]:
         """Return the variables of a new model."""
         with jax.ensure_compile_time_eval():
-            model = _build_model(self._make, int(np.asarray(jax.random.key_data(key))[0]))
+            seed = int(np.asarray(jax.random.key_data(key))[0])
+            model = _build_model(self._make, seed)
             return _nest({path: entry.variable.value for path, entry in _name_exchanged(model).items()})
 
     def apply(self, variables: Any, x: Any, **kwargs: Any) -> Any:
         """Return the outputs."""
-        return self.call(variables, x, **kwargs)[0]
+        output, _, _ = self.call(variables, x, **kwargs)
+        return output
 
     def call(self, variables: Any, x: Any, rngs: Any = None, training: bool = False) -> tuple[Any, Any, list[Any]]:
         """Return the outputs, the variables with updated statistics, and the losses of regularizers and ``add_loss``."""
@@ -72,6 +77,7 @@ class KerasAdapter:
         values = {id(variable): variable.value for variable in non_trainable}
         values |= {id(entry.variable): variables[layer][name] for (layer, name), entry in self._exchanged.items()}
 
+        # Keras keeps the random state of dropout in variables too, which are here derived from JAX's key.
         if rngs is not None:
             seeds = [variable for variable in non_trainable if variable.name == "seed_generator_state"]
             keys = jax.random.split(rngs["dropout"], max(len(seeds), 1))
@@ -184,6 +190,7 @@ def _strip_number(name: str) -> str:
 
 
 def _nest(values: Mapping[tuple[str, str], Any]) -> dict[str, dict[str, Any]]:
+    """Turn values by (layer, name) into ``{layer: {name: value}}``."""
     nested: dict[str, dict[str, Any]] = {}
     for (layer, name), value in values.items():
         nested.setdefault(layer, {})[name] = value

@@ -18,6 +18,9 @@ from hansa.learners.numpy.inputs import check_labels, values
 LossSpec: TypeAlias = str | Callable[[Any, Any], Any]
 """A loss in a learner's settings: a name, or a function ``(output, target) -> number`` of one example."""
 
+_MAX_LOGIT: Final = 700.0
+"""The exponential of a larger number is close to overflowing a float64."""
+
 
 @final
 @dataclass(frozen=True)
@@ -26,7 +29,8 @@ class Loss:
 
     Args:
         name: its name in errors.
-        kind: the target type: class indices, binary labels in [0, 1], regression values, or unknown.
+        kind: the target type: ``"classes"`` for class indices, ``"binary"`` for labels in [0, 1], ``"numbers"`` for
+            regression values, and ``"free"`` for the user's own loss, whose targets are not checked.
         per_example: the loss of one example.
     """
 
@@ -77,10 +81,12 @@ class Loss:
         if self.kind == "classes":
             return target, probabilities(output)
 
-        shape = (len(output), -1) if output[:1].size > 1 else (len(output),)
+        # The metrics take a single output as a vector, and several as a matrix.
+        has_several_outputs = output[:1].size > 1
+        shape = (len(output), -1) if has_several_outputs else (len(output),)
         score = output.reshape(shape).astype(np.float64)
         if self.kind == "binary":
-            score = 1.0 / (1.0 + np.exp(-np.clip(score, -700.0, 700.0)))
+            score = 1.0 / (1.0 + np.exp(-np.clip(score, -_MAX_LOGIT, _MAX_LOGIT)))
         return target.reshape(shape), score
 
 
