@@ -2,6 +2,10 @@
 
 Runs that differ only in the seed are repetitions of one experiment and are summarized by mean and standard deviation.
 With several such experiments, a second table has one column for each.
+
+:func:`compare` summarizes each run as a :class:`Row`, and finds the settings that differ. The resulting
+:class:`Comparison` renders them as JSON data, or as a table. That table is transposed: each :class:`Row` becomes a
+column, and each of its *lines* is a list of a label and one cell per run.
 """
 
 from __future__ import annotations
@@ -132,10 +136,11 @@ class Comparison:
 
     def experiments(self) -> list[list[Row]]:
         """Group the runs into experiments, within which plans differ only in the seed."""
-        non_seed = [values for key, values in self.settings.items() if key != "seed"]
+        other_settings = [values for key, values in self.settings.items() if key != "seed"]
         groups: dict[str, list[Row]] = {}
         for index, row in enumerate(self.rows):
-            groups.setdefault(repr([values[index] for values in non_seed]), []).append(row)
+            run_settings = repr([values[index] for values in other_settings])  # as a string, since lists have no hash
+            groups.setdefault(run_settings, []).append(row)
         return list(groups.values())
 
     def data(self) -> dict[str, Any]:
@@ -184,6 +189,7 @@ class Comparison:
         return lines
 
     def _cost_lines(self) -> list[list[str]]:
+        """Return the lines of the status, the rounds, the time and the traffic."""
         rows = self.rows
         lines = [
             ["status", *(row.status for row in rows)],
@@ -203,11 +209,13 @@ class Comparison:
         if saved_run.is_quality_metric(metric):
             final_line += self._spread_cell([row.final.get(metric) for row in self.rows])
 
-        if any(metric in row.best and row.best[metric] != row.final.get(metric) for row in self.rows):
+        was_better_earlier = any(metric in row.best and row.best[metric] != row.final.get(metric) for row in self.rows)
+        if was_better_earlier:
             return [final_line, ["  best", *(_format_metric(row.best, metric) for row in self.rows)]]
         return [final_line]
 
     def _setting_lines(self) -> list[list[str]]:
+        """Return the section of the settings that differ between the plans."""
         if not self.settings:
             return [[], ["the plans have identical settings"]] if len(self.rows) > 1 else []
 
@@ -241,6 +249,7 @@ class Comparison:
         return lines
 
     def _metrics(self) -> list[str]:
+        """Return the names of all runs' metrics, in order of appearance."""
         return list(dict.fromkeys(metric for row in self.rows for metric in row.final))
 
     def _credits(self) -> dict[str, list[float | None]]:
@@ -248,6 +257,7 @@ class Comparison:
         parties = dict.fromkeys(party for row in self.rows for party in row.credits)
         values: dict[str, list[float | None]] = {}
         for party in parties:
+            # A run without contribution valuation has no value at all.
             values[party] = [row.credits.get(party, 0.0) if row.credits else None for row in self.rows]
 
         totals = {party: sum(value or 0.0 for value in values[party]) for party in parties}
@@ -274,6 +284,7 @@ class Comparison:
         return [] if spread is None else [str(spread)]
 
     def _target_lines(self, metric: str, value: float) -> list[list[str]]:
+        """Return the lines that say when each run first met the target."""
         sign = "<=" if smaller_is_better(metric) else ">="
         reached = [row.reached for row in self.rows]
         rounds = ["-" if point is None else f"{point.round:,}" for point in reached]
@@ -313,22 +324,28 @@ def compare_runs(
     if target is not None:
         _check_target(runs, *target)
 
-    canonical = _differences([_settings(run, dict) for run in runs])
-    standard = _differences([_settings(run, to_standard) for run in runs])
+    canonical = _find_differences([_read_settings(run, respell=dict) for run in runs])
+    standard = _find_differences([_read_settings(run, respell=to_standard) for run in runs])
 
     rows = tuple(summarize_run(run, target) for run in runs)
     if names:
         rows = tuple(replace(row, name=name) for row, name in zip(rows, names, strict=True))
 
-    # A plan that omits a setting ran with its default, which says more than a dash.
-    with_defaults = [flat(to_standard(facts.read_settings(run))) for run in runs]
-    displayed = {}
-    for key, values in standard.items():
-        displayed[key] = tuple(
-            defaults.get(key) if value is None else value for value, defaults in zip(values, with_defaults, strict=True)
-        )
-
+    displayed = _fill_in_defaults(standard, runs)
     return Comparison(rows, target, canonical, display_settings=displayed, privacy=_describe_privacy(runs, rows))
+
+
+def _fill_in_defaults(
+    differences: Mapping[str, tuple[Any, ...]], runs: Sequence[SavedRun]
+) -> dict[str, tuple[Any, ...]]:
+    """Replace each value that a run's plan omits by the default that it ran with, which says more than a dash."""
+    effective_settings = [flat(to_standard(facts.read_settings(run))) for run in runs]
+
+    filled = {}
+    for key, values in differences.items():
+        pairs = zip(values, effective_settings, strict=True)
+        filled[key] = tuple(effective.get(key) if value is None else value for value, effective in pairs)
+    return filled
 
 
 def _check_target(runs: Sequence[SavedRun], metric: str, value: float) -> None:
@@ -353,11 +370,13 @@ def _describe_privacy(runs: Sequence[SavedRun], rows: Sequence[Row]) -> tuple[st
     if not lines:
         return ()
 
-    # A lineage ends in the run itself. The claims of the first run that has any are composed with everything else.
+    # A run's lineage lists the runs that it started from, and ends in the run itself. The claims of the first run
+    # that has any are composed with every other entry of all lineages.
     lineages = [list_lineage(run, name) for name, run in started]
-    own_entries = [lineage[-1] for lineage in lineages]
-    first = next((entry for entry in own_entries if entry.claims), None)
-    if first is not None and len({entry.key for entry in own_entries}) > 1:
+    run_entries = [lineage[-1] for lineage in lineages]
+    first = next((entry for entry in run_entries if entry.claims), None)
+    has_distinct_runs = len({entry.key for entry in run_entries}) > 1
+    if first is not None and has_distinct_runs:
         others = deduplicate(entry for lineage in lineages for entry in lineage if entry.key != first.key)
         for claim in first.claims or ():
             lines.append(f"all runs together: {compose(claim, others, first.fingerprints)}")
@@ -368,9 +387,9 @@ def _describe_privacy(runs: Sequence[SavedRun], rows: Sequence[Row]) -> tuple[st
 def _mean_and_std(values: Sequence[float | None]) -> MeanStd | None:
     """Return the mean and standard deviation; None for fewer than two values, or if any is missing."""
     present = [value for value in values if value is not None]
-    if len(present) == len(values) > 1:
-        return MeanStd(fmean(present), stdev(present))
-    return None
+    if len(values) < 2 or len(present) < len(values):
+        return None
+    return MeanStd(fmean(present), stdev(present))
 
 
 def _spreads_to_json(spreads: Mapping[str, MeanStd | None]) -> dict[str, dict[str, float]]:
@@ -397,15 +416,28 @@ def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
                 best[metric] = better(best.get(metric, value), value)
 
     seconds = run.number("seconds")
+    if seconds is None:  # The run has not ended.
+        seconds = sum(record.seconds for record in records)
+
+    virtual_seconds = 0.0
+    if run.virtual:
+        virtual_seconds = max((record.time for record in records), default=0.0)
+
+    n_messages = None
+    n_bytes = None
+    if run.traffic:
+        n_messages = sum(counts["messages"] for counts in run.traffic.values())
+        n_bytes = sum(counts["bytes"] for counts in run.traffic.values())
+
     return Row(
         folder=str(run.folder),
         name=run.name,
         status=facts.get_status(run),
         rounds=max((record.round for record in records), default=0),
-        time=max((record.time for record in records), default=0.0) if run.virtual else 0.0,
-        seconds=sum(record.seconds for record in records) if seconds is None else seconds,
-        messages=sum(counts["messages"] for counts in run.traffic.values()) if run.traffic else None,
-        bytes=sum(counts["bytes"] for counts in run.traffic.values()) if run.traffic else None,
+        time=virtual_seconds,
+        seconds=seconds,
+        messages=n_messages,
+        bytes=n_bytes,
         final=final,
         best=best,
         reached=None if target is None else _find_target_round(run, *target),
@@ -414,19 +446,27 @@ def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
 
 
 def _find_target_round(run: SavedRun, metric: str, goal: float) -> TimeToTarget | None:
+    """Return the first round in which a metric was at least as good as ``goal``; None if there is none."""
     minimize = smaller_is_better(metric)
     seconds = 0.0
     for record in run.records:
         seconds += record.seconds
         value = finite(record.metrics.get(metric))
-        if value is not None and (value <= goal if minimize else value >= goal):
+        if value is None:
+            continue
+
+        is_met = value <= goal if minimize else value >= goal
+        if is_met:
             return TimeToTarget(record.round, record.time if run.virtual else 0.0, seconds)
 
     return None
 
 
-def _settings(run: SavedRun, spell: Callable[[Mapping[str, Any]], Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the plan's and, if recorded, the simulation's settings by dotted key."""
+def _read_settings(run: SavedRun, respell: Callable[[Mapping[str, Any]], Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the plan's and, if recorded, the simulation's settings by dotted key.
+
+    ``respell`` converts the plan's tables, which are read in the canonical spelling.
+    """
     try:
         plan = tables_of(run.plan)
     except ConfigError as error:
@@ -439,7 +479,7 @@ def _settings(run: SavedRun, spell: Callable[[Mapping[str, Any]], Mapping[str, A
     else:
         runtime_settings = {"deployment.data": ", ".join(facts.list_datasets(run)) or None}
 
-    plan_settings = flat(spell(facts.drop_unused_data(run, plan)))
+    plan_settings = flat(respell(facts.drop_unused_data(run, plan)))
     return plan_settings | runtime_settings
 
 
@@ -468,14 +508,19 @@ def diff_settings(first: str, second: str) -> list[str]:
     >>> diff_settings("seed = 1\\n[protocol]\\nrounds = 5", "seed = 1\\n[protocol]\\nrounds = 6")
     ['protocol.rounds']
     """
-    return list(_differences([flat(to_standard(tables_of(text))) for text in (first, second)]))
+    settings = [flat(to_standard(tables_of(text))) for text in (first, second)]
+    return list(_find_differences(settings))
 
 
-def _differences(settings: Sequence[Mapping[str, Any]]) -> dict[str, tuple[Any, ...]]:
-    keys = dict.fromkeys(key for entry in settings for key in entry)
-    values = {key: tuple(entry.get(key) for entry in settings) for key in keys}
-    # Compared as text, because 1, 1.0 and true are equal in Python, but not in a plan.
-    return {key: entry for key, entry in values.items() if len({repr(value) for value in entry}) > 1}
+def _find_differences(plans: Sequence[Mapping[str, Any]]) -> dict[str, tuple[Any, ...]]:
+    """Return each setting that differs among flattened plans, with its value in each; None where a plan lacks it."""
+    differences = {}
+    for key in dict.fromkeys(key for plan in plans for key in plan):
+        values = tuple(plan.get(key) for plan in plans)
+        # The values are compared as text, because 1, 1.0 and true are equal in Python, but not in a plan.
+        if len({repr(value) for value in values}) > 1:
+            differences[key] = values
+    return differences
 
 
 def _to_json(value: Any) -> Any:

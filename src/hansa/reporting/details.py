@@ -1,4 +1,8 @@
-"""The collapsible detail sections of a run report: metrics, curves, traffic, notes and settings."""
+"""The collapsible detail sections of a run report: metrics, curves, traffic, notes and settings.
+
+:data:`DETAILS`, at the end of the module, lists the sections. A static report renders them all. The console shows only
+their headings, and renders a section when it is opened, since that may read every round of a long run.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +32,12 @@ MAX_ROWS: Final = 200
 """The maximum number of rows in a table of notes, failures, verdicts or credits."""
 
 _SPLIT_LINES: Final = (("test_", "central test set"), ("train_", "training cohort"), ("party_", "over parties"))
+"""Metrics that differ only in these prefixes share a chart. Each prefix has the label of its line."""
 _VERTICAL_LINES: Final = {"central test set": "guest's test rows", "training cohort": "training rows"}
+"""The labels that replace those above in vertical FL."""
 _PRIVACY_LINES: Final = {"epsilon": "spent", "epsilon_limit": "budget"}
 _STATISTIC_LINES: Final = (("_worst_decile", "worst decile of parties"), ("_mean", ""), ("_median", ""))
+"""The suffixes of the statistics over parties, with their labels. One with an empty label is not plotted."""
 
 
 @final
@@ -87,6 +94,7 @@ def render_party_charts(run: SavedRun, only: str = "", skip: str = "") -> list[s
 
 
 def _party_chart(last: RoundRecord, metric: str) -> str:
+    """Chart a metric of each party, with the worst decile marked: as bars, or as a histogram if there are many."""
     values = {party: party_metrics[metric] for party, party_metrics in last.parties.items() if metric in party_metrics}
     minimize = smaller_is_better(metric)
     is_quality_metric = saved_run.is_quality_metric(f"party_{metric}")
@@ -107,6 +115,7 @@ def _party_chart(last: RoundRecord, metric: str) -> str:
 
 
 def _badness(value: float, small_is_better: bool) -> float:
+    """Return a sort key that is larger for a worse value."""
     number_value = finite(value)
     if number_value is None:
         return float("inf")
@@ -183,7 +192,8 @@ def _render_baselines(run: SavedRun) -> str:
     for metric in metrics:
         points = saved_run.series(run.records, f"test_{metric}")
         if points:
-            _, final[metric] = points[-1]
+            _, last_value = points[-1]
+            final[metric] = last_value
 
     compared: dict[str, Mapping[str, Any]] = {"this run": final, **baselines}
     lines = []
@@ -201,11 +211,13 @@ def curves(run: SavedRun) -> str:
     if not groups:
         return ""
 
-    charts = [_render_curve(run, stem, metrics, virtual=False) for stem, metrics in groups.items()]
-    if run.virtual and len({record.time for record in records}) > 1:
-        for stem, metrics in groups.items():
+    charts = [_render_curve(run, chart, metrics, virtual=False) for chart, metrics in groups.items()]
+
+    has_virtual_time = run.virtual and len({record.time for record in records}) > 1
+    if has_virtual_time:
+        for chart, metrics in groups.items():
             if any(saved_run.is_quality_metric(metric) for metric in metrics.values()):
-                charts.append(_render_curve(run, stem, metrics, virtual=True))
+                charts.append(_render_curve(run, chart, metrics, virtual=True))
 
     return f'<div class="charts">{"".join(charts)}</div>'
 
@@ -216,7 +228,7 @@ def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
     records = run.records
     vertical = facts.get_kind(run).layout == "vertical"
     for metric in saved_run.names(records):
-        stem, line = _chart_and_line(metric)
+        chart, line = _chart_and_line(metric)
         if vertical:
             line = _VERTICAL_LINES.get(line, line)
 
@@ -226,8 +238,8 @@ def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
 
         # Skip constant counters, unless they are a limit drawn in an existing chart.
         varies = len(set(values)) > 1
-        if saved_run.is_quality_metric(metric) or varies or stem in groups:
-            groups.setdefault(stem, {})[line] = metric
+        if saved_run.is_quality_metric(metric) or varies or chart in groups:
+            groups.setdefault(chart, {})[line] = metric
 
     return groups
 
@@ -244,13 +256,15 @@ def baseline_levels(run: SavedRun, metrics: Mapping[str, str]) -> dict[str, floa
 
 
 def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], virtual: bool) -> str:
-    def at(record: RoundRecord) -> float:
+    """Render the chart named ``stem``, with a line for each of ``metrics``, over virtual time or else over rounds."""
+
+    def get_x(record: RoundRecord) -> float:
         return record.time if virtual else record.round
 
-    series = [
-        Series(line, [(at(record), value) for record, value in saved_run.series(run.records, metric)])
-        for line, metric in metrics.items()
-    ]
+    series = []
+    for line, metric in metrics.items():
+        points = [(get_x(record), value) for record, value in saved_run.series(run.records, metric)]
+        series.append(Series(line, points))
 
     remark = ""
     missing = sum(value is None for curve in series for _, value in curve.points)
@@ -258,8 +272,8 @@ def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], virtual:
         verb = "is" if missing == 1 else "are"
         remark = f"{count(missing, 'value')} {verb} not finite; the line has gaps there."
 
-    start = at(run.records[0])
-    end = at(run.records[-1])
+    start = get_x(run.records[0])
+    end = get_x(run.records[-1])
     for name, level in baseline_levels(run, metrics).items():
         series.append(Series(name, [(start, level), (end, level)]))
 
@@ -302,16 +316,13 @@ def _render_traffic(traffic: Mapping[str, Mapping[str, int]]) -> str:
         return ""
 
     total_bytes = sum(counts["bytes"] for counts in traffic.values())
-    rows = [
-        [
-            kind,
-            f"{counts['messages']:,}",
-            size(counts["bytes"]),
-            size(counts["bytes"] / counts["messages"]) if counts["messages"] else "–",
-            _format_percentage(counts["bytes"], total_bytes),
-        ]
-        for kind, counts in sorted(traffic.items(), key=lambda item: -item[1]["bytes"])
-    ]
+    largest_first = sorted(traffic.items(), key=lambda item: -item[1]["bytes"])
+    rows = []
+    for kind, counts in largest_first:
+        n_messages = counts["messages"]
+        n_bytes = counts["bytes"]
+        mean_size = size(n_bytes / n_messages) if n_messages else "–"
+        rows.append([kind, f"{n_messages:,}", size(n_bytes), mean_size, _format_percentage(n_bytes, total_bytes)])
 
     total_messages = sum(counts["messages"] for counts in traffic.values())
     total = ["total", f"{total_messages:,}", size(total_bytes), "", ""]
@@ -389,44 +400,77 @@ def _render_environment(run: SavedRun) -> str:
     return rows
 
 
-def _threats(run: SavedRun) -> str:
+def _render_threats(run: SavedRun) -> str:
     if run.statement is None:
         return ""
     return "".join(paragraph(threat) for threat in run.statement.threats)
 
 
-def _any(table: Callable[[RoundRecord], object]) -> Callable[[SavedRun], bool]:
+def _in_any_round(get_content: Callable[[RoundRecord], object]) -> Callable[[SavedRun], bool]:
     """Return a predicate for whether any of a run's records has the given content."""
-    return lambda run: any(map(table, run.records))
+    return lambda run: any(map(get_content, run.records))
 
 
 DETAILS: Final[Mapping[str, Detail]] = {
-    "curves": Detail("Curves", lambda run: len(run.records) > 1 and facts.get_kind(run).output != "answer", curves),
-    "metrics": Detail(
-        "All metrics", _any(lambda record: record.metrics), lambda run: metrics(run) + _render_baselines(run)
+    "curves": Detail(
+        "Curves",
+        has_content=lambda run: len(run.records) > 1 and facts.get_kind(run).output != "answer",
+        render=curves,
     ),
-    "parties": Detail("Per-party metrics", _any(lambda record: record.parties), _render_party_metrics),
+    "metrics": Detail(
+        "All metrics",
+        has_content=_in_any_round(lambda record: record.metrics),
+        render=lambda run: metrics(run) + _render_baselines(run),
+    ),
+    "parties": Detail(
+        "Per-party metrics",
+        has_content=_in_any_round(lambda record: record.parties),
+        render=_render_party_metrics,
+    ),
     "participation": Detail(
-        "Participation by round", _any(lambda record: record.invited), lambda run: render_participation(run.records)
+        "Participation by round",
+        has_content=_in_any_round(lambda record: record.invited),
+        render=lambda run: render_participation(run.records),
     ),
     "times": Detail(
         "Timing and stragglers",
-        _any(lambda record: record.pace.phases or record.pace.answers),
-        lambda run: render_timing(run.records, run.virtual),
+        has_content=_in_any_round(lambda record: record.pace.phases or record.pace.answers),
+        render=lambda run: render_timing(run.records, run.virtual),
     ),
-    "verdicts": Detail("Robust aggregation verdicts", _any(lambda record: record.verdicts), _render_verdicts),
-    "credits": Detail("Contribution valuation", _any(lambda record: record.credits), _render_credits),
-    "messages": Detail("Messages", lambda run: run.traffic, lambda run: _render_traffic(run.traffic)),
-    "errors": Detail("Party errors", lambda run: run.table("failures"), _render_failures),
-    "notes": Detail("Notes", lambda run: run.unread or any(record.note for record in run.records), _render_notes),
-    "threats": Detail("Threat model", _threats, _threats),
-    "plan": Detail("Plan file", _render_plan, _render_plan),
-    "defaults": Detail("Default settings", lambda run: run.statement, lambda run: key_value_table(_defaults(run))),
+    "verdicts": Detail(
+        "Robust aggregation verdicts",
+        has_content=_in_any_round(lambda record: record.verdicts),
+        render=_render_verdicts,
+    ),
+    "credits": Detail(
+        "Contribution valuation",
+        has_content=_in_any_round(lambda record: record.credits),
+        render=_render_credits,
+    ),
+    "messages": Detail(
+        "Messages",
+        has_content=lambda run: run.traffic,
+        render=lambda run: _render_traffic(run.traffic),
+    ),
+    "errors": Detail("Party errors", has_content=lambda run: run.table("failures"), render=_render_failures),
+    "notes": Detail(
+        "Notes",
+        has_content=lambda run: run.unread or any(record.note for record in run.records),
+        render=_render_notes,
+    ),
+    # These two are so cheap to render that rendering serves as their check.
+    "threats": Detail("Threat model", has_content=_render_threats, render=_render_threats),
+    "plan": Detail("Plan file", has_content=_render_plan, render=_render_plan),
+    "defaults": Detail(
+        "Default settings",
+        has_content=lambda run: run.statement,
+        render=lambda run: key_value_table(_defaults(run)),
+    ),
     "settings": Detail(
         "Runtime settings",
-        lambda run: run.table("settings"),
-        lambda run: key_value_table(flat(run.table("settings")).items()),
+        has_content=lambda run: run.table("settings"),
+        render=lambda run: key_value_table(flat(run.table("settings")).items()),
     ),
-    "environment": Detail("Environment", lambda run: run.environment, _render_environment),
+    "environment": Detail("Environment", has_content=lambda run: run.environment, render=_render_environment),
 }
 """The collapsible sections by name, in display order."""

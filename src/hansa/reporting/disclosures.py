@@ -1,4 +1,9 @@
-"""The report's section on data flows: what each role received or can receive, and the privacy guarantee."""
+"""The report's section on data flows: what each role received or can receive, and the privacy guarantee.
+
+A *disclosure* is one message class of the protocol, with its sending role, its receiving role and what the receiver
+learns. The report must not claim that a message was, or was not, sent unless the run's counts show it. Whether a run
+started and whether a message was sent therefore have three values: True, False, and None for unknown.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +98,8 @@ def _name_role(run: SavedRun, role: str) -> str:
 
 
 def _render_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -> str:
-    receivers = Counter(disclosure.message for disclosure in disclosures)
+    """Render a card for each receiving role, headed "The ROLE ``verb``", that lists its disclosures."""
+    n_receivers = Counter(disclosure.message for disclosure in disclosures)
     cards = []
     for receiver in dict.fromkeys(disclosure.receiver for disclosure in disclosures):
         received = [disclosure for disclosure in disclosures if disclosure.receiver == receiver]
@@ -101,10 +107,12 @@ def _render_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -
         if receiver == OBSERVER:
             owner = run.table("settings").get("owner")
             name = f"run's owner ({owner})" if owner else "run's owner"
-        elif received[0].several:  # the counts do not show that every party of the role got every message
-            name = f"{receiver}s{name.removeprefix(receiver)}"
+        elif received[0].several:
+            # The role is named in the plural, since the counts do not show that each of its parties got every message.
+            machines = name.removeprefix(receiver)
+            name = f"{receiver}s{machines}"
 
-        items = "".join(_render_item(run, item, receivers[item.message] > 1) for item in received)
+        items = "".join(_render_item(run, item, shared=n_receivers[item.message] > 1) for item in received)
         cards.append(f"<div><h3>The {text(name)} {verb}</h3><ul>{items}</ul></div>")
 
     return "".join(cards)
@@ -119,6 +127,7 @@ def _render_item(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
         volume = f": {count(sent['messages'], 'message')}, {bytes_sent}"
         if shared:
             volume += " to all roles"
+
     machines = _list_machines(run, disclosure.senders)
     senders = f"{disclosure.senders} ({machines[0]})" if len(machines) == 1 else disclosure.senders
 
@@ -133,6 +142,7 @@ def _rate_guarantee(statement: Statement) -> Literal["good", "open"]:
 
 
 def _render_guarantee(statement: Statement, label: str) -> str:
+    """Render the guarantee: as a table of its DP claims, or else as a sentence with its warnings."""
     kind = _rate_guarantee(statement)
     if not statement.dp:
         warnings = "".join(f" {text(warning)}" for warning in statement.warnings)

@@ -1,4 +1,8 @@
-"""The report's section on the parties: who was invited, who contributed, and whose updates stood out."""
+"""The report's section on the parties: who was invited, who contributed, and whose updates stood out.
+
+The *members* are all invited parties. Those that accepted have *joined*, and the *contributors* are those whose updates
+were aggregated. The list of contributors is None where the rounds do not show it.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,8 @@ def render_participants(run: SavedRun, recent: int | None) -> str:
 
     parts += [_render_outliers(run, recent), _render_exclusions(run)]
     chart = _render_quality(run)
-    if facts.get_placement(run, "hosts"):
+    is_networked = bool(facts.get_placement(run, "hosts"))
+    if is_networked:
         return "".join([*parts, _render_placement(run, members, contributors), chart])
 
     parts.append(chart or _render_present(run, members, contributors))
@@ -62,36 +67,46 @@ def _render_present(run: SavedRun, members: dict[str, str], contributors: list[s
 
 
 def _summarize(run: SavedRun, contributors: list[str] | None) -> str:
-    joined = run.number("parties")
+    """Return the sentence that says how many parties took part, as far as the run records it."""
+    n_joined = run.number("parties")
     kind = facts.get_kind(run)
-    if joined is None:
+    if n_joined is None:
         return ""
-
-    parties = count(joined, "party", "parties")
-    ended = facts.get_status(run) in facts.ENDED
-    if facts.get_status(run) == "queued" and not facts.has_started(run):
-        return "The nodes will be asked when the run leaves the queue."
-
     if not facts.has_started(run):
-        accepted = f"{parties} accepted" if joined else "No party accepted"
-        if facts.has_started(run) is None:
-            return f"{accepted} the run."
-        if ended:
-            return f"{accepted} the run. It never started."
-        return f"{accepted} the run so far. It has not started."
+        return _summarize_before_start(run, n_joined)
 
-    answered = run.metrics.get("parties") if kind.output == "answer" else None
-    if contributors is not None or answered is not None:
-        number = len(contributors) if contributors is not None else answered or 0
-        subject = parties if number >= joined else f"{number:,.0f} of {parties}"
+    n_active: float | None = None
+    if contributors is not None:
+        n_active = len(contributors)
+    elif kind.output == "answer":
+        n_active = run.metrics.get("parties")
+
+    parties = count(n_joined, "party", "parties")
+    status = facts.get_status(run)
+    if n_active is not None:
+        subject = parties if n_active >= n_joined else f"{n_active:,.0f} of {parties}"
         verb = "answered" if kind.output == "answer" else "contributed updates"
-        return f"{subject} {verb}." if ended else f"{subject} {verb} so far."
+        return f"{subject} {verb}." if status in facts.ENDED else f"{subject} {verb} so far."
 
     if kind.layout == "horizontal" and kind.output == "model" and facts.count_rounds(run):
         return f"{parties} joined the run. Its rounds do not record which of them were sampled."
-    if facts.get_status(run) == "completed":
+    if status == "completed":
         return f"{parties} took part."
     return f"{parties} joined the run."
+
+
+def _summarize_before_start(run: SavedRun, n_joined: float) -> str:
+    """Return the sentence for a run that has not started, or is not known to have."""
+    status = facts.get_status(run)
+    if status == "queued":
+        return "The nodes will be asked when the run leaves the queue."
+
+    subject = count(n_joined, "party", "parties") if n_joined else "No party"
+    if facts.has_started(run) is None:
+        return f"{subject} accepted the run."
+    if status in facts.ENDED:
+        return f"{subject} accepted the run. It never started."
+    return f"{subject} accepted the run so far. It has not started."
 
 
 def _render_placement(run: SavedRun, members: dict[str, str], contributors: list[str] | None) -> str:
@@ -165,14 +180,15 @@ def _render_exclusions(run: SavedRun) -> str:
 
 
 def _render_quality(run: SavedRun) -> str:
+    """Render the chart of the primary metric by party; empty if the parties did not report it."""
     metric = saved_run.select_primary_metric(run.records)
     charts = render_party_charts(run, only=metric) if metric else []
     if not charts:
         return ""
 
-    tested = next(len(record.parties) for record in reversed(run.records) if record.parties)
-    who = "each party" if tested == run.number("parties") else count(tested, "party", "parties")
-    worst = "worst decile" if tested > 10 else "worst party"
+    n_tested = next(len(record.parties) for record in reversed(run.records) if record.parties)
+    who = "each party" if n_tested == run.number("parties") else count(n_tested, "party", "parties")
+    worst = "worst decile" if n_tested > 10 else "worst party"
 
     return (
         f'<p class="faint above">Model quality for {who}, on local test data. <span class="swatch"></span> {worst}</p>'

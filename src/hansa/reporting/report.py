@@ -3,6 +3,10 @@
 The summary comes first: the result against baselines, the configuration, the participants, what each role received, and
 the cost. Detailed tables follow in collapsible sections. The Content Security Policy forbids scripts and external
 resources, and party and plan names are always escaped.
+
+The console shows the same sections live. It passes ``at``, the URL prefix of the run's pages, which is empty for the
+static report. A folder may be incomplete or from an earlier release, so :mod:`hansa.reporting.facts` derives what the
+sections state. In particular, ``facts.has_started`` is None if that is unknown, and so is compared with ``is False``.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ import math
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from hansa.artifacts import result_table, saved_run
 from hansa.artifacts.records import mean_message_sizes
@@ -59,6 +63,15 @@ _NO_METRIC: Final = "the run reported no evaluation metric"
 _NO_END_RECORDED: Final = "no final status: the run is in progress, or its process was killed and it can be resumed"
 _COUNTERS: Final = {"common": "rows in common", "predicted": "rows predicted", "columns": "columns"}
 """The metrics with which the protocols that train no model report their result."""
+_MIN_SAVING_RATIO: Final = 0.99
+"""An update counts as compressed only if it is smaller than this fraction of the model."""
+_OVERHEAD_RATIO: Final = 1.2
+"""From this multiple of the time in rounds, the total time is shown as well."""
+
+_Points: TypeAlias = list[tuple[int, float | None]]
+"""A metric's value by round; None where it is not finite."""
+_Figure: TypeAlias = tuple[str, str, str]
+"""A headline figure: its label, its value and a note."""
 
 
 def report(folder: Path) -> str:
@@ -160,9 +173,10 @@ def _render_status(run: SavedRun, status: str, in_progress: bool) -> str:
     else:
         line = _describe_progress(run, status, facts.count_rounds(run))
         cause = str(run.status.get("cause") or "")
-        if not cause and run.virtual and status in ("running", "unknown") and not in_progress:
-            cause = _NO_END_RECORDED
-        cause = cause or waiting
+        # A simulation that was killed could not record it, so its folder looks like that of a running one.
+        may_be_killed = run.virtual and status in ("running", "unknown") and not in_progress
+        if not cause:
+            cause = _NO_END_RECORDED if may_be_killed else waiting
 
     css_class = facts.STATUS_CLASSES.get(status, "open")
     ending = f": <span>{text(cause)}</span>" if cause else "."
@@ -175,6 +189,7 @@ def _get_planned_rounds(run: SavedRun) -> float | None:
 
 
 def _describe_progress(run: SavedRun, status: str, done: int) -> str:
+    """Return the status with the number of rounds ``done``, such as "stopped after 3 of at most 10 rounds"."""
     planned = _get_planned_rounds(run)
     if done:
         if planned is None or planned == done:
@@ -211,6 +226,7 @@ def _render_progress(run: SavedRun, done: int, planned: float | None) -> str:
 
 
 def _format_date(began: float | None) -> str:
+    """Return the day of a timestamp after a comma, to end a line with; empty if it is missing or invalid."""
     if not began:
         return ""
 
@@ -222,23 +238,27 @@ def _format_date(began: float | None) -> str:
     return f", {day.day} {day:%B %Y}"
 
 
-def _get_primary_metric(run: SavedRun) -> tuple[str, list[tuple[int, float | None]], Mapping[str, float]]:
+def _get_primary_metric(run: SavedRun) -> tuple[str, _Points, Mapping[str, float]]:
     """Return the primary metric, its values by round and its baseline values."""
     metric = saved_run.select_primary_metric(run.records)
     if not metric:
         return "", [], {}
 
     points = [(record.round, value) for record, value in saved_run.series(run.records, metric)]
-    if not points or points[-1][1] is None:
+    if not points:
+        return metric, points, {}
+    _, final = points[-1]
+    if final is None:  # A diverged model is not compared with baselines.
         return metric, points, {}
 
     party_counts = [value for _, value in saved_run.series(run.records, "party_count")]
-    all_parties = party_counts[-1:] == [run.number("parties")]
-    baselines = get_baselines(metric, run.table("baselines"), all_parties) | get_party_baselines(metric, run.metrics)
-    return metric, points, baselines
+    all_parties_evaluated = bool(party_counts) and party_counts[-1] == run.number("parties")
+    baselines = get_baselines(metric, run.table("baselines"), all_parties_evaluated)
+    return metric, points, baselines | get_party_baselines(metric, run.metrics)
 
 
 def _render_result(run: SavedRun, at: str) -> str:
+    """Render a query's answer, or else the primary metric with its charts and baselines."""
     kind = facts.get_kind(run)
     status = facts.get_status(run)
     if kind.output == "answer" or result_table.get_answer(run.status, "text"):
@@ -267,9 +287,7 @@ def _render_result(run: SavedRun, at: str) -> str:
     return _render_lead(run, metric, points, baselines) + counters + grid + caveats
 
 
-def _render_lead(
-    run: SavedRun, metric: str, points: list[tuple[int, float | None]], baselines: Mapping[str, float]
-) -> str:
+def _render_lead(run: SavedRun, metric: str, points: _Points, baselines: Mapping[str, float]) -> str:
     """State the last value of the primary metric, and how it compares with the baselines."""
     stem = strip_split(metric)
     name = describe_metric(stem)
@@ -322,6 +340,7 @@ def _explain_no_result(run: SavedRun) -> str:
 
 
 def _render_configuration(run: SavedRun) -> str:
+    """Render the plan's main settings: the method and the model, or the query, and then the data and the rounds."""
     plan = facts.read_settings(run)
     protocol = get_table(plan, "protocol")
     query, query_settings = answers.get_query(run)
@@ -384,6 +403,7 @@ def _describe_rounds(run: SavedRun, protocol: Mapping[str, Any], query_settings:
 
 
 def _render_cost(run: SavedRun) -> str:
+    """Render the figures for time, rounds, privacy loss and traffic."""
     if facts.has_started(run) is False:
         return ""
 
@@ -404,7 +424,7 @@ def _render_cost(run: SavedRun) -> str:
     return html
 
 
-def _privacy_figures(run: SavedRun) -> list[tuple[str, str, str]]:
+def _privacy_figures(run: SavedRun) -> list[_Figure]:
     """Return the epsilon spent, with its budget and what it covers; nothing for a run without DP."""
     epsilons = [value for _, value in saved_run.series(run.records, "epsilon")]
     if not epsilons:
@@ -423,38 +443,48 @@ def _privacy_figures(run: SavedRun) -> list[tuple[str, str, str]]:
     return [("privacy", f"epsilon {spent:.3g}", note)]
 
 
-def _traffic_figures(run: SavedRun) -> list[tuple[str, str, str]]:
+def _traffic_figures(run: SavedRun) -> list[_Figure]:
+    """Return the bytes sent: in total, per party and per update."""
     if not run.traffic:
         return []
 
-    messages = sum(counts["messages"] for counts in run.traffic.values())
-    sent = sum(counts["bytes"] for counts in run.traffic.values())
-    rows = [("data sent" if run.virtual else "data through the hub", size(sent), count(messages, "message"))]
+    n_messages = sum(counts["messages"] for counts in run.traffic.values())
+    n_bytes = sum(counts["bytes"] for counts in run.traffic.values())
+    label = "data sent" if run.virtual else "data through the hub"
+    rows = [(label, size(n_bytes), count(n_messages, "message"))]
+
     n_parties = run.number("parties")
     if n_parties and (run.virtual or facts.get_kind(run).layout == "horizontal"):
-        rows.append(
-            ("per party", size(sent / n_parties), f"the total divided by {count(n_parties, 'party', 'parties')}")
-        )
+        note = f"the total divided by {count(n_parties, 'party', 'parties')}"
+        rows.append(("per party", size(n_bytes / n_parties), note))
 
+    return rows + _update_figures(run)
+
+
+def _update_figures(run: SavedRun) -> list[_Figure]:
+    """Return the mean size of an update, compared with that of the model; nothing if the protocol sends no updates."""
     sizes = mean_message_sizes({name: (counts["messages"], counts["bytes"]) for name, counts in run.traffic.items()})
-    if sizes is not None:
-        update, model = sizes
-        # The two messages also differ in their headers, and a ChangeTask holds no dense model to compare with.
-        compresses = facts.list_compression_stages(run) and "ChangeTask" not in run.traffic and update < 0.99 * model
-        saved = f"; compression saves {1 - update / model:.0%}" if compresses else ""
-        rows.append(("per update", size(update), f"{size(model)} per model download{saved}"))
+    if sizes is None:
+        return []
 
-    return rows
+    update_bytes, model_bytes = sizes
+    note = f"{size(model_bytes)} per model download"
+
+    # A ChangeTask holds no dense model to compare with. The margin allows for the messages' different headers.
+    is_comparable = facts.list_compression_stages(run) and "ChangeTask" not in run.traffic
+    if is_comparable and update_bytes < _MIN_SAVING_RATIO * model_bytes:
+        note += f"; compression saves {1 - update_bytes / model_bytes:.0%}"
+    return [("per update", size(update_bytes), note)]
 
 
-def _time_figures(run: SavedRun, rounds: int) -> list[tuple[str, str, str]]:
+def _time_figures(run: SavedRun, rounds: int) -> list[_Figure]:
     """Return the wall-clock time of the rounds, and the total if it is much longer, for example because of baselines."""
     in_rounds = sum(record.seconds for record in run.records)
     total = run.number("seconds") or 0.0
     if not in_rounds:
         return [("time", duration(total), "wall-clock total")] if total else []
 
-    if total >= 1.2 * in_rounds:
+    if total >= _OVERHEAD_RATIO * in_rounds:
         note = f"in rounds; {duration(total)} in total"
     elif rounds:
         training_seconds = sum(record.seconds for record in run.records if record.round)  # Round 0 only evaluates.

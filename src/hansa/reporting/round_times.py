@@ -30,11 +30,13 @@ def render_timing(records: Sequence[RoundRecord], virtual: bool) -> str:
         records: the run's round records.
         virtual: whether the run used a simulated clock.
     """
-    timed = [record for record in records if record.pace.phases]
-    return _render_phases(timed) + _render_stragglers([record for record in records if record.pace.answers], virtual)
+    with_phases = [record for record in records if record.pace.phases]
+    with_latencies = [record for record in records if record.pace.answers]
+    return _render_phases(with_phases) + _render_stragglers(with_latencies, virtual)
 
 
 def _render_phases(timed: Sequence[RoundRecord]) -> str:
+    """Render a table of the time spent in each phase, and a chart of the longest phases by round."""
     if not timed:
         return ""
 
@@ -44,31 +46,34 @@ def _render_phases(timed: Sequence[RoundRecord]) -> str:
         for phase, seconds in record.pace.phases.items():
             totals[phase] = totals.get(phase, 0.0) + seconds
 
-    longest = sorted(totals, key=lambda phase: -totals[phase])
+    longest = sorted(totals, key=lambda phase: -totals[phase])[:MAX_PHASES]
+
+    # The table, unlike the chart, also accounts for the time outside all phases.
     rest = total_seconds - sum(totals.values())
     if rest > 0:
         totals["everything else"] = rest
 
-    rows = [
-        [
-            phase,
-            duration(seconds),
-            short_duration(seconds / len(timed)),
-            f"{seconds / total_seconds:.0%}" if total_seconds else "–",
-        ]
-        for phase, seconds in sorted(totals.items(), key=lambda item: -item[1])
-    ]
-    lines = [
-        Series(phase, [(record.round, record.pace.phases.get(phase, 0.0)) for record in timed])
-        for phase in longest[:MAX_PHASES]
-    ]
-    chart = svg_charts.lines("seconds per round", lines, "round", whole=True) if len(timed) > 1 else ""
-    breakdown = table(["phase", "total", "per round", "fraction"], rows)
+    rows = []
+    for phase, seconds in sorted(totals.items(), key=lambda item: -item[1]):
+        fraction = f"{seconds / total_seconds:.0%}" if total_seconds else "–"
+        rows.append([phase, duration(seconds), short_duration(seconds / len(timed)), fraction])
+    html = table(["phase", "total", "per round", "fraction"], rows)
 
-    return breakdown + (f'<div class="hero">{chart}</div>' if chart else "")
+    if len(timed) > 1:
+        html += f'<div class="hero">{_draw_phases(timed, longest)}</div>'
+    return html
+
+
+def _draw_phases(timed: Sequence[RoundRecord], phases: Sequence[str]) -> str:
+    lines = []
+    for phase in phases:
+        points = [(record.round, record.pace.phases.get(phase, 0.0)) for record in timed]
+        lines.append(Series(phase, points))
+    return svg_charts.lines("seconds per round", lines, "round", whole=True)
 
 
 def _render_stragglers(records: Sequence[RoundRecord], virtual: bool) -> str:
+    """Render the parties with the largest total latency. A round records only the latencies of its slowest parties."""
     if not records:
         return ""
 

@@ -2,6 +2,11 @@
 
 All functions are pure. Axes inherit the page's text colour, and series take theirs from :data:`STYLE`, which covers
 light, dark and print. Series also differ in dash pattern, for print and for colour-blind readers.
+
+A chart is drawn in a viewBox that is :data:`WIDTH` units wide, with y pointing down; the literal numbers in the drawing
+code are margins and offsets in those units. Each chart function chooses its ranges, builds a :class:`Frame` that maps
+data to positions, collects SVG elements in ``parts``, and passes them to :func:`wrap_svg`. The charts come first, then
+the formatting of numbers and text, and last the axes, legends and lines, which :mod:`hansa.reporting.svg_plots` shares.
 """
 
 from __future__ import annotations
@@ -42,7 +47,21 @@ _DASHES: Final = ("", "7 4", "2 3", "9 3 2 3", "12 4", "4 2 1 2")
 
 
 def _scheme(colours: Sequence[str], marked: str) -> str:
+    """Return the CSS variables for the series' colours and the colour of marked values."""
     return "".join(f"--series-{index}: {colour}; " for index, colour in enumerate(colours)) + f"--marked: {marked};"
+
+
+def _format_series_rules(style: int) -> str:
+    """Return the CSS of a style index: the class ``sN`` for its lines, and ``pN`` for its points and areas."""
+    colour = f"var(--series-{style % COLOURS})"
+
+    # Each pass through the colours shifts the dash patterns by one, so that every combination is distinct.
+    dashes = _DASHES[(style + style // COLOURS) % COLOURS] or "none"
+    return (
+        f"svg.chart .s{style} {{ stroke: {colour}; fill: none; stroke-width: 2; stroke-linejoin: round;"
+        f" stroke-dasharray: {dashes}; }}\n"
+        f"svg.chart .p{style} {{ fill: {colour}; }}\n"
+    )
 
 
 STYLE: Final = f"""
@@ -62,12 +81,7 @@ svg.chart .large {{ font-size: 14px; }}
 svg.chart .strong {{ font-weight: 700; }}
 svg.chart .whisker {{ stroke: var(--series-0); stroke-width: 2; }}
 svg.chart .missed {{ stroke: var(--marked); stroke-width: 1.5; fill: none; }}
-""" + "".join(
-    f"svg.chart .s{index} {{ stroke: var(--series-{index % COLOURS}); fill: none; stroke-width: 2; stroke-linejoin: round;"
-    f" stroke-dasharray: {_DASHES[(index + index // COLOURS) % COLOURS] or 'none'}; }}\n"
-    f"svg.chart .p{index} {{ fill: var(--series-{index % COLOURS}); }}\n"
-    for index in range(STYLES)
-)
+""" + "".join(_format_series_rules(style) for style in range(STYLES))
 """The charts' style sheet; include it once per page."""
 
 _BACKGROUND_STYLE: Final = """svg { color: #18212b; } .ground { fill: #f4f6f8; }
@@ -105,7 +119,12 @@ class Series:
 @final
 @dataclass(frozen=True)
 class Frame:
-    """Maps data coordinates to the plot area."""
+    """Maps data coordinates to the plot area.
+
+    Args:
+        left, top, right, bottom: the edges of the plot area in the viewBox.
+        x, y: the ranges of the data that the area spans.
+    """
 
     left: float
     top: float
@@ -149,7 +168,7 @@ def lines(title: str, series: Sequence[Series], x_label: str, whole: bool = Fals
     if max(xs) > min(xs):
         x_ticks = ticks(min(xs), max(xs), 6, whole)
         x_range = Interval(min(xs), max(xs))
-    else:
+    else:  # A single x value is centred.
         x_ticks = [xs[0]]
         margin = max(1.0, abs(xs[0]))
         x_range = Interval(xs[0] - margin, xs[0] + margin)
@@ -201,7 +220,8 @@ def bars(
         high = low + 1
 
     # If any value has decimals, all get the same number of them.
-    shows_decimals = any(not float(value).is_integer() for value in finite) and 1e-3 <= max(high, -low) < 1e4
+    has_fractions = any(not float(value).is_integer() for value in finite)
+    shows_decimals = has_fractions and 1e-3 <= max(high, -low) < 1e4
 
     def label_value(value: float) -> str:
         if not is_plottable(value):
@@ -227,7 +247,7 @@ def bars(
         middle = frame.top + row * row_height + row_height / 2
         parts.append(_draw_row_name(name, frame.left, middle))
 
-        end = frame.scale_x(0)
+        end = frame.scale_x(0)  # The label follows the bar's right end, or the baseline if there is no bar.
         if is_plottable(value):
             start, end = sorted((frame.scale_x(0), frame.scale_x(value)))
             kind = "marked" if name in marked else "bar"
@@ -269,24 +289,26 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
     1
     """
     left = _measure_row_names(rows)
-    step = 15
+    row_height = 15
     cell_width = (WIDTH - 12 - left) / max(1, len(columns))
 
-    size = min(cell_width * 0.8, 10.0)
+    mark_size = min(cell_width * 0.8, 10.0)
     parts = []
     alt_text = []
     for row, (name, cells) in enumerate(rows.items()):
-        middle = 30 + row * step
+        middle = 30 + row * row_height
         parts.append(_draw_row_name(name, left, middle))
 
         for column, cell in enumerate(cells):
-            x = left + cell_width * (column + 0.5) - size / 2
-            y = middle - size / 2
+            x = left + cell_width * (column + 0.5) - mark_size / 2
+            y = middle - mark_size / 2
             if cell:
-                parts.append(f'<rect class="bar" x="{x:.1f}" y="{y:.1f}" width="{size:.1f}" height="{size:.1f}"/>')
+                parts.append(
+                    f'<rect class="bar" x="{x:.1f}" y="{y:.1f}" width="{mark_size:.1f}" height="{mark_size:.1f}"/>'
+                )
             elif cell is not None:
                 parts.append(
-                    f'<path class="missed" d="M{x:.1f} {y:.1f}l{size:.1f} {size:.1f}m0 {-size:.1f}l{-size:.1f} {size:.1f}"/>'
+                    f'<path class="missed" d="M{x:.1f} {y:.1f}l{mark_size:.1f} {mark_size:.1f}m0 {-mark_size:.1f}l{-mark_size:.1f} {mark_size:.1f}"/>'
                 )
 
         if row < _MAX_ALT_ROWS:
@@ -295,7 +317,7 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
             alt_text.append(f"{name}: {n_squares} of {n_marks}")
 
     # The axis names its first and its last column.
-    bottom = 36 + step * len(rows)
+    bottom = 36 + row_height * len(rows)
     first_label = text(f"{x_label} {columns[0]:,}")
     parts.append(f'<text class="minor" x="{left:.1f}" y="{bottom}" text-anchor="start">{first_label}</text>')
     if len(columns) > 1:
@@ -375,20 +397,20 @@ def ranges(
     frame = Frame(left=0, top=0, right=WIDTH, bottom=0, x=Interval(0.0, high or 1.0), y=Interval(0, 1))
     parts = []
     alt_text = []
-    for row, (name, (far, marked)) in enumerate(finite.items()):
+    for row, (name, (plain_end, dotted_end)) in enumerate(finite.items()):
         y = 34 + 32 * row
         kind = "bar" if name == highlight else "other"
         weight = "strong" if name == highlight else ""
-        start = frame.scale_x(min(far, marked))
-        end = frame.scale_x(max(far, marked))
-        label = f"{format_value(far)} to {format_value(marked)}"
+        start = frame.scale_x(min(plain_end, dotted_end))
+        end = frame.scale_x(max(plain_end, dotted_end))
+        label = f"{format_value(plain_end)} to {format_value(dotted_end)}"
         alt_text.append(f"{name}: {label}")
         parts.append(
             f'<text class="{weight}" x="0" y="{y}">{text(shorten(name, 54))}</text>'
             f'<text class="{weight}" x="{WIDTH}" y="{y}" text-anchor="end">{text(label)}</text>'
             f'<rect class="track" x="0" y="{y + 7}" width="{WIDTH}" height="6" rx="3"/>'
             f'<rect class="{kind}" x="{start:.1f}" y="{y + 7}" width="{end - start:.1f}" height="6" rx="3"/>'
-            f'<circle class="{kind}" cx="{frame.scale_x(marked):.1f}" cy="{y + 10}" r="5"/>'
+            f'<circle class="{kind}" cx="{frame.scale_x(dotted_end):.1f}" cy="{y + 10}" r="5"/>'
         )
 
     return wrap_svg(title, 24 + 32 * len(finite), parts, "; ".join(alt_text))
@@ -415,18 +437,19 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
         low = low - margin
         high = high + margin
 
-    width = (high - low) / bins
+    bin_width = (high - low) / bins
 
-    def bin_counts(samples: Sequence[float]) -> list[int]:
+    def count_by_bin(samples: Sequence[float]) -> list[int]:
         counts = [0] * bins
         for value in samples:
             if is_plottable(value):
-                index = int((value - low) / width)
+                index = int((value - low) / bin_width)
                 counts[max(0, min(bins - 1, index))] += 1
         return counts
 
-    all_counts = bin_counts(finite)
-    marked_counts = bin_counts(marked)
+    all_counts = count_by_bin(finite)
+    marked_counts = count_by_bin(marked)
+
     y_ticks = ticks(0, max(all_counts), 4, whole=True)
     names = [number(value, y_ticks) for value in y_ticks]
     frame = Frame(
@@ -438,15 +461,16 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
         y=Interval(0, y_ticks[-1]),
     )
     x_ticks = [tick for tick in ticks(low, high, 6) if low <= tick <= high]
+    bar_width = (frame.right - frame.left) / bins
 
     parts = [*draw_y_axis(frame, y_ticks, names), *draw_x_axis(frame, x_ticks, x_label)]
-    for index, (count, marked_count) in enumerate(zip(all_counts, marked_counts, strict=True)):
-        for kind, height in (("bar", count), ("marked", marked_count)):
-            x, y = frame.at(low + index * width, height)
-            across = (frame.right - frame.left) / bins
-            if height:
+    for index, (total_count, marked_count) in enumerate(zip(all_counts, marked_counts, strict=True)):
+        # The marked part of a bin is drawn over its whole bar.
+        for css_class, count in (("bar", total_count), ("marked", marked_count)):
+            if count:
+                x, y = frame.at(low + index * bin_width, count)
                 parts.append(
-                    f'<rect class="{kind}" x="{x + 0.5:.1f}" y="{y:.1f}" width="{across - 1:.1f}" '
+                    f'<rect class="{css_class}" x="{x + 0.5:.1f}" y="{y:.1f}" width="{bar_width - 1:.1f}" '
                     f'height="{frame.bottom - y:.1f}"/>'
                 )
 
@@ -492,6 +516,8 @@ def _read_height(chart: str) -> int:
 def ticks(low: float, high: float, about: int, whole: bool = False) -> list[float]:
     """Return round numbers that cover ``low`` to ``high``, evenly spaced by 1, 2 or 5 times a power of ten.
 
+    There are roughly ``about`` steps between them, and with ``whole`` the steps are integers.
+
     >>> ticks(0.13, 0.94, 5)
     [0.0, 0.2, 0.4, 0.6, 0.8, 1.0]
     >>> ticks(0, 3, 6, whole=True)
@@ -502,12 +528,14 @@ def ticks(low: float, high: float, about: int, whole: bool = False) -> list[floa
         low = low - margin
         high = high + margin
 
-    rough = (high - low) / about
-    power = 10.0 ** math.floor(math.log10(rough)) if rough > 1e-300 else 1e-300
-    step = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= rough * 0.999)
+    # The step is the smallest round number that is about as large as the exact one, or larger.
+    exact_step = (high - low) / about
+    power = 10.0 ** math.floor(math.log10(exact_step)) if exact_step > 1e-300 else 1e-300
+    step = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= exact_step * 0.999)
     if whole:
         step = max(1.0, float(round(step)))
 
+    # The tolerance and the rounding to 12 digits absorb floating-point errors, such as that of 3 * 0.1.
     first = math.floor(low / step + 1e-9)
     last = math.ceil(high / step - 1e-9)
     last = max(last, first + 1)
@@ -523,20 +551,26 @@ def number(value: float, among: Sequence[float] = ()) -> str:
     if not math.isfinite(value):
         return "not finite"
 
-    size = max((abs(tick) for tick in among), default=abs(value))
-    if size >= 1e9 or 0 < size < 1e-3:
+    magnitude = max((abs(tick) for tick in among), default=abs(value))
+    if magnitude >= 1e9 or 0 < magnitude < 1e-3:
         return f"{value:.4g}"
 
     if among:
-        gap = min((b - a for a, b in pairwise(among) if b > a), default=1.0)
-        decimals = max(0, min(6, -math.floor(math.log10(gap) + 1e-9)))
-        if any(abs(round(tick, decimals) - tick) > gap * 1e-3 for tick in among):
-            decimals += 1
-        return f"{value:,.{decimals}f}"
-
+        return f"{value:,.{_count_decimals(among)}f}"
     if float(value).is_integer():
         return f"{value:,.0f}"
-    return f"{value:,.4f}" if size < 100 else f"{value:,.1f}"
+    return f"{value:,.4f}" if magnitude < 100 else f"{value:,.1f}"
+
+
+def _count_decimals(axis_ticks: Sequence[float]) -> int:
+    """Return the decimals that an axis's ticks need: those of their smallest gap, and one more if a tick has more."""
+    gap = min((upper - lower for lower, upper in pairwise(axis_ticks) if upper > lower), default=1.0)
+    gap_exponent = math.floor(math.log10(gap) + 1e-9)
+    decimals = max(0, min(6, -gap_exponent))
+
+    if any(abs(round(tick, decimals) - tick) > gap * 1e-3 for tick in axis_ticks):
+        decimals += 1
+    return decimals
 
 
 def text(value: object) -> str:
@@ -661,6 +695,7 @@ def split_segments(points: Sequence[tuple[float, float | None]]) -> list[Sequenc
     """Split a line into downsampled segments at its missing and non-finite points."""
     pieces: list[list[tuple[float, float]]] = [[]]
     for x, y in points:
+        # This repeats is_plottable, to save two calls for each point of a long run.
         if y is not None and -MAX_MAGNITUDE < x < MAX_MAGNITUDE and -MAX_MAGNITUDE < y < MAX_MAGNITUDE:
             pieces[-1].append((x, y))
         elif pieces[-1]:

@@ -1,13 +1,14 @@
 """Statistical plots as inline SVG: columns, intervals, heat maps and probability curves.
 
-They share the style sheet and the axes of :mod:`hansa.reporting.svg_charts`. NaN marks a missing or suppressed value.
+They share the style sheet, the axes and the units of :mod:`hansa.reporting.svg_charts`, and are built in the same way. NaN
+marks a missing or suppressed value.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from hansa.reporting.svg_charts import (
     HEIGHT,
@@ -42,11 +43,11 @@ def draw_columns(title: str, labels: Sequence[str], values: Sequence[float], x_l
     >>> svg.count('<rect class="bar"'), svg.count('class="missed"')
     (2, 1)
     """
-    shown = [value for value in values if is_plottable(value)]
-    if not shown:
+    finite = [value for value in values if is_plottable(value)]
+    if not finite:
         return wrap_svg(title, 60, [_NOTHING])
 
-    y_ticks = ticks(min(0.0, *shown), max(1.0, *shown), 5, whole=True)
+    y_ticks = ticks(min(0.0, *finite), max(1.0, *finite), 5, whole=True)
     names = [number(value, y_ticks) for value in y_ticks]
     left = 12 + estimate_width(max(names, key=len))
     frame = Frame(
@@ -57,27 +58,26 @@ def draw_columns(title: str, labels: Sequence[str], values: Sequence[float], x_l
         x=Interval(0, len(values)),
         y=Interval(y_ticks[0], y_ticks[-1]),
     )
-    step = (frame.right - left) / len(values)
-
-    zero = frame.scale_y(0)
+    column_width = (frame.right - left) / len(values)
+    baseline = frame.scale_y(0)
 
     # Only so many columns get a label that labels do not overlap.
     label_width = max(estimate_width(shorten(label, 18)) for label in labels)
-    every = math.ceil((4 + label_width) / step)
+    label_stride = math.ceil((4 + label_width) / column_width)
 
     parts = [*draw_y_axis(frame, y_ticks, names), *draw_x_axis(frame, (), x_label)]
     for index, (label, value) in enumerate(zip(labels, values, strict=True)):
-        middle = left + step * (index + 0.5)
+        middle = left + column_width * (index + 0.5)
         if is_plottable(value):
-            top, bottom = sorted((frame.scale_y(value), zero))
+            top, bottom = sorted((frame.scale_y(value), baseline))
             parts.append(
-                f'<rect class="bar" x="{middle - 0.47 * step:.1f}" y="{top:.1f}" width="{0.94 * step:.2f}"'
+                f'<rect class="bar" x="{middle - 0.47 * column_width:.1f}" y="{top:.1f}" width="{0.94 * column_width:.2f}"'
                 f' height="{bottom - top:.1f}"><title>{text(label)}: {number(value)}</title></rect>'
             )
         else:
-            parts.append(f'<path class="missed" d="M{middle - 4:.1f} {zero - 12:.1f}l8 8m0 -8l-8 8"/>')
+            parts.append(f'<path class="missed" d="M{middle - 4:.1f} {baseline - 12:.1f}l8 8m0 -8l-8 8"/>')
 
-        if index % every == 0:
+        if index % label_stride == 0:
             parts.append(_draw_text(middle, frame.bottom + 15, shorten(label, 18), "middle"))
 
     described = [f"{label}: {_format(value)}" for label, value in zip(labels, values, strict=True)]
@@ -162,6 +162,7 @@ def draw_intervals(
 
 def _list_log_ticks(low: float, high: float) -> list[tuple[float, str]]:
     """Return round ratios between exp(low) and exp(high), as (logarithm, label), spaced so that labels do not overlap."""
+    # A wide range gets 1, 2 and 5 in each decade, and a narrow one evenly spaced ratios.
     if high - low > 2:
         decades = range(math.floor(low / math.log(10)), math.ceil(high / math.log(10)) + 1)
         ratios = [factor * 10.0**decade for decade in decades for factor in (1, 2, 5)]
@@ -172,7 +173,8 @@ def _list_log_ticks(low: float, high: float) -> list[tuple[float, str]]:
     kept: list[tuple[float, str]] = []
     for ratio in sorted(ratios, key=lambda ratio: abs(math.log(ratio))):
         position = math.log(ratio)
-        if low <= position <= high and all(abs(position - other) > (high - low) / 8 for other, _ in kept):
+        is_clear_of_others = all(abs(position - other) > (high - low) / 8 for other, _ in kept)
+        if low <= position <= high and is_clear_of_others:
             kept.append((position, f"{ratio:.3g}"))
 
     return kept
@@ -209,30 +211,15 @@ def draw_heatmap(
         magnitudes = [abs(value) for row in cells for value in row if is_plottable(value)]
         full = max(magnitudes, default=0.0) or 1.0
 
-    # The grid of cells starts at (left, top). Column labels that are wider than a cell stand upright.
     row_axis, column_axis = axes
-    row_axis_width = 18 if row_axis else 0
-    left = 10 + row_axis_width + max(estimate_width(shorten(name, 18)) for name in rows)
-    width = (WIDTH - 12 - left) / len(columns)
-    height = max(12.0, min(width, 220 / len(rows), 90.0))
-
-    label_width = max(estimate_width(shorten(name, 18)) for name in columns)
-    rotated = label_width > width
-    column_axis_height = 16 if column_axis else 0
-    label_height = label_width + 4 if rotated else 16
-    top = 28 + column_axis_height + label_height
+    grid = _lay_out_grid(rows, columns, row_axis, column_axis)
+    left, top, width, height, _ = grid
 
     parts = [
         _draw_text((left + WIDTH - 12) / 2, 36, column_axis, "middle", 'class="minor"'),
         _draw_y_label(row_axis, top + height * len(rows) / 2),
+        *_draw_column_labels(columns, grid),
     ]
-    for column, name in enumerate(columns):
-        x = left + width * (column + 0.5)
-        if rotated:
-            rotation = f'transform="rotate(-90 {x + 4:.1f} {top - 5:.1f})"'
-            parts.append(_draw_text(x + 4, top - 5, shorten(name, 18), "start", rotation))
-        else:
-            parts.append(_draw_text(x, top - 5, shorten(name, 18), "middle"))
 
     font = 'class="large"' if len(columns) <= 4 else ""
     described = []
@@ -254,6 +241,45 @@ def draw_heatmap(
                 parts.append(_draw_text(x + width / 2, y + height / 2 + 4, label, "middle", font))
 
     return wrap_svg(title, int(top + height * len(rows) + 8), parts, "; ".join(described[:16]))
+
+
+class _Grid(NamedTuple):
+    """The layout of a heat map: the corner of its first cell, a cell's size, and whether column labels stand upright."""
+
+    left: float
+    top: float
+    cell_width: float
+    cell_height: float
+    has_upright_labels: bool
+
+
+def _lay_out_grid(rows: Sequence[str], columns: Sequence[str], row_axis: str, column_axis: str) -> _Grid:
+    """Fit the cells into the space that the axes' titles and the labels leave."""
+    row_axis_width = 18 if row_axis else 0
+    left = 10 + row_axis_width + max(estimate_width(shorten(name, 18)) for name in rows)
+    cell_width = (WIDTH - 12 - left) / len(columns)
+    cell_height = max(12.0, min(cell_width, 220 / len(rows), 90.0))
+
+    label_width = max(estimate_width(shorten(name, 18)) for name in columns)
+    has_upright_labels = label_width > cell_width
+    column_axis_height = 16 if column_axis else 0
+    label_height = label_width + 4 if has_upright_labels else 16
+    top = 28 + column_axis_height + label_height
+
+    return _Grid(left, top, cell_width, cell_height, has_upright_labels)
+
+
+def _draw_column_labels(columns: Sequence[str], grid: _Grid) -> list[str]:
+    parts = []
+    y = grid.top - 5
+    for column, name in enumerate(columns):
+        x = grid.left + grid.cell_width * (column + 0.5)
+        if grid.has_upright_labels:
+            rotation = f'transform="rotate(-90 {x + 4:.1f} {y:.1f})"'
+            parts.append(_draw_text(x + 4, y, shorten(name, 18), "start", rotation))
+        else:
+            parts.append(_draw_text(x, y, shorten(name, 18), "middle"))
+    return parts
 
 
 def _shade(value: float, full: float) -> str:

@@ -1,4 +1,13 @@
-"""Byzantine clients in a simulation: choice of the corrupt parties, data poisoning and model poisoning."""
+"""Byzantine clients in a simulation: choice of the corrupt parties, data poisoning and model poisoning.
+
+A corrupt party runs the ordinary client program, and :func:`apply_attacks` changes what goes in and what comes out. Data
+poisoning replaces its training examples, once for the whole run. Model poisoning is a :class:`Corruption` stage at the
+start of the aggregation pipeline, which hands each attack an :class:`~hansa.attacks.poisoning.Insight` and sends the update
+that the attack crafts. The expensive parts of an insight, such as the honest parties' updates, are functions that the
+:class:`Adversary` evaluates only if the attack calls them.
+
+In the shapes below, ``sent`` is the number of coordinates that an attack modifies; see :func:`count_attacked_coordinates`.
+"""
 
 from __future__ import annotations
 
@@ -46,27 +55,27 @@ def apply_attacks(
             f"attack: {type(plan.protocol).__name__} has no server-aggregated rounds, which attacks require"
         )
 
-    parties = tuple(_select_corrupt(attack, data.names, Key.root(plan.seed)) for attack in attacks)
+    corrupt_parties = tuple(_select_corrupt(attack, data.names, Key.root(plan.seed)) for attack in attacks)
     adversary = Adversary(plan, data)
     rounds = plan.protocol.terms().rounds
-    for attack, names in zip(attacks, parties, strict=True):
+    for attack, names in zip(attacks, corrupt_parties, strict=True):
         if rounds is not None and attack.start_round > rounds:
             raise ConfigError(
                 f"{type(attack).__name__}: start_round={attack.start_round} is after the plan's last round, {rounds}"
             )
         attack.admit(adversary.cohort, estimate_corrupt_per_round(adversary.cohort, len(names), len(data)))
 
-    parties_by_attack = list(zip(attacks, parties, strict=True))
+    parties_by_attack = list(zip(attacks, corrupt_parties, strict=True))
     poison = partial(_poison_examples, parties_by_attack, data, Key.root(plan.seed).child("poison"))
 
     first, *rest = stages(plan.aggregation)
     if isinstance(first, SupportsMomentum):
         # The aggregator cannot verify client momentum, so the attack replaces that stage's output, not its input.
-        pipeline = cast(Any, first) | Corruption(tuple(attacks), parties, adversary, momentum=first)
+        pipeline = cast(Any, first) | Corruption(tuple(attacks), corrupt_parties, adversary, momentum=first)
         for stage in rest:
             pipeline = pipeline | stage
     else:
-        pipeline = Corruption(tuple(attacks), parties, adversary) | plan.aggregation
+        pipeline = Corruption(tuple(attacks), corrupt_parties, adversary) | plan.aggregation
 
     return TransformedData(data, poison), pipeline
 
@@ -146,7 +155,7 @@ def _poison_examples(
 
 def count_classes(data: FederatedData) -> int:
     """Return the number of classes in the data, or 0 if the targets are not class labels."""
-    targets = data.example.base[1]
+    _, targets = data.example.base
     are_labels = targets.dtype.kind in "iu"
     n_labels = int(targets.max()) + 1 if are_labels else 0
     return max(n_labels, len(data.classes))
@@ -239,13 +248,15 @@ class Corruption(ClientStage[Update, Update]):
         return self.momentum is not None
 
     def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
+        """Return the party's update after each active attack that controls it. An honest party's is unchanged.
+
+        The state holds the momentum that the party tracks: that of the honest updates under each attack's index, and
+        under ``"own"`` that of its retrained updates. The helpers read ``state``, and write to ``new_state``.
+        """
         new_state = dict(state)
         name = context.draws.party.name
         round = context.occasion.round
-        params = context.occasion.params
-        root = Key.root(self.adversary.plan.seed).child("attack")
-        size = count_attacked_coordinates(value, params)
-
+        size = count_attacked_coordinates(value, context.occasion.params)
         active = [attack.start_round <= round <= (attack.end_round or round) for attack in self.attacks]
 
         # The party's data is poisoned for the whole run. In a round outside an attack's range it must train again
@@ -261,31 +272,51 @@ class Corruption(ClientStage[Update, Update]):
             if name not in parties or not active[index]:
                 continue
 
-            known_parties = parties if attack.knowledge == "corrupt" else frozenset(self.adversary.data.names)
             local_delta = value.delta.array
-            common = root.child("common", index)
-            cohort = self.adversary.cohort
-            corrupt = estimate_corrupt_per_round(cohort, len(parties), len(self.adversary.data))
-            honest = cache(partial(self._compute_honest_updates, known_parties, context, str(index), state, new_state))
-            insight = Insight(
-                own=local_delta[:size].astype(np.float64),
-                known=honest,
-                aggregate=partial(self.adversary.aggregate, honest, corrupt, common.child("trial")),
-                params=params,
-                round=round,
-                cohort=cohort,
-                corrupt=corrupt,
-                key=root.child(name, index, round),
-                common=common,
-                learner=self.adversary.plan.learner,
-                examples=partial(self.adversary.examples, name),
-                trained=partial(self.adversary.update, name, context.occasion),
-                model=get_whole_model(context.occasion),
-            )
-            delta = np.concatenate([attack.forged(insight), local_delta[size:]]).astype(local_delta.dtype)
+            insight = self._make_insight(index, local_delta[:size], context, state, new_state)
+            statistics = local_delta[size:]
+            delta = np.concatenate([attack.forged(insight), statistics]).astype(local_delta.dtype)
             value = Update(Tensor(delta), value.weight, value.scalars)
 
         return value, new_state
+
+    def _make_insight(
+        self, index: int, local_delta: Array, context: StageContext, state: StageState, new_state: dict[str, Tensor]
+    ) -> Insight:
+        """Return what the attack at ``index`` knows at this party in this round."""
+        adversary = self.adversary
+        name = context.draws.party.name
+        round_context = context.occasion
+        corrupt_parties = self.parties[index]
+        n_corrupt = estimate_corrupt_per_round(adversary.cohort, len(corrupt_parties), len(adversary.data))
+
+        if self.attacks[index].knowledge == "corrupt":
+            known_parties = corrupt_parties
+        else:
+            known_parties = frozenset(adversary.data.names)
+        get_honest_updates = cache(
+            partial(self._compute_honest_updates, known_parties, context, str(index), state, new_state)
+        )
+
+        # The attack's parties share one key, so that they can act alike, and each has its own for this round.
+        root_key = Key.root(adversary.plan.seed).child("attack")
+        common_key = root_key.child("common", index)
+
+        return Insight(
+            own=local_delta.astype(np.float64),
+            known=get_honest_updates,
+            aggregate=partial(adversary.aggregate, get_honest_updates, n_corrupt, common_key.child("trial")),
+            params=round_context.params,
+            round=round_context.round,
+            cohort=adversary.cohort,
+            corrupt=n_corrupt,
+            key=root_key.child(name, index, round_context.round),
+            common=common_key,
+            learner=adversary.plan.learner,
+            examples=partial(adversary.examples, name),
+            trained=partial(adversary.update, name, round_context),
+            model=get_whole_model(round_context),
+        )
 
     def _retrain(
         self,
@@ -299,12 +330,15 @@ class Corruption(ClientStage[Update, Update]):
         name = context.draws.party.name
         data = self.adversary.data
         local_delta = value.delta.array
+
+        # An inactive attack keeps its index, on which the others' keys depend, but controls no party.
         active_attacks = [
             (attack, names if is_active else frozenset[str]())
             for attack, names, is_active in zip(self.attacks, self.parties, active, strict=True)
         ]
         poison = Key.root(self.adversary.plan.seed).child("poison")
         examples = _poison_examples(active_attacks, data, poison, data.names.index(name), self.adversary.examples(name))
+
         delta = self.adversary.update(name, context.occasion, examples)
         if self.momentum is not None:
             previous = state["own"].array if "own" in state else None
@@ -316,14 +350,19 @@ class Corruption(ClientStage[Update, Update]):
         return Update(Tensor(full_delta), value.weight, value.scalars)
 
     def _compute_honest_updates(
-        self, parties: frozenset[str], context: StageContext, slot: str, state: StageState, new_state: dict[str, Tensor]
+        self,
+        parties: frozenset[str],
+        context: StageContext,
+        state_key: str,
+        state: StageState,
+        new_state: dict[str, Tensor],
     ) -> Array:
         """Return this round's honest updates, shape (parties, sent), and store their momentum in ``new_state``."""
         updates = self.adversary.updates(parties, context)
         if self.momentum is not None:
-            previous = state[slot].array if slot in state else None
+            previous = state[state_key].array if state_key in state else None
             updates = self.momentum.apply_momentum(previous, updates)
-            new_state[slot] = Tensor(updates)
+            new_state[state_key] = Tensor(updates)
         return updates
 
 
