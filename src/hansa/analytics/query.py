@@ -2,7 +2,19 @@
 
 A query is a few pure functions. In each round every party computes sums over its own rows from a public state, and the
 server derives the next state, or the answer, from their total. A query therefore needs no protocol of its own, and
-secure aggregation and DP noise apply to it as they do to model updates.
+secure aggregation and DP noise apply to it as they do to model updates. :class:`~hansa.analytics.Analysis` runs a
+:class:`Query` as if by::
+
+    state = query.first()
+    while not isinstance(state, Answer):
+        total = sum of query.sums(table, state) over all parties' tables
+        state = query.next(state, total)
+
+A *small cell* is a pooled count of fewer rows than the plan's ``min_rows``. It is *suppressed*: ``next`` gets NaN in
+its place.
+
+After :class:`Answer` and :class:`Query`, this module has the helpers with which queries check their settings, select
+rows and handle sample weights.
 """
 
 from __future__ import annotations

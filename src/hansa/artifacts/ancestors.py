@@ -1,4 +1,10 @@
-"""Read the lineage of runs and model files from run folders."""
+"""Read the lineage of runs and model files from run folders.
+
+A run's *ancestors* are the earlier runs whose use of the data it builds on: those that produced its inputs, and the
+trials of a hyperparameter search that selected its settings. Their privacy loss counts towards the run's own
+(:mod:`hansa.privacy.lineage`). Each ``trace_*`` function finds them from another starting point. A run that cannot be
+read becomes an *unknown* ancestor, and is not left out.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +26,7 @@ from hansa.privacy.lineage import Ancestor, load_lineage, make_unknown, select_d
 
 def trace_run(folder: Path, name: str = "") -> tuple[Ancestor, ...]:
     """Return the ancestors of the run in a folder, and then the run itself, under ``name`` or the folder's name."""
-    return list_lineage(_read(folder), name or folder.resolve().name)
+    return list_lineage(_try_read_run(folder), name or folder.resolve().name)
 
 
 def list_lineage(run: SavedRun | None, name: str) -> tuple[Ancestor, ...]:
@@ -32,7 +38,7 @@ def list_lineage(run: SavedRun | None, name: str) -> tuple[Ancestor, ...]:
     # A networked run has an ID, and a simulated one does not.
     run_id = run.table("settings").get("run")
     key = str(run_id or make_key(run.status.get("digest"), run.status.get("began")))
-    fingerprints = fingerprint_source(statement.settings) if run.virtual else ()
+    fingerprints = fingerprint_source(statement.settings) if run.virtual else ()  # A virtual run is a simulated one.
     return statement.pass_on(name, key, fingerprints)
 
 
@@ -58,14 +64,18 @@ def fingerprint_source(settings: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def trace_file(path: Path, runs: Path) -> tuple[Ancestor, ...]:
-    """Return the lineage of the run that wrote a model file: from its folder, beside the file or below ``runs``, or else from the file."""
+    """Return the lineage of the run that wrote a model file.
+
+    It comes from the run's folder, if the file's own folder or one below ``runs`` holds an identical model. Otherwise
+    it is the lineage that the file records.
+    """
     content = content_of(path)
     size = path.stat().st_size
     for folder in (path.parent, *_list_folders(runs)):
         for model in (folder / model_file.FILE, folder / model_file.BEST):
             with contextlib.suppress(OSError, ConfigError):
                 is_same_file = model.stat().st_size == size and content_of(model) == content
-                if is_same_file and _read(folder) is not None:
+                if is_same_file and _try_read_run(folder) is not None:
                     return trace_run(folder)
 
     with path.open("rb") as file:
@@ -78,7 +88,7 @@ def trace_input(plan: Plan, name: str, runs: Path) -> tuple[Ancestor, ...]:
     with contextlib.suppress(ConfigError):
         if name in plan.files:
             return trace_file(plan.files[name], runs)
-        if not reference.startswith(SCHEME):
+        if not reference.startswith(SCHEME):  # That scheme names a model file, and any other reference a run.
             return trace_run(party_states.find_run_folder(runs, reference.removeprefix("run:")))
 
     return (make_unknown(reference),)
@@ -105,9 +115,11 @@ def trace_trials(search: Path) -> list[Ancestor]:
 
 def trace_selection(plan: Plan, runs: Path) -> list[Ancestor]:
     """Return the trials of each search, below ``runs`` or around the plan file, that tried this plan's settings."""
-    if plan.protocol.allowance is None and not plan.protocol.dp_claims:  # a search accepts no other noise
+    # A search accepts DP only in these two forms, so no other plan has a guarantee that its trials could weaken.
+    if plan.protocol.allowance is None and not plan.protocol.dp_claims:
         return []
 
+    # The folder of a search is recognized by the plan of its best trial.
     searches = {best.parent.resolve() for best in runs.glob("*/best.toml")}
     if plan.data is not None and plan.data.folder is not None and (plan.data.folder / "best.toml").is_file():
         searches.add(plan.data.folder.resolve())
@@ -126,7 +138,7 @@ def trace_selection(plan: Plan, runs: Path) -> list[Ancestor]:
 def _has_tried(search: Path, settings: str) -> bool:
     """Return whether a trial of the search had the ``settings``, which are in the form of :func:`_select_tuned`."""
     for folder in search.glob("trial-*"):
-        run = _read(folder)
+        run = _try_read_run(folder)
         statement = None if run is None else run.statement
         if statement is not None and _select_tuned(statement.settings) == settings:
             return True
@@ -145,7 +157,8 @@ def _list_folders(runs: Path) -> Iterator[Path]:
         yield from (status.parent for status in sorted(runs.glob(pattern)))
 
 
-def _read(folder: Path) -> SavedRun | None:
+def _try_read_run(folder: Path) -> SavedRun | None:
+    """Return the run in a folder; None if it holds no readable one."""
     try:
         return read_tail(folder)
     except ConfigError:

@@ -87,10 +87,11 @@ def measure_central(learner: Any, params: Params, test: Examples) -> Classificat
 
 
 def _measure(learner: Any, params: Params, test: Examples) -> Classification | None:
+    """Run the model on the test set and tabulate its results; return None if it is a regression model."""
     # Two rows are enough to learn what the model outputs.
     sample = test.subset(np.arange(min(len(test), 2))).x
-    scale = with_standard_names(learner).output_type(params, sample)
-    if scale == "numbers":
+    output_type = with_standard_names(learner).output_type(params, sample)
+    if output_type == "numbers":
         return None
 
     outputs_per_row = int(np.asarray(learner.predict(params, sample))[0].size)
@@ -105,22 +106,37 @@ def _measure(learner: Any, params: Params, test: Examples) -> Classification | N
     labels = test.y.astype(np.int64)
     predicted = prediction.predict_classes(learner, params, sample, output)
     scores = output.reshape(len(output), -1)
-    if scale != "scores":
+    if output_type != "scores":
         scores = prediction.probabilities(learner, params, sample, output)
 
     weights = np.ones(len(labels)) if test.weights is None else test.weights.astype(np.float64)
+    curves = _compute_curves(scores, labels, weights, class_count)
+    confusion = _compute_confusion(labels, predicted, weights, class_count)
+    return Classification("central", confusion.tolist(), curves)
+
+
+def _compute_curves(scores: Array, labels: Array, weights: Array, class_count: int) -> list[Curve]:
+    """Return the one-vs-rest ROC curves of ``scores``, shape (rows, outputs), for the classes that have one."""
     curves = []
     for label in list_tasks(class_count):
-        column = min(label, scores.shape[1] - 1)
+        column = min(label, scores.shape[1] - 1)  # A single output is the score of class 1.
+
+        # Sum the weights of both sides for each distinct score, in ascending order.
         _, ranks = np.unique(scores[:, column], return_inverse=True)
         negatives = np.bincount(ranks, weights * (labels != label))
         positives = np.bincount(ranks, weights * (labels == label))
-        curves += _trace(label, negatives, positives)
 
+        curve = _build_curve(label, negatives, positives)
+        if curve is not None:
+            curves.append(curve)
+    return curves
+
+
+def _compute_confusion(labels: Array, predicted: Array, weights: Array, class_count: int) -> Array:
+    """Return the total weight by true class and then by predicted class."""
     cells = labels * class_count + predicted
     counts = np.bincount(cells, weights, minlength=class_count * class_count)
-    confusion = counts.astype(np.float64).reshape(class_count, class_count)
-    return Classification("central", confusion.tolist(), curves)
+    return counts.astype(np.float64).reshape(class_count, class_count)
 
 
 def _predict_in_batches(learner: Any, params: Params, test: Examples) -> Array:
@@ -140,35 +156,42 @@ def read_pooled(progress: PooledProgress) -> Classification | None:
     confusion, histograms = parts
     curves = []
     for label, counts in zip(list_tasks(len(confusion)), histograms, strict=True):
-        curves += _trace(label, negatives=counts[0], positives=counts[1], binned=True)
+        curve = _build_curve(label, negatives=counts[0], positives=counts[1], binned=True)
+        if curve is not None:
+            curves.append(curve)
     return Classification("parties", confusion.tolist(), curves, progress.round)
 
 
-def _trace(label: int, negatives: Array, positives: Array, binned: bool = False) -> list[Curve]:
-    """Return the curve of counts by ascending score; nothing if a class is absent."""
+def _build_curve(label: int, negatives: Array, positives: Array, binned: bool = False) -> Curve | None:
+    """Return a class's ROC curve; None if there are no positive or no negative examples.
+
+    Args:
+        label: the positive class.
+        negatives, positives: the weight of the examples of each side, by ascending score.
+        binned: whether an entry covers a range of scores, rather than a single score.
+    """
     rates = trace_roc(negatives, positives)
     if rates is None:
-        return []
+        return None
 
     fpr, tpr = rates
 
-    # A pair in one bin counts as half, but is really ordered one way or the other.
+    # A positive and a negative in one bin count as half a correct pair, but are really ordered one way or the other.
     error = float(np.diff(fpr) @ np.diff(tpr)) / 2 if binned else 0.0
 
-    # Keep the first point of each step of 2 / _MAX_POINTS along the curve, and the one before, so that corners stay.
+    # Along the curve, fpr + tpr rises from 0 to 2. Divide that into _MAX_POINTS / 2 steps, and keep the first point of
+    # each step and the one before it, so that the corners stay.
     steps = np.floor((fpr + tpr) * _MAX_POINTS / 4)
     _, firsts = np.unique(steps, return_index=True)
     kept = np.unique(np.concatenate([firsts, firsts[1:] - 1, [len(fpr) - 1]]))
 
-    return [
-        Curve(
-            label=label,
-            fpr=fpr[kept].round(5).tolist(),
-            tpr=tpr[kept].round(5).tolist(),
-            auc=float(np.trapezoid(tpr, fpr)),
-            error=error,
-        )
-    ]
+    return Curve(
+        label=label,
+        fpr=fpr[kept].round(5).tolist(),
+        tpr=tpr[kept].round(5).tolist(),
+        auc=float(np.trapezoid(tpr, fpr)),
+        error=error,
+    )
 
 
 def select_results(metrics: Mapping[str, float], *results: Classification | None) -> dict[str, Any]:

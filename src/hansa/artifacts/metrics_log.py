@@ -75,7 +75,8 @@ class _LazyTable(Mapping[str, V]):
     def _decoded(self) -> dict[str, V]:
         content = self._content
         if isinstance(content, msgspec.Raw):
-            content = self._content = self._decode(content)
+            content = self._decode(content)
+            self._content = content
         return content
 
     def __getitem__(self, party: str) -> V:
@@ -93,6 +94,7 @@ class _LazyTable(Mapping[str, V]):
 
 
 def _lazy_table(raw: msgspec.Raw | None, decode: Callable[[msgspec.Raw], dict[str, V]]) -> Mapping[str, V]:
+    """Return a table that is decoded on first access, or a plain empty dict if there is nothing to decode."""
     if raw is None or len(raw) == len("{}"):
         return {}
     return _LazyTable(raw, decode)
@@ -123,6 +125,7 @@ def _parse_line(line: bytes) -> RoundRecord | None:
 
 
 def _parse_leniently(line: bytes) -> RoundRecord | None:
+    """Parse a line field by field, with a default for each missing or invalid one; None if it has no round number."""
     try:
         fields = _fields_decoder.decode(line)
         tables = {name: fields.pop(name, None) for name in ("parties", "verdicts", "invited", "credits")}

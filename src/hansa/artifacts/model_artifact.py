@@ -1,5 +1,8 @@
 """The model artifact: weights with the signature, preprocessor and lineage that give them their meaning.
 
+The *signature* describes the model's input columns and output classes. Its *recipe* is the preprocessor as plain data:
+how a table's columns are encoded and standardized. If each party standardized its own data, the recipe has an entry
+``parties``, and a party must be chosen.
 Prediction and every export read a :class:`ModelArtifact`, which comes from a run folder, simulated or fetched
 (:meth:`hansa.artifacts.saved_run.SavedRun.artifact`), or from a single model file (:func:`read_model`).
 """
@@ -94,10 +97,10 @@ class ModelArtifact:
             scale: if False, return the table's own numbers with encoded categories, as an exported model takes them.
         """
         recipe = self._require_recipe()
-        float64 = not scale or self.signature.dtype == "float64"
         if not scale:
             recipe = _remove_scales(recipe)
 
+        float64 = not scale or self.signature.dtype == "float64"
         _, features, _ = inference_rows.read(_to_source(table), recipe, float64=float64)
         return features
 
@@ -128,7 +131,7 @@ class ModelArtifact:
             DataError: the data has other columns, classes or scales than the model was trained on.
         """
         signature = describe(data)
-        if self.signature.digest not in ("", signature.digest):
+        if self.signature.digest not in ("", signature.digest):  # A model without a digest accepts any data.
             raise DataError(
                 f"the dataset is not encoded as the training data of {self.source} was: its columns, categories, classes,"
                 " their order or their scales differ; name a dataset with the columns and options of the training data"
@@ -140,9 +143,10 @@ class ModelArtifact:
         """Write a model file that :func:`read_model` opens by itself."""
         # Of a standardization per party, the file holds only the chosen party's, or none.
         signature = self.signature
-        if "parties" in signature.recipe and self.party:
+        is_standardized_per_party = "parties" in signature.recipe
+        if is_standardized_per_party and self.party:
             signature = structs.replace(signature, recipe=dict(self.recipe))
-        elif "parties" in signature.recipe:
+        elif is_standardized_per_party:
             signature = signature.without_statistics()
 
         metadata = {**self.metadata, **model_file.serialize_signature(signature)}
@@ -159,7 +163,8 @@ def is_self_contained(plan: Plan, params: Params) -> bool:
     """Return whether a global model predicts by itself, with no layers or running statistics left at the parties."""
     learner = plan.learner
     is_partial = plan.protocol.list_personal_layers(learner, params.layout) or has_local_statistics(learner, params)
-    return not (is_partial or hasattr(plan.protocol, "model_inputs"))
+    takes_other_inputs = hasattr(plan.protocol, "model_inputs")  # see `require_example_inputs`
+    return not (is_partial or takes_other_inputs)
 
 
 def require_example_inputs(plan: Plan | None) -> None:
@@ -222,24 +227,28 @@ def read_model(file: str | Path, learner: Learner | None = None, *, trust_code: 
 
 
 def _build_learner(path: Path, settings: str, trust_code: bool) -> Learner:
+    """Build the learner that a model file names; ``settings`` is its ``[learner]`` table as JSON.
+
+    Building a learner imports the code that it names, and the file may come from anyone, so that needs ``trust_code``.
+    """
     if not settings:
         raise ConfigError(
             f"{path} names no learner: it is of an earlier release, or some of its layers stay with the parties; use its"
             " run folder instead"
         )
 
-    errors: list[str] = []
     try:
         table = json.loads(settings)
     except (ValueError, RecursionError):
         raise ConfigError(f"{path} is not a valid Hansa model file: its learner is damaged") from None
 
-    untrusted = [place for place in _list_references(table) if not registry.is_listed(place, _TRUSTED_CODE)]
+    untrusted = [name for name in _list_references(table) if not registry.is_listed(name, _TRUSTED_CODE)]
     if untrusted and not trust_code:
         raise ConfigError(
             f"the learner of {path} needs {untrusted[0]!r}; to import that code, pass --trust-code (trust_code=True)"
         )
 
+    errors: list[str] = []
     learner: Learner = schema.read(Learner, table, "learner", lambda _, message: errors.append(message))
     if errors:
         raise ConfigError(f"the learner of {path} cannot be built: {'; '.join(errors)}")

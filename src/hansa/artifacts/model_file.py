@@ -68,7 +68,7 @@ def write(
         metadata: further entries, such as those of :func:`serialize_signature`.
     """
     tensors = {**unshared, **collect_unshared(params, learner), **params.tensors()}
-    entries = {**metadata, **_metadata(params.layout)}
+    entries = {**metadata, **_serialize_format(params.layout)}
     if lineage:
         entries[_LINEAGE] = lineage
     save(path, tensors, entries)
@@ -76,7 +76,9 @@ def write(
 
 def serialize_signature(signature: Signature) -> dict[str, str]:
     """Return the metadata entry of a signature; none if it is unknown, or too large for a safetensors header."""
-    if "detected" in signature.recipe:  # prediction needs the formats of the values, but not the parties' file names
+    # The recipe lists the detected formats of the values by file. Prediction needs the formats, but the model must not
+    # reveal the parties' file names, so the files are numbered instead.
+    if "detected" in signature.recipe:
         formats_by_file = [entry["columns"] for entry in signature.recipe["detected"].values() if "columns" in entry]
         detected = {str(index): {"columns": columns} for index, columns in enumerate(formats_by_file)}
         signature = msgspec.structs.replace(signature, recipe=signature.recipe | {"detected": detected})
@@ -129,10 +131,10 @@ def collect_unshared(params: Params, learner: Learner | None) -> dict[str, Array
     """Return the tensors that a model file holds beside ``params``: counters, masks and aliases of tied weights."""
     if not isinstance(learner, SupportsUnsharedTensors) or params.layout.omits_base:
         return {}
-    names = frozenset(params.layout.names)
-    return {
-        name: tensor for name, tensor in with_standard_names(learner).to_state_dict(params).items() if name not in names
-    }
+
+    federated_names = frozenset(params.layout.names)
+    state_dict = with_standard_names(learner).to_state_dict(params)
+    return {name: tensor for name, tensor in state_dict.items() if name not in federated_names}
 
 
 def read_lineage(file: IO[bytes] | mmap) -> str:
@@ -153,6 +155,7 @@ def read_lineage(file: IO[bytes] | mmap) -> str:
 
 
 def _read_header_size(file: IO[bytes] | mmap) -> int:
+    """Read the first bytes of a safetensors file, which leaves it positioned at the start of its header."""
     return int.from_bytes(file.read(_SIZE_BYTES), "little")
 
 
@@ -181,7 +184,8 @@ def update_metadata(path: Path, entries: Mapping[str, str]) -> None:
     replace_file(temporary, path)
 
 
-def _metadata(layout: Layout) -> dict[str, str]:
+def _serialize_format(layout: Layout) -> dict[str, str]:
+    """Return the metadata entries that every model file has: its format's markers, and the layout."""
     return {"format": "pt", TENSORS_KEY: formats.MODEL.marker, LAYOUT_KEY: json.dumps(serialize_layout(layout))}
 
 
@@ -201,7 +205,7 @@ def build_params(layout_json: Mapping[str, Any], tensors: Sequence[Array]) -> Pa
         groups={group: tuple(names) for group, names in dict(layout_json.get("groups", {})).items()},
     )
     flat = np.concatenate([np.ravel(tensor) for tensor in tensors]) if tensors else np.zeros(0, np.float32)
-    return Params(flat, layout).replaced(flat)
+    return Params(flat, layout).replaced(flat)  # `replaced` casts the values to the layout's dtype.
 
 
 def copy(source: Path, target: Path, params: Params) -> None:
@@ -211,7 +215,7 @@ def copy(source: Path, target: Path, params: Params) -> None:
         ConfigError: the copy cannot be written.
     """
     with safe_open(source, framework="np") as file:
-        metadata = {**(file.metadata() or {}), **_metadata(params.layout)}
+        metadata = {**(file.metadata() or {}), **_serialize_format(params.layout)}
     try:
         save(target, {**load_file(source), **params.tensors()}, metadata)
     except (OSError, SafetensorError) as error:
@@ -262,22 +266,24 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
         ConfigError: the file does not contain a model.
     """
     source = f"[inputs] {display_name or path}"
+
+    # A file of Hansa's records its layout, and is read by `read` below. Any other is taken tensor by tensor.
     tensors: dict[str, Array] = {}
     try:
         with safe_open(path, framework="np") as file:
             metadata = file.metadata() or {}
             formats.MODEL.check(metadata.get(TENSORS_KEY), source)
-            is_native = LAYOUT_KEY in metadata
+            has_recorded_layout = LAYOUT_KEY in metadata
             dtypes = {name: file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118 - no mapping
-            if not is_native:
-                tensors = {name: file.get_tensor(name) for name, kind in dtypes.items() if kind != "BF16"}
+            if not has_recorded_layout:
+                tensors = {name: file.get_tensor(name) for name, dtype in dtypes.items() if dtype != "BF16"}
     except (OSError, SafetensorError, KeyError, TypeError) as error:
         raise ConfigError(
             f"{source} is not a valid safetensors file, or has a dtype that NumPy does not support ({error});"
             " save a PyTorch state_dict with safetensors.torch.save_file"
         ) from None
 
-    if is_native:
+    if has_recorded_layout:
         try:
             return InitialModel(read(path))
         except ConfigError:
@@ -326,7 +332,7 @@ def read(path: Path) -> Params:
     try:
         with safe_open(path, framework="np") as file:
             metadata = file.metadata()
-            if not metadata:  # version 1
+            if not metadata:  # Version 1 has no layout, so it is recovered from the run's folder.
                 return assemble(load_file(path), path.parent)
             formats.MODEL.check(metadata.get(TENSORS_KEY), path)
             layout_json = json.loads(metadata[LAYOUT_KEY])

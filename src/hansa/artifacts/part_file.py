@@ -137,6 +137,11 @@ def read_all(folder: Path, kinds: Iterable[type[Message]]) -> dict[str, Message]
 
 
 def _check_part(part: Message, party: str, model_digest: str) -> None:
+    """Check that a decoded part is finished, and matches the party and the digest that its file's metadata states.
+
+    Raises:
+        DataError: it does not.
+    """
     if not isinstance(part, Part) or not part.whole:
         raise DataError("it is not a part of a fully trained model")
     if part.whole.hex() != model_digest:
@@ -145,7 +150,13 @@ def _check_part(part: Message, party: str, model_digest: str) -> None:
 
 
 def _to_jsonable(value: Any, name: str, tensors: dict[str, Array]) -> Any:
-    """Convert a value to JSON-compatible data, moving its tensors into ``tensors`` by name."""
+    """Convert a value to JSON-compatible data, in which each tensor is replaced by its name.
+
+    Args:
+        value: the part, or a value within it.
+        name: the dotted path of ``value`` within the part; empty for the part itself.
+        tensors: receives every tensor in ``value``, under its path.
+    """
     if isinstance(value, Tensor):
         tensors[name] = value.array
         return name
@@ -178,6 +189,7 @@ class _TensorResolver:
         self._tensors = tensors
 
     def resolve(self, expected: type, value: Any) -> Any:
+        """Return the ``Params`` or the ``Tensor`` that :func:`_to_jsonable` replaced by ``value``."""
         if expected is Params:
             tensors = [self._tensors[f"{value['prefix']}.{name}"] for name in value["names"]]
             return model_file.build_params(value, tensors)

@@ -49,9 +49,10 @@ def find_file(folder: Path, party: str) -> Path | None:
     if get_path(folder, party).is_file():
         return get_path(folder, party)
 
-    # The fetched model of a peer is its own. A personalized model that 0.2.0 fetched does not name its party.
-    for path, default in ((folder / FETCHED, party), (folder / model_file.FILE, "")):
-        if path.is_file() and model_file.read_metadata(path).get(model_file.PARTY, default) == party:
+    # A fetched file names its party in its metadata. A personalized model that 0.2.0 fetched does not, and counts as
+    # this party's. The main model file counts only if it names the party, as that of a peer does.
+    for path, default_party in ((folder / FETCHED, party), (folder / model_file.FILE, "")):
+        if path.is_file() and model_file.read_metadata(path).get(model_file.PARTY, default_party) == party:
             return path
 
     return None
@@ -72,6 +73,7 @@ def assemble(roles: Iterable[Role], states: Mapping[str, Message], party: str) -
     if server_state is None:
         return None
 
+    # The party's role is the one that saves this class of state. Its `personal` function builds the model.
     for role in roles:
         if role.personal is not None and role.saves is type(state):
             return role.personal(server_state, state)
@@ -84,6 +86,7 @@ def load(folder: Path, plan: Plan, party: str) -> Params | None:
     path = find_file(folder, party)
     if path:
         return model_file.read(path)
+
     roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
     return assemble(roles, _read_states(folder, roles), party)
 
@@ -93,18 +96,21 @@ def has_any(folder: Path, plan: Plan) -> bool:
     roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
     if (folder / FETCHED).is_file():
         return True
+
     for role in roles:
         is_peer_with_model = role.peers and role.result is Params
-        if role.tuned or is_peer_with_model:
+        if role.tuned or is_peer_with_model:  # A tuned role fine-tunes the model at each party.
             return True
 
+    # Otherwise it depends on the saved states, so try to assemble the models of the first few parties.
     states = _read_states(folder, roles)
-    kinds = [role.saves for role in roles if role.personal is not None]
-    parties = islice((party for party, state in states.items() if type(state) in kinds), _PROBED_PARTIES)
-    return any(assemble(roles, states, party) is not None for party in parties)
+    personal_state_classes = [role.saves for role in roles if role.personal is not None]
+    parties = (party for party, state in states.items() if type(state) in personal_state_classes)
+    return any(assemble(roles, states, party) is not None for party in islice(parties, _PROBED_PARTIES))
 
 
 def _read_states(folder: Path, roles: Iterable[Role]) -> Mapping[str, Message]:
+    """Return the parties' saved states; none if the folder has none, or no role could build a model from them."""
     if not (folder / party_states.FILE).is_file() or all(role.personal is None for role in roles):
         return {}
     return party_states.read(folder, [role.saves for role in roles if role.saves is not None]).states

@@ -15,7 +15,7 @@ def dumps(data: Any, indent: int | None = None) -> str:
     '{"loss":null,"rounds":[1,2]}'
     """
     separators = (",", ":") if indent is None else None
-    return json.dumps(_finite(data), indent=indent, separators=separators, default=str, allow_nan=False)
+    return json.dumps(_replace_non_finite(data), indent=indent, separators=separators, default=str, allow_nan=False)
 
 
 def finite(value: object) -> float | None:
@@ -24,7 +24,7 @@ def finite(value: object) -> float | None:
     >>> finite(3), finite(float("nan")), finite(None), finite(True)
     (3.0, None, None, None)
     """
-    if type(value) is float:  # as nearly all values of a long run
+    if type(value) is float:  # A fast path, which nearly all values of a long run take.
         return value if math.isfinite(value) else None
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
@@ -37,9 +37,12 @@ def finite(value: object) -> float | None:
     return number if math.isfinite(number) else None
 
 
-def _finite(data: Any) -> Any:
+def _replace_non_finite(data: Any) -> Any:
+    """Return nested data with None for each NaN or infinity, and with all keys as strings."""
     if isinstance(data, Mapping):
-        return {str(key): _finite(value) for key, value in data.items()}
+        return {str(key): _replace_non_finite(value) for key, value in data.items()}
     if isinstance(data, list | tuple):
-        return [_finite(value) for value in data]
-    return None if isinstance(data, float) and not math.isfinite(data) else data
+        return [_replace_non_finite(value) for value in data]
+    if isinstance(data, float) and not math.isfinite(data):
+        return None
+    return data

@@ -22,8 +22,11 @@ from hansa.simulation.plan_data import split_for_audit
 from hansa.simulation.simulate import simulate
 
 _MIN_PER_SIDE: Final = 4
+"""The minimum number of runs, and of parties, with the property and without it."""
 _MAX_PARTIES: Final = 200
 """The maximum number of parties whose updates are compared."""
+_Z_95: Final = 1.645
+"""The 95th percentile of the standard normal distribution."""
 _NULL_AUC_STD: Final = 0.82
 """The AUC's standard deviation under the null hypothesis, times sqrt(number of vectors); measured on noise."""
 
@@ -70,7 +73,7 @@ def compute_chance_auc(vectors: int) -> float:
     >>> round(compute_chance_auc(16), 2), round(compute_chance_auc(100), 2)
     (0.84, 0.63)
     """
-    return min(1.0, 0.5 + 1.645 * _NULL_AUC_STD / math.sqrt(vectors))
+    return min(1.0, 0.5 + _Z_95 * _NULL_AUC_STD / math.sqrt(vectors))
 
 
 def audit_property(plan: Plan, data: FederatedData, *, runs: int = 16, seed: int = 0) -> PropertyLeak:
@@ -104,13 +107,18 @@ def audit_property(plan: Plan, data: FederatedData, *, runs: int = 16, seed: int
 
     update_auc = None
     if not plan.aggregation.is_secure:
-        updates = observe_first_round(replace(plan, protocol=replace(protocol, cohort=cohort)), data)
-        indices = {name: index for index, name in enumerate(data.names)}
-        has_property = np.array([is_common[indices[update.parties[0]]] for update in updates])
-        update_auc = _cross_validate_auc(np.array([update.delta for update in updates]), has_property)
+        update_auc = _attack_updates(replace(plan, protocol=replace(protocol, cohort=cohort)), data, is_common)
 
     model_auc = _attack_final_models(plan, data, label, runs, Key.root(seed).child("property"))
     return PropertyLeak(label=label, view=update_auc, model=model_auc, runs=runs, parties=cohort)
+
+
+def _attack_updates(plan: Plan, data: FederatedData, is_common: Array) -> float:
+    """Return the AUC for telling from a party's first update whether the class is common in its data."""
+    updates = observe_first_round(plan, data)
+    indices = {name: index for index, name in enumerate(data.names)}
+    has_property = np.array([is_common[indices[update.parties[0]]] for update in updates])
+    return _cross_validate_auc(np.array([update.delta for update in updates]), has_property)
 
 
 def _attack_final_models(plan: Plan, data: FederatedData, label: int, runs: int, key: Key) -> float:
@@ -133,15 +141,18 @@ def _attack_final_models(plan: Plan, data: FederatedData, label: int, runs: int,
 
 def _halve_class(label: int, key: Key, party: int, examples: Examples) -> Examples:
     """Drop each of a party's examples of class ``label`` with probability 1/2, unless that would leave none."""
-    dropped = (examples.y.ravel() == label) & (key.child("party", party).generator().random(len(examples)) < 0.5)
+    draws = key.child("party", party).generator().random(len(examples))
+    dropped = (examples.y.ravel() == label) & (draws < 0.5)
     return examples if dropped.all() else examples.subset(np.flatnonzero(~dropped))
 
 
 def _choose_label(data: FederatedData) -> tuple[int, Array]:
     """Return the class whose prevalence varies most across parties, and a mask of the parties above its median."""
     labels = [data.shard(party).train.y.ravel() for party in range(min(len(data), _MAX_PARTIES))]
-    classes = 1 + max(int(y.max(initial=0)) for y in labels)
-    prevalence = np.array([np.bincount(y, minlength=classes) / max(len(y), 1) for y in labels])
+    n_classes = 1 + max(int(y.max(initial=0)) for y in labels)
+
+    # Both have the shape (parties, classes).
+    prevalence = np.array([np.bincount(y, minlength=n_classes) / max(len(y), 1) for y in labels])
     common = prevalence > np.median(prevalence, axis=0)
 
     # Each side needs one party to train the discriminant on and one to test it on.

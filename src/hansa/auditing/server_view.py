@@ -9,7 +9,7 @@ from hansa.attacks import ObservedUpdate, single_updates
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.pipeline import ServerStage, StageContext, stages
-from hansa.core.protocol import StageState, Withdraw
+from hansa.core.protocol import Aggregation, StageState, View, Withdraw
 from hansa.core.tensor import Tensor
 from hansa.core.update import Mean, Noised
 from hansa.data import FederatedData
@@ -77,14 +77,16 @@ def observe_first_round(plan: Plan, data: FederatedData, model: Params | None = 
         )
 
     # The server sees no individual updates under secure aggregation, so a last stage records their aggregate.
-    one_round = replace(
-        plan,
-        protocol=replace(protocol, rounds=1),
-        aggregation=aggregation | RecordAggregate() if aggregation.is_secure else aggregation,
-    )
+    observed_aggregation = aggregation
+    if aggregation.is_secure:
+        observed_aggregation = aggregation | RecordAggregate()
+    one_round = replace(plan, protocol=replace(protocol, rounds=1), aggregation=observed_aggregation)
+
+    # Another model enters the run as an input, as if an earlier run had produced it.
     inputs = {} if model is None else {"model": ForgedRun({SERVER: AlteredModel(model)})}
     run = simulate(one_round, data, inputs=inputs, record=(SERVER,), progress=False).raise_if_failed()
 
+    # The server's first saved state has the model that it sent.
     view = run.view(SERVER)
     initial_state = next(journal.saved for journal in run.journals[SERVER] if isinstance(journal.saved, RoundState))
     sent_params = initial_state.params
@@ -92,17 +94,24 @@ def observe_first_round(plan: Plan, data: FederatedData, model: Params | None = 
     assert isinstance(final_state, RoundState)
 
     if aggregation.is_secure:
-        kinds = tuple(kind for kind in aggregation.messages if kind is not Withdraw)
-        senders = dict.fromkeys(sender for sender, message in view.messages if isinstance(message, kinds))
-        parties = tuple(name for name in senders if name in data.names)  # skips the second server of a two-server sum
-
-        # A stage's state is stored under its position in the pipeline.
-        recorder_position = len(stages(aggregation))
-        delta = final_state.memory[f"{recorder_position}/delta"].array[: sent_params.layout.trained]
-        updates = [ObservedUpdate(parties=parties, round=1, params=sent_params, delta=delta, examples=1)]
+        updates = [_read_aggregate(view, final_state, sent_params, aggregation, data)]
     else:
         updates = single_updates(view, {1: sent_params}, aggregation)
 
     if not updates:
         raise ConfigError("no party contributed to the first round; increase the cohort")
     return updates
+
+
+def _read_aggregate(
+    view: View, final_state: RoundState, sent_params: Params, aggregation: Aggregation[Any, Any], data: FederatedData
+) -> ObservedUpdate:
+    """Return the aggregate that :class:`RecordAggregate` stored after ``aggregation``, as one update of all senders."""
+    kinds = tuple(kind for kind in aggregation.messages if kind is not Withdraw)
+    senders = dict.fromkeys(sender for sender, message in view.messages if isinstance(message, kinds))
+    parties = tuple(name for name in senders if name in data.names)  # skips the second server of a two-server sum
+
+    # A stage's state is stored under its position in the pipeline.
+    recorder_position = len(stages(aggregation))
+    delta = final_state.memory[f"{recorder_position}/delta"].array[: sent_params.layout.trained]
+    return ObservedUpdate(parties=parties, round=1, params=sent_params, delta=delta, examples=1)

@@ -1,4 +1,8 @@
-"""The ``hansa`` command: its help panels, lazy loading of commands, and exit codes."""
+"""The ``hansa`` command: its help panels, lazy loading of commands, and exit codes.
+
+To add a command, write its function below ``hansa.cli`` and list it in :data:`PANELS`. The top-level help is printed
+from that table alone, and a command's module is imported only when the command is invoked.
+"""
 
 from __future__ import annotations
 
@@ -130,6 +134,7 @@ class TopLevelGroup(FormerCommandLines, Panels):
 
 
 def _load_command(name: str, location: str) -> Any:
+    """Import the function or Typer group at an :class:`Entry`'s location, and return it as a command."""
     module, _, attribute = location.rpartition(".")
     target = getattr(import_module(f"hansa.cli.{module}"), attribute)
     if isinstance(target, typer.Typer):
@@ -175,10 +180,12 @@ def application() -> typer.Typer:
     return app
 
 
-def _placeholder() -> None: ...
+def _placeholder() -> None:
+    """Stand in for a command that has not been imported. It never runs."""
 
 
 def _run(arguments: list[str]) -> None:
+    """Run a command line, and turn a missing optional library into an error that names the extra to install."""
     try:
         application()(args=arguments, prog_name="hansa")
     except ModuleNotFoundError as error:

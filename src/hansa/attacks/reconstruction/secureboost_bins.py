@@ -1,5 +1,7 @@
 """Feature reconstruction in SecureBoost: the guest recovers each training row's bin in every feature of a host.
 
+The guest holds the labels, and a host holds features. For each leaf that it may split, the guest sends the leaf's rows
+to the host, and receives a histogram over the bins of each of the host's features.
 Let Z be the host's one-hot table of bins, and A the membership matrix of all leaves whose histograms the guest has
 requested. The row counts of the histograms are C = A Z. The attack minimizes |A^+ (A Z - C)|^2 over non-negative Z by
 accelerated projected gradient descent (FISTA). A bin holds few rows, so far fewer leaves than rows suffice.
@@ -33,6 +35,7 @@ def observed_histograms(guest: View, host: View) -> tuple[Array, Array]:
     Raises:
         DataError: the views hold no histogram.
     """
+    # The rows of each leaf whose histogram the guest requested, by round. `Derivatives` starts a tree with its root.
     requests = dict[int, list[Array]]()
     for _, message in host.messages:
         if isinstance(message, Derivatives):
@@ -65,19 +68,25 @@ def bin_reconstruction_attack(membership: Array, counts: Array, steps: int = 300
         membership, counts: the result of :func:`observed_histograms`.
         steps: the number of FISTA iterations.
     """
+    # With the SVD A = U S V^T, the equations A Z = C become V^T Z = S^-1 U^T C, or `basis @ Z = targets`. That basis is
+    # orthonormal, so a gradient step of size 1 projects onto their solutions.
     left, singular, basis = np.linalg.svd(membership.astype(np.float64), full_matrices=False)
     rank = int((singular > 1e-8 * singular[0]).sum())
-
-    # In an orthonormal basis of the equations, a step of size 1 projects onto their solutions.
-    targets = (left[:, :rank].T @ counts.reshape(len(counts), -1) / singular[:rank, None]).astype(np.float32)
+    flat_counts = counts.reshape(len(counts), -1)
+    targets = (left[:, :rank].T @ flat_counts / singular[:rank, None]).astype(np.float32)
     basis = basis[:rank].astype(np.float32)
 
+    # The estimate of Z has the shape (rows, features * bins).
     estimate = np.zeros((membership.shape[1], targets.shape[1]), np.float32)
     lookahead = estimate
     for step in range(steps):
         previous = estimate
-        estimate = np.maximum(lookahead - basis.T @ (basis @ lookahead - targets), 0)
-        lookahead = estimate + step / (step + 3) * (estimate - previous)
+        gradient = basis.T @ (basis @ lookahead - targets)
+        estimate = np.maximum(lookahead - gradient, 0)
 
+        momentum = step / (step + 3)
+        lookahead = estimate + momentum * (estimate - previous)
+
+    # A row's bin in a feature is the one with the largest entry.
     bins: Array = estimate.reshape(-1, *counts.shape[1:]).argmax(axis=2).T
     return bins

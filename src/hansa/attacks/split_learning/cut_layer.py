@@ -1,6 +1,10 @@
 """The activations and gradients that parties observe at the cut layer in split learning.
 
-The attacks on labels and features read no other messages.
+Each host, a feature holder, sends the activations of its bottom network to the guest, which holds the labels and
+returns their gradients. The attacks on labels and features read no other messages.
+
+A message carries a batch's number as its round, but not the batch's rows. The functions here recover those by repeating
+the run's own shuffling.
 """
 
 from __future__ import annotations
@@ -39,6 +43,8 @@ def observed_representations(view: View, part: NetworkPart) -> Array:
         part: the guest's result of that training run.
     """
     protocol = part.network
+
+    # The activations by batch and host. Under secure aggregation they arrive masked, as `HostScores`.
     received = dict[int, dict[str, Array]]()
     for sender, message in view.messages:
         if isinstance(message, Representation):
@@ -49,7 +55,7 @@ def observed_representations(view: View, part: NetworkPart) -> Array:
     per_epoch = []
     for epoch in range(1, part.epoch + 1):
         batches = shuffle_batches(protocol, part.alignment, epoch)
-        order = np.argsort(np.concatenate(list(batches.values())))
+        order = np.argsort(np.concatenate(list(batches.values())))  # This undoes the epoch's shuffle.
 
         per_batch = []
         for number, rows in batches.items():

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 _DEFAULT_WIDTH: Final = 100
 _MIN_TEXT_WIDTH: Final = 30
+_MAX_TITLE_LENGTH: Final = 400
 _HEADERS: Final = ("kind", "messages", "bytes")
 
 Run = Annotated[str, typer.Option("--run", metavar="RUN", help="Only this run: its name, or a prefix of its ID.")]
@@ -90,7 +91,7 @@ def list_records(
 
     for record in records:
         run_id = str(record.fields.get("run", ""))
-        timestamp = record.time[:19].replace("T", " ")
+        timestamp = record.time[:19].replace("T", " ")  # the ISO 8601 time, to the second
         prefix = f"{record.n:>6}  {timestamp}  {run_id[:8]:<8}  "
         show(_wrap(printable(prefix), describe_record(record.kind, record.fields, index.get_label(run_id))))
 
@@ -113,8 +114,14 @@ def _index_log(path: Path) -> LogIndex:
 
 
 def _to_json(transfer: Transfer, label: RunLabel) -> dict[str, object]:
-    about = {"name": label.name, "submitter": label.submitter, "time": label.time}
-    return {**transfer._asdict(), **about, "machine": label.locate(transfer.receiver)}
+    """Return a transfer with the facts of its run, for ``--json``."""
+    return {
+        **transfer._asdict(),
+        "name": label.name,
+        "submitter": label.submitter,
+        "time": label.time,
+        "machine": label.locate(transfer.receiver),
+    }
 
 
 def _format_run(run: str, label: RunLabel, transfers: Sequence[Transfer]) -> str:
@@ -126,9 +133,9 @@ def _format_run(run: str, label: RunLabel, transfers: Sequence[Transfer]) -> str
     def format_row(cells: Sequence[str], text: str) -> str:
         kind, count, size = cells
         prefix = f"    {kind:<{kind_width}}  {count:>{count_width}}  {size:>{size_width}}  "
-        return _wrap(printable(prefix), printable(text, len(text)))
+        return _wrap(printable(prefix), printable(text, len(text)))  # The limit is the text's length, so it is not cut.
 
-    lines = [_wrap("", printable(_format_title(run, label), 400))]
+    lines = [_wrap("", printable(_format_title(run, label), _MAX_TITLE_LENGTH))]
     for receiver in dict.fromkeys(transfer.receiver for transfer in transfers):
         lines.append(printable(f"  to {label.name_receiver(receiver)}"))
         lines.append(format_row(_HEADERS, "what it learns"))
@@ -141,6 +148,7 @@ def _format_run(run: str, label: RunLabel, transfers: Sequence[Transfer]) -> str
 
 
 def _format_title(run: str, label: RunLabel) -> str:
+    """Return a run's ID, followed by its name, submitter and date as far as they are known."""
     parts = [run]
     if label.name:
         parts.append(f"'{label.name}'")

@@ -1,4 +1,14 @@
-"""``hansa audit`` subcommands on an audit log: verification, export and inclusion proofs."""
+"""``hansa audit`` subcommands on an audit log: verification, export and inclusion proofs.
+
+A log's *head* is its number of records together with the hash that commits to them. The commands work on this
+machine's log. With ``--log`` they work on a *mirror*, an exported copy of a log, through :mod:`.log_mirror`.
+
+Nodes *cosign* the heads of the hub's log. That exposes a *split view*, in which the hub shows different logs to
+different members.
+
+The docstrings of the commands are their help. They import what they need when they run, after ``home_of`` has checked
+that the required libraries are installed.
+"""
 
 from __future__ import annotations
 
@@ -58,13 +68,17 @@ def verify(
             f"records {first:,} to {last:,} were not signed when written: a crash, or someone without the key wrote them"
         )
 
-    cosignatures = reader.verify_cosignatures(path, Credentials.load(home, 0.0, even_expired=True).authority_pem)
+    authority_pem = Credentials.load(home, 0.0, even_expired=True).authority_pem
+    cosignatures = reader.verify_cosignatures(path, authority_pem)
     if json:
         rows = [{"member": entry.member, "head": str(entry.head), "time": entry.time} for entry in cosignatures]
         emit({"records": count, "head": str(reader.read_head(path)), "countersigned": rows})
         return
 
-    show(f"{count:,} records, log intact{', consistent with the given head' if earlier else ''}")
+    summary = f"{count:,} records, log intact"
+    if earlier:
+        summary += ", consistent with the given head"
+    show(summary)
     for entry in cosignatures:
         show(f"cosigned by {entry.member} up to record {entry.head.n:,}, {date(entry.time)} UTC")
 
@@ -113,6 +127,8 @@ def _read_hub_head(home: Path, compare: str) -> Head:
     from hansa.deployment.audit_log.reader import Head
     from hansa.deployment.node.witness import HEADS, OTHER, SEEN, explain_restores
 
+    # The node keeps all heads that it cosigned in HEADS, and the latest signed one in SEEN. It writes OTHER only when
+    # the hub signs a head that contradicts that one.
     if (home / OTHER).exists():
         raise AuditError(
             f"split view: the hub signed the inconsistent log heads {home / SEEN} and {home / OTHER}. Share both "
@@ -242,6 +258,8 @@ def verify_proof(
     from hansa.deployment.identity.names import HUB
 
     proof = read_text(Path(file))
+
+    # The proof is checked with this machine's key or, if that did not sign it, with the pinned key of the hub.
     hub_keys = Credentials.load(home, 0.0, even_expired=True).pins().get(HUB)
     owner = "this machine's"
     key = _load_public_key(home)
@@ -271,10 +289,12 @@ def require_log(home: Path) -> Path:
 
 
 def _is_signed_by(proof: str, key: Ed25519PublicKey) -> bool:
+    """Return whether ``key`` signed the head in an inclusion proof, which follows the proof's first blank line."""
     from hansa.crypto.transparency.signed_note import open_checkpoint
 
+    _, _, signed_head = proof.partition("\n\n")
     try:
-        open_checkpoint(proof.partition("\n\n")[2], key)
+        open_checkpoint(signed_head, key)
     except AuditError:
         return False
 
@@ -282,6 +302,7 @@ def _is_signed_by(proof: str, key: Ed25519PublicKey) -> bool:
 
 
 def _load_public_key(home: Path) -> Ed25519PublicKey:
+    """Return the key that verifies this machine's log. An expired certificate still does for that."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
     from hansa.deployment.identity import Credentials

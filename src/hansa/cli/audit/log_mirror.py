@@ -1,4 +1,9 @@
-"""``hansa audit ... --log``: check a log through an exported mirror, without access to the machine that writes it."""
+"""``hansa audit ... --log``: check a log through an exported mirror, without access to the machine that writes it.
+
+In every function, ``location`` is the mirror's folder or URL, and ``key`` is the log's public key or a file with it;
+if it is empty, the key of this home's hub is used. A *checkpoint* is a head in the format of transparency logs: the
+log's name (its *origin*), its number of records and its Merkle root. A mirror's ``note`` is its signed checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +99,7 @@ def prove(location: str, key: str, record_or_run: str, home: Path, json: bool) -
 
 
 def _prove_contributions(mirror: TiledLog, run: str, home: Path, json: bool) -> None:
+    """Print, for each round of a run, the record of the hub's log that commits to the messages that this node sent."""
     from msgspec import to_builtins
 
     from hansa.deployment.audit_log.mirror import find_commitments, resolve_run_prefix
@@ -135,7 +141,7 @@ def _resolve_key(key: str, home: Path) -> tuple[str, Ed25519PublicKey]:
 
     if has_identity(home):
         credentials = Credentials.load(home, 0.0, even_expired=True)
-        hub_keys = credentials.pins().get(HUB)
+        hub_keys = credentials.pins().get(HUB)  # A member has pinned the hub's keys, and the hub uses its own.
         if hub_keys is None and credentials.identity.kind == "hub":
             hub_keys = credentials.sealing.public
         if hub_keys is not None:

@@ -1,4 +1,8 @@
-"""``hansa audit anchor``: blockchain timestamps of a log's signed head."""
+"""``hansa audit anchor``: blockchain timestamps of a log's signed head.
+
+The head commits to all records so far, so its timestamp proves that they existed by then. The head comes from this
+machine's log or, with ``--log``, from a mirror of another machine's.
+"""
 
 from __future__ import annotations
 

@@ -1,13 +1,18 @@
-"""``hansa demo``: a complete federation on this machine, with a hub and four hospitals as separate processes."""
+"""``hansa demo``: a complete federation on this machine, with a hub and four hospitals as separate processes.
+
+The demo gives each machine a home in a temporary directory, and then takes the steps of a real deployment: it starts
+the hub, enrols and starts the nodes, submits a plan as a researcher, and fetches the result. Finally it simulates the
+same plan, for comparison. The vertical and the simulated demo have their own modules.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
 
 import numpy as np
 import typer
@@ -39,10 +44,13 @@ from hansa.simulation.run import Run
 from hansa.simulation.simulate import simulate
 
 if TYPE_CHECKING:
+    from hansa.deployment.audit_log.reader import Outflow
     from hansa.deployment.identity import Credentials
     from hansa.deployment.wire.api import RunView
 
 HOSPITALS: Final = ("hospital-a", "hospital-b", "hospital-c", "hospital-d")
+
+# The tables of the machines' settings files: the binding of the dataset's name to a file, and a node's policy.
 _BINDING: Final = """\
 [data.digits]
 source = "npz:{file}"
@@ -101,6 +109,22 @@ def demo(
         _HorizontalDemo(Path(work_dir), folder, json, private).run()
 
 
+class _Results(NamedTuple):
+    """What the demo reports after the run.
+
+    Args:
+        test_metrics: the loss and accuracy of the federated model and of each baseline.
+        max_difference: the largest difference in a weight between the federated model and its simulation.
+        flows: what each hospital sent, according to its audit log.
+        record_counts: the number of verified records in each hospital's audit log.
+    """
+
+    test_metrics: Mapping[str, Mapping[str, float]]
+    max_difference: float
+    flows: Mapping[str, Sequence[Outflow]]
+    record_counts: Mapping[str, int]
+
+
 class _HorizontalDemo:
     """One run of the demo: its working directory, child processes and output."""
 
@@ -114,6 +138,7 @@ class _HorizontalDemo:
             self.policy += 'require_stages = ["secure_sum"]\n'
 
     def run(self) -> None:
+        """Run the demo. The child processes are stopped before the results are printed."""
         start_time = time.monotonic()
         data = _partition_digits()
         self._print("Four hospitals hold non-IID shards of the UCI handwritten digits.")
@@ -131,32 +156,19 @@ class _HorizontalDemo:
 
     def _start_federation(self, children: contextlib.ExitStack, data: FederatedData) -> Credentials:
         """Start the hub and the hospitals' nodes as a real deployment does, and return the researcher's credentials."""
-        from hansa.deployment import client, daemon
+        from hansa.deployment import client
         from hansa.deployment.wire import api
 
-        hub = self.work_dir / "hub"
-        settings = daemon.hub_settings(hub, "127.0.0.1:0")
-        daemon.found_federation(hub, "hearts", "ada", settings)
-        append(hub / daemon.HUB_FILE, _BINDING.format(file=self.work_dir / "public.npz"))
-        address = wait_for_line(start(children, hub, "hub", "--home", str(hub)), "listens at").split()[-1]
-        operator = client.credentials_at(hub)
-        self._print(f"  {'hub':<11} {address}")
+        operator = self._start_hub(children)
+        for index, name in enumerate(HOSPITALS):
+            self._enrol_hospital(operator, name, labels=data.shard(index).train.y)
 
+        nodes = []
         for name in HOSPITALS:
             home = self.work_dir / name
-            token = client.ask(operator, api.Invite(name), api.Invited).token
-            keys = client.join(home, token).certificate.sealing
-            text = _BINDING.format(file=self.work_dir / f"{name}.npz") + self.policy
-            (home / daemon.NODE_FILE).write_text(text, encoding="utf-8")
+            nodes.append(start(children, home, "node", "--home", str(home)))
 
-            assert keys is not None
-            labels = data.shard(HOSPITALS.index(name)).train.y
-            digits = _format_frequent_digits(labels)
-            self._print(f"  {name:<11} {len(labels)} images, mostly {digits:<13} keys {keys.fingerprint[:19]}")
-
-        nodes = [
-            start(children, self.work_dir / name, "node", "--home", str(self.work_dir / name)) for name in HOSPITALS
-        ]
+        # The researcher joins while the nodes are starting.
         token = client.ask(operator, api.Invite("researcher", "submitter"), api.Invited).token
         researcher = client.join(self.work_dir / "researcher", token)
         for node in nodes:
@@ -167,7 +179,39 @@ class _HorizontalDemo:
         )
         return researcher
 
+    def _start_hub(self, children: contextlib.ExitStack) -> Credentials:
+        """Found the federation, start its hub on a free loopback port, and return the operator's credentials."""
+        from hansa.deployment import client, daemon
+
+        home = self.work_dir / "hub"
+        settings = daemon.hub_settings(home, "127.0.0.1:0")
+        daemon.found_federation(home, "hearts", "ada", settings)
+        append(home / daemon.HUB_FILE, _BINDING.format(file=self.work_dir / "public.npz"))
+
+        hub = start(children, home, "hub", "--home", str(home))
+        address = wait_for_line(hub, "listens at").split()[-1]
+        operator = client.credentials_at(home)
+        self._print(f"  {'hub':<11} {address}")
+        return operator
+
+    def _enrol_hospital(self, operator: Credentials, name: str, labels: Array) -> None:
+        """Invite a hospital, join the federation from its home, and write its node's settings."""
+        from hansa.deployment import client, daemon
+        from hansa.deployment.wire import api
+
+        home = self.work_dir / name
+        token = client.ask(operator, api.Invite(name), api.Invited).token
+        keys = client.join(home, token).certificate.sealing
+        assert keys is not None
+
+        settings = _BINDING.format(file=self.work_dir / f"{name}.npz") + self.policy
+        (home / daemon.NODE_FILE).write_text(settings, encoding="utf-8")
+
+        digits = _format_frequent_digits(labels)
+        self._print(f"  {name:<11} {len(labels)} images, mostly {digits:<13} keys {keys.fingerprint[:19]}")
+
     def _train(self, researcher: Credentials) -> tuple[RunView, Mapping[str, float]]:
+        """Submit the plan and follow the run; return its final status and metrics."""
         from hansa.deployment import client
         from hansa.deployment.wire import api
 
@@ -175,6 +219,7 @@ class _HorizontalDemo:
         return watch_until_end(researcher, client.find_run(researcher, run), self.json)
 
     def _fetch(self, researcher: Credentials, view: RunView) -> None:
+        """Download the run's model, metrics and report into the run folder."""
         from hansa.deployment.fetching import fetch
 
         self.folder.parent.mkdir(parents=True, exist_ok=True)
@@ -182,56 +227,71 @@ class _HorizontalDemo:
 
     def _print_results(self, data: FederatedData, metrics: Mapping[str, float], seconds: float) -> None:
         """Print the federated model's metrics next to the baselines, and the messages that each hospital sent."""
+        results = self._evaluate(data, metrics)
+        if self.json:
+            self._print_end_event(results, seconds)
+        else:
+            self._print_summary(results, seconds)
+
+    def _evaluate(self, data: FederatedData, metrics: Mapping[str, float]) -> _Results:
+        """Simulate the plan with baselines, add these to the run folder, and verify the hospitals' audit logs."""
         from hansa.deployment.audit_log import reader as audit
 
         pooled = _pool_node_datasets(self.work_dir, data.central_test)
         run = simulate(self.plan, pooled, baselines=True, progress=False)
         max_difference = _max_weight_difference(run, self.folder)
         add_baselines(self.folder, run.baselines)
-        rows: dict[str, Mapping[str, float]] = {
-            "federated": {name: metrics[f"test_{name}"] for name in ("loss", "accuracy")},
-            **run.baselines,
+
+        federated_metrics = {name: metrics[f"test_{name}"] for name in ("loss", "accuracy")}
+        return _Results(
+            test_metrics={"federated": federated_metrics, **run.baselines},
+            max_difference=max_difference,
+            flows={name: audit.summary(self.work_dir / name / "audit.log") for name in HOSPITALS},
+            record_counts={name: audit.verify(self.work_dir / name / "audit.log") for name in HOSPITALS},
+        )
+
+    def _print_end_event(self, results: _Results, seconds: float) -> None:
+        """Print the results as one line of JSON."""
+        outbound = {}
+        for name, flows in results.flows.items():
+            outbound[name] = [
+                {"what": flow.discloses, "to": flow.receiver, "messages": flow.messages, "bytes": flow.bytes}
+                for flow in flows
+            ]
+
+        end_event = {
+            "event": "end",
+            "status": "completed",
+            "seconds": seconds,
+            "test": results.test_metrics,
+            "left": outbound,
+            "apart_from_simulation": results.max_difference,
+            "folder": str(self.folder),
         }
+        print(dumps(end_event), flush=True)
 
-        flows = {name: audit.summary(self.work_dir / name / "audit.log") for name in HOSPITALS}
-        record_counts = {name: audit.verify(self.work_dir / name / "audit.log") for name in HOSPITALS}
-        if self.json:
-            outbound = {}
-            for name in HOSPITALS:
-                outbound[name] = [
-                    {"what": flow.discloses, "to": flow.receiver, "messages": flow.messages, "bytes": flow.bytes}
-                    for flow in flows[name]
-                ]
-            end_event = {
-                "event": "end",
-                "status": "completed",
-                "seconds": seconds,
-                "test": rows,
-                "left": outbound,
-                "apart_from_simulation": max_difference,
-                "folder": str(self.folder),
-            }
-            print(dumps(end_event), flush=True)
-            return
-
+    def _print_summary(self, results: _Results, seconds: float) -> None:
+        """Print the results as text."""
         show("\n  on the public test set         loss  accuracy")
-        for name, row in rows.items():
+        for name, row in results.test_metrics.items():
             show(f"    {name:<23}{row['loss']:>10.4f}{row['accuracy']:>10.4f}")
 
-        agreement = "bit for bit" if max_difference == 0.0 else f"to within {max_difference:.0e} per weight"
+        difference = results.max_difference
+        agreement = "bit for bit" if difference == 0.0 else f"to within {difference:.0e} per weight"
         show(f"  simulating the plan in one process gives the same model {agreement}")
         show(f"\n  privacy: {statement(self.plan, len(HOSPITALS)).guarantee}")
 
         show("\n  data sent by each hospital, from its verified audit log")
-        for name in HOSPITALS:
-            show(f"    {name}, {record_counts[name]:,} records")
-            for flow in flows[name]:
+        for name, flows in results.flows.items():
+            show(f"    {name}, {results.record_counts[name]:,} records")
+            for flow in flows:
                 kilobytes = flow.bytes / 1e3
                 show(f"      {flow.messages:>4} messages {kilobytes:>8,.1f} kB to {flow.receiver}: {flow.discloses}")
 
         show(f"\n  report: {self.folder / 'report.html'}    total time {seconds:.1f} s")
 
     def _print(self, text: str) -> None:
+        """Print a line of narration, unless the output is JSON."""
         if not self.json:
             show(text)
 
