@@ -86,7 +86,8 @@ def model_needs(run: Path) -> Iterator[Need]:
 def export_needs(run: Path, suffix: str, key: bool, home: bool) -> Iterator[Need]:
     """Yield the extras that ``hansa export`` requires for the format ``suffix``, signing with a key or as a member."""
     if suffix in (".onnx", ".skops"):
-        yield Need("export", (suffix[1:],))
+        # Only the format's own library is required. If it is missing, the error names the whole extra.
+        yield Need("export", (suffix.removeprefix("."),))
         yield Need("export", optional=True)
         yield from model_needs(run)
     if home:

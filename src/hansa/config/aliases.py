@@ -3,6 +3,10 @@
 A class is written with the standard spellings, which type checkers, ``repr``, ``help()`` and the API reference show.
 What programs read keeps the former ones: :func:`dataclasses.fields`, and with it ``asdict`` and the canonical plan
 text; the keys of an instance's ``__dict__``, and with it pickles; and the parameters of :func:`inspect.signature`.
+
+A rename concerns either a setting's name or one of its values. For a name, the field is stored under the former one, the
+standard one becomes an :class:`_Alias` of it, and the constructor is wrapped to take both keywords. For a value, both
+spellings are accepted and compare as equal.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 _IS_ADAPTED: Final = "__hansa_adapted__"
+"""The attribute that marks a class whose own ``__init__`` and ``__repr__`` have been adapted."""
 
 
 def accepts_former_spellings(cls: type[T]) -> type[T]:
@@ -31,17 +36,17 @@ def accepts_former_spellings(cls: type[T]) -> type[T]:
 
     Place it above ``@dataclass``.
     """
-    own = COMPONENTS[cls.__name__]
+    declared = COMPONENTS[cls.__name__]
     inherited = renames_of(cls)
-    setattr(cls, "__hansa_renames__", inherited | own)  # noqa: B010 - the class does not declare it
+    setattr(cls, "__hansa_renames__", inherited | declared)  # noqa: B010 - the class does not declare it
 
-    if own.values:
-        _accept_values(cls, own)
-    if own.settings:
-        _rename_fields(cls, own)
-        if not inherited.settings:
+    if declared.values:
+        _accept_values(cls, declared)
+    if declared.settings:
+        _rename_fields(cls, declared)
+        if not inherited.settings:  # otherwise a base class has already installed the hooks for subclasses
             _adapt_subclasses(cls)
-    if own.settings or own.values:
+    if declared.settings or declared.values:
         _adapt_generated_methods(cls)
     return cls
 
@@ -173,14 +178,19 @@ def _adapt_generated_methods(cls: Any) -> None:
             _adapt_generated_methods(base)
 
     members = vars(cls)
-    if "__dataclass_fields__" in members:
-        if "__init__" in members:
-            # @dataclass inspects a class that has no docstring, which adapts it before its own renames are known.
-            init = members["__init__"].__wrapped__ if _IS_ADAPTED in members else members["__init__"]
-            fields = [field.name for field in dataclasses.fields(cls) if field.init]
-            cls.__init__ = _accept_keywords(init, renames_of(cls), cls.__name__, fields)
-        if hasattr(members.get("__repr__"), "__wrapped__"):  # a hand-written one is kept
-            cls.__repr__ = _format_in_standard_spelling
+    is_own_dataclass = "__dataclass_fields__" in members
+    if is_own_dataclass and "__init__" in members:
+        # @dataclass inspects a class that has no docstring, which adapts it before its own renames are known. Such an
+        # earlier wrapper is replaced.
+        init = members["__init__"].__wrapped__ if _IS_ADAPTED in members else members["__init__"]
+        fields = [field.name for field in dataclasses.fields(cls) if field.init]
+        cls.__init__ = _accept_keywords(init, renames_of(cls), cls.__name__, fields)
+
+    # @dataclass wraps the __repr__ that it generates. A hand-written one is kept.
+    has_generated_repr = hasattr(members.get("__repr__"), "__wrapped__")
+    if is_own_dataclass and has_generated_repr:
+        cls.__repr__ = _format_in_standard_spelling
+
     setattr(cls, _IS_ADAPTED, True)
 
 

@@ -84,8 +84,7 @@ _RUN_TIME: Final[Mapping[str, tuple[Need, ...]]] = {
 }
 """The dependencies that a component imports lazily at run time, keyed by class name."""
 _WITHOUT_PSI: Final = ("OnlinePrediction", "PredictionService")
-
-
+"""The vertical protocols that run no private set intersection."""
 _DP_SETTINGS: Final = ("record_level_dp", "row_noise", "dp_sgd", "private")
 """The settings that need the accountant, in both spellings."""
 
@@ -163,6 +162,7 @@ def _vertical_needs(protocol: Mapping[str, Any], inputs: Mapping[str, Any]) -> I
         return
 
     yield Need("vertical", optional=True)
+    # A plan that takes an earlier run's alignment as input does not intersect again.
     skips_psi = class_name in _WITHOUT_PSI or "alignment" in inputs
     yield Need("vertical", ("rbcl",), optional=skips_psi)
 
@@ -183,6 +183,7 @@ def part_needs(group: str, name: object) -> Iterator[Need]:
     if not import_path:
         return
 
+    # Importing the entry shows whether a library that its module imports is missing.
     try:
         registry.find(group, str(name))
     except MissingExtra as error:
@@ -221,6 +222,7 @@ def _get_import_path(group: str, name: object) -> str:
 
 
 def _walk_tables(value: object) -> Iterator[Mapping[str, Any]]:
+    """Yield every table in a TOML value, at any depth, including the value itself."""
     if isinstance(value, Mapping):
         yield value
         value = list(value.values())

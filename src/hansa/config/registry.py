@@ -6,6 +6,10 @@ A plugin adds to a group by declaring an entry point in its own ``pyproject.toml
     fedmine = "fedmine:FedMine"
 
 Entries are imported lazily. For plans from other parties, :func:`importing_only` restricts imports to an allowlist.
+
+A renamed entry has two spellings, and lookups accept both. Users see the *standard* name, such as ``psi``. Digests,
+stored records and messages keep the former one, such as ``align``, which is therefore called *canonical*. A ``place`` is
+an import path, ``package.module:Name``.
 """
 
 from __future__ import annotations
@@ -381,9 +385,13 @@ def find(group: str, name: str) -> Any:
     entries = names(group)
     import_path = entries.get(normalize_name(name))
     if import_path is None:
-        hint = f"register your own class with an entry point in the group 'hansa.{group}' of its package"
-        raise ConfigError(f"no {_singular(group)} is named {name!r}; {hint if ':' in name else suggest(group, name)}")
+        if ":" in name:  # an import path, which plans do not take here
+            hint = f"register your own class with an entry point in the group 'hansa.{group}' of its package"
+        else:
+            hint = suggest(group, name)
+        raise ConfigError(f"no {_singular(group)} is named {name!r}; {hint}")
 
+    # A built-in entry is always allowed, whereas module_of checks a plugin against the allowlist.
     module, _, attribute = import_path.partition(":")
     try:
         loaded = importlib.import_module(module) if is_built_in(group, name) else module_of(import_path)
@@ -445,7 +453,10 @@ def standard_name(group: str, name: str) -> str:
     >>> standard_name("protocols", "align")
     'psi'
     """
-    return next((standard for standard, former in _aliases(group).items() if former == normalize_name(name)), name)
+    for standard, former in _aliases(group).items():
+        if former == normalize_name(name):
+            return standard
+    return name
 
 
 def suggest(group: str, name: str) -> str:
@@ -454,9 +465,15 @@ def suggest(group: str, name: str) -> str:
 
 
 def _aliases(group: str) -> dict[str, str]:
-    """Return the former spelling of each standard one. A package that registered such a name keeps it, or its plans would change meaning."""
-    taken = {normalize_name(point.name) for point in _entry_points(group)} if group in spellings.NAMES else set()
-    return {standard: former for standard, former in spellings.NAMES.get(group, {}).items() if standard not in taken}
+    """Return the former spelling of each standard one.
+
+    A plugin that registered one of the standard names keeps it, because its plans would otherwise change their meaning.
+    """
+    if group not in spellings.NAMES:
+        return {}
+
+    plugin_names = {normalize_name(point.name) for point in _entry_points(group)}
+    return {standard: former for standard, former in spellings.NAMES[group].items() if standard not in plugin_names}
 
 
 def name_of(group: str, kind: type) -> str | None:

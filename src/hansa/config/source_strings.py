@@ -41,7 +41,9 @@ COMPRESSION_SUFFIXES: Final = (".gz", ".bz2", ".xz", ".zip")
 _SUFFIXES: Final = {".npz": "npz"} | {end: name for name, scheme in TABLE_SCHEMES.items() for end in scheme.suffixes}
 _SCHEME: Final = re.compile(r"[^:/\\?]{2,}:")  # one letter is a Windows drive
 _USER_INFO: Final = re.compile(r"(://[^:/@]*):(?!\d+[/?])(?:[^?]*|[^@]*)@")
+"""Matches ``://user:password@`` in a URL, but not ``://host:port/``. The password may contain an ``@`` or a ``?``."""
 _PASSWORD_PARAMETER: Final = re.compile(r"((?:password|passwd|pwd)\s*=\s*)('(?:[^'\\]|\\.)*'|[^&\s]*)", re.IGNORECASE)
+"""Matches ``password=`` and its value, which may be in single quotes."""
 _LIBPQ_KEYWORD: Final = re.compile(r"(?:host|hostaddr|dbname|service|user|password|port)\s*=")
 
 
@@ -101,7 +103,12 @@ def split_path(scheme: str, location: str) -> tuple[str, str]:
 
 def list_variables(sources: Iterable[str]) -> list[str]:
     """Return the environment variables that ``sql:env:NAME`` sources read."""
-    return [split_source(source)[1].removeprefix("env:") for source in sources if source.startswith("sql:env:")]
+    variables = []
+    for source in sources:
+        if source.startswith("sql:env:"):
+            _, location, _ = split_source(source)
+            variables.append(location.removeprefix("env:"))
+    return variables
 
 
 def is_connection_string(location: str) -> bool:

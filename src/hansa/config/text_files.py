@@ -82,6 +82,7 @@ def _detect_wide_encoding(content: bytes) -> str:
 
 
 def _decode_comment(token: str) -> str:
+    """Decode a comment that is not UTF-8 as Windows-1252; return any other string or comment unchanged."""
     if token.startswith("#") and _UNDECODED.search(token):
         return token.encode("utf-8", "surrogateescape").decode("cp1252", "replace")
     return token
@@ -105,12 +106,17 @@ def explain_syntax_error(text: str, line: int) -> str:
             return f'{prefix} a smart quote ({character}): replace it with a straight quote (")'
         if character in "\u2013\u2014\u2212":
             return f"{prefix} a typographic dash ({character}): replace it with a minus sign (-)"
-        if unicodedata.category(character) == "Zs" and character != " ":
+
+        category = unicodedata.category(character)
+        if category == "Zs" and character != " ":  # Unicode's space separators
             return f"{prefix} a non-breaking space (U+{ord(character):04X}): replace it with a plain space"
-        if unicodedata.category(character) == "Cf":
+        if category == "Cf":  # Unicode's format characters, such as the zero-width space
             return f"{prefix} an invisible character (U+{ord(character):04X}): delete it"
 
-    return f"; {_describe_backslash(line)}" if re.search(r'"[^"]*\\', content) else ""
+    has_backslash_in_quotes = re.search(r'"[^"]*\\', content)
+    if has_backslash_in_quotes:
+        return f"; {_describe_backslash(line)}"
+    return ""
 
 
 def reject_escaped_paths(text: str) -> None:

@@ -154,9 +154,11 @@ class _VerticalDemo:
         return researcher
 
     def _run_plan(self, researcher: Credentials, plan: Plan, data: str) -> tuple[RunView, Mapping[str, float]]:
+        """Run a plan on the nodes' datasets named ``data``; return its final status and its latest metrics."""
         from hansa.deployment import client
         from hansa.deployment.wire import api
 
+        # The guest is the party that holds the labels, and the host holds only features.
         roles = {"guest": api.RolePlacement(("clinic",), data), "host": api.RolePlacement(("laboratory",), data)}
         run = client.ask(researcher, api.Submit(plan.to_toml(), plan.name, data, roles=roles), api.Submitted).run
         view, metrics = watch_until_end(researcher, client.find_run(researcher, run), self.json)

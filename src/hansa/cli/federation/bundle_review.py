@@ -18,6 +18,7 @@ SaveCode = Annotated[
     Path | None, typer.Option(metavar="DIR", help="Write the code bundle of RUN into this new folder, read-only.")
 ]
 _COLOURS: Final = {"+": "green", "-": "red", "@": "cyan"}
+"""The colour of a diff's line, by its mark: added, removed, or the heading of a hunk."""
 
 
 def review_code(home: Path, run: str, save: Path | None, *, quiet: bool = False) -> dict[str, Any]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
@@ -10,6 +11,9 @@ import typer
 from hansa.cli.home import Home, hint, home_of, same_home, table, terminal
 from hansa.cli.output import Json, emit, show
 from hansa.errors import ConfigError, nearest
+
+if TYPE_CHECKING:
+    from hansa.deployment.wire.catalogue import NodeEntry
 
 
 def list_data(
@@ -39,11 +43,7 @@ def list_data(
         ]
 
     if json:
-        listed = msgspec.to_builtins(nodes)
-        for node, entry in zip(nodes, listed, strict=True):
-            for dataset, fields in zip(node.datasets, entry["datasets"], strict=True):
-                fields |= {"target": dataset.target, "ids": dataset.ids}
-        emit(listed)
+        emit(_to_json(nodes))
         return
 
     show(table(listing.list_rows(nodes), listing.HEADS, terminal()))
@@ -56,3 +56,12 @@ def list_data(
         heads, rows = listing.compare_columns(datasets[only_name])
         if rows:
             show(f"\n{table(rows, heads)}")
+
+
+def _to_json(nodes: Sequence[NodeEntry]) -> list[dict[str, Any]]:
+    """Return the nodes as plain data. Each dataset's target and ids are properties, so they have to be added."""
+    entries: list[dict[str, Any]] = msgspec.to_builtins(nodes)
+    for node, entry in zip(nodes, entries, strict=True):
+        for dataset, fields in zip(node.datasets, entry["datasets"], strict=True):
+            fields |= {"target": dataset.target, "ids": dataset.ids}
+    return entries

@@ -29,7 +29,6 @@ def doctor(
     from hansa.deployment import client, doctor
     from hansa.deployment.wire import api
 
-    reported: list[doctor.Diagnostic] = []
     if run.endswith(".toml"):
         findings = doctor.examine_plan(Path(run))
     elif run:
@@ -41,6 +40,8 @@ def doctor(
     else:
         findings = doctor.diagnose(home_dir)
 
+    # Each finding is shown as soon as it is made, since later checks may take time.
+    reported: list[doctor.Diagnostic] = []
     for finding in findings:
         reported.append(finding)
         if not json:
@@ -49,4 +50,5 @@ def doctor(
     if json:
         emit([{"verdict": finding.verdict, "about": finding.about, "text": finding.text} for finding in reported])
 
-    raise typer.Exit(1 if any(finding.verdict == "problem" for finding in reported) else 0)
+    has_problem = any(finding.verdict == "problem" for finding in reported)
+    raise typer.Exit(1 if has_problem else 0)

@@ -136,6 +136,7 @@ def _join_as_node(home: Path, file: Path, quiet: bool) -> None:
 
 
 def _exit(ending: Ending) -> None:
+    """Exit with 1 if a second signal or the drain timeout cut the shutdown short, and otherwise with 0."""
     raise typer.Exit(1 if ending.how == "stopped" else 0)
 
 
@@ -157,7 +158,8 @@ def join(
 
     text = _read_token(token)
     invitation = read_invitation(text)
-    if text == token:
+    is_on_command_line = text == token
+    if is_on_command_line:
         hint(
             "warning: a token on the command line is visible to other users and stays in the shell history; "
             "prefer 'hansa join -' and paste it"
@@ -169,6 +171,7 @@ def join(
     keys = credentials.certificate.sealing
     assert keys is not None
 
+    # A node gets its settings file, node.toml.
     file: Path | None = None
     if identity.kind == "node":
         from hansa.deployment.daemon import write_node_file

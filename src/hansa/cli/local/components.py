@@ -131,6 +131,7 @@ def _module_docstring(entry: Any) -> str:
 
 
 def _describe_settings(entry: Any) -> tuple[dict[str, Any], ...]:
+    """Return an entry's settings, each with its name and default in the former and in the standard spelling."""
     renames = renames_of(entry)
     rows = []
     for setting in settings(entry):
@@ -154,12 +155,14 @@ def _expand(value: Any, *, standard: bool) -> Any:
     if not is_dataclass(value) or isinstance(value, type):
         return schema.write(value)
 
+    # A registered component is written as a table with its name and the settings that differ from their defaults.
     name = schema.type_name(type(value))
-    is_default = name is not None and list(schema.write(value)) == ["name"]
-    if name is not None and standard:
-        name = schema.display_name(type(value))
-    if is_default:
-        return name
+    if name is not None:
+        has_only_defaults = list(schema.write(value)) == ["name"]
+        if standard:
+            name = schema.display_name(type(value))
+        if has_only_defaults:
+            return name
 
     renames = renames_of(type(value))
     spell_key = renames.standard if standard else renames.former

@@ -60,12 +60,11 @@ def flower(
     text = project.format_plan(Path(model.name))
     notes = list(project.notes)
     if python:
-        command = [os.path.abspath(shutil.which(python) or python), "-m", "hansa.client.flower", project.client_app]
-        text += f"\n[simulation.programs.{PROGRAM}]   # on a node: [programs.{PROGRAM}] in node.toml\n"
-        text += f"command = {inline(command)}\nfolder = {inline(os.path.relpath(folder, out.parent))}\n"
+        text += _format_program(python, project.client_app, folder=os.path.relpath(folder, out.parent))
     elif out.parent.resolve() != folder.resolve():
         notes.append("the plan is outside the project, so install the app or put its folder on PYTHONPATH")
 
+    # The plan is checked before it is written. It refers to the model, which must exist by then.
     project.write_model(model)
     try:
         parse(text, {}, str(out), out.parent)
@@ -82,6 +81,17 @@ def flower(
         show(f"note: {note}")
 
     show(f"wrote {out} and {model}; next: hansa explain {out}, hansa simulate {out}")
+
+
+def _format_program(python: str, client_app: str, folder: str) -> str:
+    """Return the plan's table that runs the ClientApp with the interpreter of its own environment."""
+    interpreter = os.path.abspath(shutil.which(python) or python)
+    command = [interpreter, "-m", "hansa.client.flower", client_app]
+    return (
+        f"\n[simulation.programs.{PROGRAM}]   # on a node: [programs.{PROGRAM}] in node.toml\n"
+        f"command = {inline(command)}\n"
+        f"folder = {inline(folder)}\n"
+    )
 
 
 def _parse_overrides(assignments: Sequence[str]) -> dict[str, Any]:

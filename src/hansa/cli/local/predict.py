@@ -60,6 +60,7 @@ def predict(
     For a vertical model that a federation trained, omit TABLE and give --data: the parties then predict jointly the rows
     that the guest's node binds under that name, and only that node can fetch the predictions.
     """
+    # There are three modes: a joint prediction (--data), a query to a running service (--id), and a local TABLE.
     has_table_options = bool(out or probabilities or party or best)
     if table is None and data and not ids and not has_table_options:
         _predict_jointly(str(run), data, home, json)

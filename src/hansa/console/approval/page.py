@@ -118,13 +118,18 @@ def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: 
 
 
 def _render_section(section: Section, request: PendingRun) -> str:
+    """Render one section of a review as a panel, with its details folded away."""
     details = _render_items(item for item in section.items if item.is_detail)
+    lead_class = f"notice {section.tone}" if section.tone else "answer"
+    budget_bar = _render_budget_bar(request) if section.key == "cost" else ""
+    folded_details = f"<details><summary>Details</summary>{details}</details>" if details else ""
+
     return pages.panel(
         section.title,
-        paragraph(section.lead, f"notice {section.tone}" if section.tone else "answer"),
-        _render_budget_bar(request) if section.key == "cost" else "",
+        paragraph(section.lead, lead_class),
+        budget_bar,
         _render_items(item for item in section.items if not item.is_detail),
-        f"<details><summary>Details</summary>{details}</details>" if details else "",
+        folded_details,
         kind=section.key,
         level=3,
     )
@@ -147,6 +152,7 @@ def _render_items(items: Iterable[Item]) -> str:
 
 
 def _render_budget_bar(request: PendingRun) -> str:
+    """Render the dataset's privacy budget as a bar of what is spent, what this run costs, and what remains."""
     budget = request.facts.budget if request.facts else None
     if budget is None or budget.cost is None or not budget.limit:
         return ""
@@ -175,6 +181,7 @@ def render_diff(lines: Sequence[str]) -> str:
 
 
 def _render_plan(request: PendingRun) -> str:
+    """Render the plan's text, and mark the lines that a node does not use."""
     from hansa.deployment.node.review.sections import UNUSED_NOTE, list_plan_lines
 
     lines = []
@@ -200,11 +207,14 @@ def _render_decision(request: PendingRun, sections: Sequence[Section], csrf_toke
         note = paragraph("An approver decides. As an auditor, you can only read this request.")
         return pages.panel("Decision", recap, digest, note, kind="decision", level=3)
 
-    approve = pages.form(action, csrf_token, '<button class="primary" name="answer" value="approve">Approve</button>')
-    if request.text:
+    requires_signature = bool(request.text)
+    if requires_signature:
         approve = (
             f"<p>This node requires signed approvals: <code>hansa approve {text(request.run)} --key FILE</code></p>"
         )
+    else:
+        button = '<button class="primary" name="answer" value="approve">Approve</button>'
+        approve = pages.form(action, csrf_token, button)
 
     reject = pages.form(
         action,
