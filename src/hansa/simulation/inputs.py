@@ -57,6 +57,7 @@ def resolve_inputs(
         else:
             inputs[name] = source
 
+    # The plan records each model file by the hash of its content.
     for name, path in files.items():
         content = content_of(path)
         pinned = plan.inputs.get(name, "")
@@ -65,6 +66,7 @@ def resolve_inputs(
         plan = replace(plan, inputs={**plan.inputs, name: content})
         inputs[name] = distribute_model(plan, model_file.load_initial_model(path), role_data)
 
+    # The remaining inputs name earlier runs, which are looked up in their folders.
     for name, reference in plan.inputs.items():
         if name in inputs:
             continue
@@ -140,16 +142,19 @@ def align_to_earlier(
 def _find_input_signature(
     plan: Plan, name: str, overrides: Mapping[str, Earlier | str | Path], runs: Path
 ) -> Signature:
+    """Return the signature of the model that the input ``name`` refers to; ``UNKNOWN`` if it has none."""
     source = overrides.get(name) or plan.files.get(name)
-    if isinstance(source, str | Path):
+    if isinstance(source, str | Path):  # a model file
         return _read_signature(Path(source))
 
+    # An earlier run that the caller passed has its signature in memory, or in its folder.
     signature = getattr(source, "signature", None)
     if isinstance(signature, Signature):
         return signature
     if source is not None:
         return UNKNOWN if source.folder is None else _read_signature(source.folder)
 
+    # Otherwise the plan names the run.
     with suppress(ConfigError):  # resolve_inputs reports a missing input
         return _read_signature(party_states.find_run_folder(runs, plan.inputs[name].removeprefix("run:")))
 
@@ -208,6 +213,7 @@ def distribute_model(plan: Plan, model: InitialModel, role_data: Mapping[str, Fe
 
 
 def _read_saved_states(folder: Path) -> SavedStates:
+    """Read the parties' final states from a run folder, whose own plan says which classes they have."""
     earlier_plan = Plan.load(folder / "plan.toml")
     roles = earlier_plan.protocol.roles(earlier_plan.learner, earlier_plan.aggregation).values()
     return party_states.read(folder, [role.saves for role in roles if role.saves is not None])

@@ -38,13 +38,14 @@ def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
         return
 
     signature = run.signature
-    if plan.dp_unit or "parties" in signature.recipe:
+    has_party_statistics = "parties" in signature.recipe
+    if plan.dp_unit or has_party_statistics:
         signature = signature.without_statistics()
 
     metadata = model_file.serialize_signature(signature)
     with_learner = metadata | model_file.serialize_learner(tables_of(plan.to_toml()))
     for params, is_best in ((final, False), (run.best, True)):
-        if params is None or (is_best and params.equals(final)):
+        if params is None or (is_best and params.equals(final)):  # the best model is written only if it differs
             continue
         file_metadata = with_learner if is_self_contained(plan, params) else metadata
         folder.write_model(params, plan.learner, best=is_best, metadata=file_metadata)

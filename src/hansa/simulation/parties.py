@@ -144,16 +144,17 @@ def assign_to_roles(
     else:
         role_data = dict.fromkeys(owners, _to_federated(data, ""))
 
-    errors = [f"no data given for role '{name}'" for name in owners if name not in role_data]
-    errors += [f"data given for '{name}', which is not a data-owning role" for name in role_data if name not in owners]
     if len(owners) > 1 and not isinstance(data, Mapping):
         errors = [f"roles {', '.join(owners)} each own data; pass a mapping from role to data"]
+    else:
+        unknown_roles = [name for name in role_data if name not in owners]
+        errors = [f"no data given for role '{name}'" for name in owners if name not in role_data]
+        errors += [f"data given for '{name}', which is not a data-owning role" for name in unknown_roles]
 
-    errors += [
-        f"role '{name}' is a single party, but its data has {len(role_data[name])} parties"
-        for name in owners
-        if name in role_data and not roles[name].multi_party and len(role_data[name]) != 1
-    ]
+    for name in owners:
+        if name in role_data and not roles[name].multi_party and len(role_data[name]) != 1:
+            errors.append(f"role '{name}' is a single party, but its data has {len(role_data[name])} parties")
+
     if errors:
         raise PlanError(errors)
     return role_data
@@ -193,6 +194,7 @@ def _to_federated(data: object, role: str) -> FederatedData:
 
 
 def _names(data: FederatedData) -> Sequence[str]:
+    """Return the parties' names as a roster. A plain list is wrapped, so that looking up a name does not scan it."""
     if isinstance(data.names, list | tuple):
         return Named(data.names)
     return data.names

@@ -80,6 +80,7 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
 
 
 def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
+    """Read and partition the plan's source; see :func:`load_data`."""
     spec = plan.data
     if spec is None:
         raise ConfigError("the plan has no [data] table")
@@ -94,6 +95,11 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
         source = read_for_query(spec.source, spec.partition, read, prefers_features=scratch is not None)
     else:
         source = read(scratch)
+    return _partition_source(source, spec)
+
+
+def _partition_source(source: Dataset | LocalDataset | FederatedData, spec: DataSpec) -> FederatedData:
+    """Divide a source among the parties: by the plan's partitioner, or else as the source itself defines them."""
     if isinstance(source, FederatedData):
         if spec.partition is not None or spec.parties is not None:
             raise ConfigError(f"[data] {spec.source} is already partitioned; remove partition and parties")
@@ -172,6 +178,7 @@ def check_query_data(plan: Plan, data: FederatedData) -> None:
 
 
 def _list_readings(plan: Plan, data: FederatedData) -> Iterator[tuple[Shard, Reading]]:
+    """Yield the shard of each of the first parties, with how the plan's query reads its columns."""
     for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
         shard = data.shard(party)
         try:
@@ -226,6 +233,8 @@ def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
         return
 
     trains = "learner" in plan.protocol.uses
+
+    # A learner whose ``classes`` setting is unset takes their number from the labels.
     counts_classes = trains and not getattr(plan.learner, "classes", True)
 
     step = find_dependence(data, plan.dp_unit, trains=trains, counts_classes=counts_classes)

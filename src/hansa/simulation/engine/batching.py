@@ -5,6 +5,11 @@ Calls to ``learner.fit`` or ``learner.evaluate`` on the same parameters are coll
 :class:`~hansa.core.learner.SupportsBatchFit`. A batch closes when it has ``learner.clients_per_batch`` calls, or when its first
 result is due on the virtual clock. Batch boundaries depend only on call order, so results do not depend on the number
 of workers.
+
+A party's call becomes a :class:`Job` in :meth:`Batching.submit`, and nothing is computed until the scheduler asks for its
+:meth:`Batching.result`. A :class:`Batch` is first *open* and collects jobs. It is then *closed*, which may start it on a
+worker, and finally *done*, once its outcomes have been computed here or fetched. Any other function is called on its
+own: in this process, or on a worker if its first call was slow.
 """
 
 from __future__ import annotations
@@ -32,6 +37,7 @@ MAX_BATCH_SIZE: Final = 512
 """The maximum number of calls per batch, chosen so that a worker's response always fits in a pipe buffer."""
 
 BatchCallback: TypeAlias = Callable[[str, int, int, int], None]
+"""Takes the name of a method or function, the number of calls, and the start and the end in nanoseconds."""
 
 
 @final
@@ -48,7 +54,8 @@ class Job:
         # Whether to deliver this result only after the messages triggered by the previous batch.
         self.deferred = False
 
-        # For an unbatched call offloaded to a worker, a callable that blocks for the result.
+        # For a batched call, its result or exception once the batch is done. For an unbatched call that was offloaded
+        # to a worker, a callable that blocks for the result.
         self.outcome: Any = None
 
 
@@ -182,7 +189,7 @@ class Batching:
             self.open_batches[batch.key] = batch
 
         job = Job(function, arguments, batch)
-        full = self._full
+        full = self._full  # if a full batch of the same calls still awaits delivery, this job comes after it
         if full is not None and full.params is params and full.name == batch.name:
             job.deferred = True
 
@@ -271,6 +278,7 @@ class Batching:
             if not batch.jobs:
                 del self.open_batches[batch.key]
 
+        # A finished batch of its own makes result() return the outcome.
         job.batch = Batch(batch.learner, batch.name, batch.params, 1)
         job.batch.closed = True
         job.batch.done = True
@@ -332,17 +340,23 @@ class Batching:
         try:
             return job.function(*job.arguments)
         finally:
-            if perf_counter() - start > MIN_OFFLOAD_SECONDS:
-                self._slow.add(job.function)
-            else:
-                self._fast.add(job.function)
-            untimed = self._untimed
-            self._untimed = []
-            for pending in untimed:
-                if pending is not job:
-                    self._offload(pending, self.pool)
+            self._record_duration(job, perf_counter() - start, self.pool)
+
+    def _record_duration(self, job: Job, seconds: float, pool: Pool) -> None:
+        """Classify a job's function as slow or fast, and reconsider the other calls that awaited a measurement."""
+        if seconds > MIN_OFFLOAD_SECONDS:
+            self._slow.add(job.function)
+        else:
+            self._fast.add(job.function)
+
+        untimed = self._untimed
+        self._untimed = []
+        for pending in untimed:
+            if pending is not job:
+                self._offload(pending, pool)
 
     def _call_and_report(self, job: Job, on_batch: BatchCallback) -> Any:
+        """Like :meth:`_call`, and report the call's duration as that of a batch of one."""
         start = time_ns()
         try:
             return self._call(job)
@@ -351,12 +365,14 @@ class Batching:
             on_batch(function.__name__, 1, start, time_ns())
 
     def _close_batch(self, batch: Batch, is_alone: bool) -> None:
+        """Accept no more calls into a batch, and start it on a worker if that pays off."""
         batch.calls = [job.arguments[1:] for job in batch.jobs]
         batch.closed = True
         del self.open_batches[batch.key]
         self._dispatch(batch, is_alone)
 
     def _dispatch(self, batch: Batch, is_alone: bool) -> None:
+        """Submit a closed batch to the pool, or leave it to :meth:`run`. ``is_alone`` says that no other overlaps it."""
         if self.pool is None or batch.learner is not self.batched:  # workers hold only the plan's learner
             return
         if self.placement is None or self.placement.should_offload(batch.name, len(batch.calls), is_alone):
@@ -364,6 +380,7 @@ class Batching:
 
 
 def _get_capacity(learner: SupportsBatchFit, params: Params) -> int:
+    """Return the number of calls at which a batch is full."""
     return min(MAX_BATCH_SIZE, max(1, with_standard_names(learner).clients_per_batch(params)))
 
 
@@ -385,13 +402,14 @@ def run_batch(learner: SupportsBatchFit, name: str, params: Params, calls: list[
 
         # Isolate the failing call by running each separately, so that the other parties still finish the round.
         outcomes = [outcome for call in calls for outcome in run_batch(learner, name, params, [call])]
-        if name == "fit":
+        if name == "fit":  # the updates that succeeded must again be the rows of one batch
             restacked = iter(_stack_updates([outcome for outcome in outcomes if isinstance(outcome, Update)]))
             outcomes = [next(restacked) if isinstance(outcome, Update) else outcome for outcome in outcomes]
         return outcomes
 
 
 def _detach_update(update: Update) -> Update:
+    """Return the update as a vector of its own, which no longer refers to the rows of its batch."""
     return Update(Tensor(update.delta.array), update.weight, update.scalars)
 
 

@@ -3,6 +3,10 @@
 Coroutines cannot be serialized, but deterministic ones can be replayed (see :mod:`hansa.core.replay`). A snapshot
 therefore stores the journal of every running program, and the pending events. Restoring replays each program from the
 start of its journal and then rebuilds the event queues.
+
+A snapshot is taken while one party, the *starter*, saves its state. That party needs no journal: it starts again from the
+saved state. Messages, states and computed values are stored once each in a *message table*, and referred to by index.
+The file holds the length of the :class:`Snapshot`, the snapshot itself, and then the frames of that table.
 """
 
 from __future__ import annotations
@@ -140,11 +144,15 @@ class _MessageTable:
     """A table of message frames. A message that several parties share is written once, and is shared again when read."""
 
     def __init__(self, frames: Sequence[memoryview] = ()) -> None:
-        self.frames = frames
+        # For writing: the encoded buffers, each message's size, and its index by object id. The messages are kept alive,
+        # since Python may reuse the id of a freed object.
         self.pieces: list[Piece] = []
         self.sizes: list[int] = []
         self._indices: dict[int, int] = {}
         self._referenced: list[Message] = []
+
+        # For reading: the frames, the messages decoded so far, and their models by digest.
+        self.frames = frames
         self._decoded: dict[int, Message] = {}
         self._models: dict[bytes, Params] = {}
 
@@ -226,7 +234,7 @@ def take(scheduler: Scheduler, starter: str, digest: str) -> list[Piece]:
         },
         down=sorted(scheduler.network.down) if scheduler.network is not None else [],
         traffic={name: (traffic.messages, traffic.nbytes) for name, traffic in scheduler.log.traffic().items()},
-        sizes=messages.sizes,
+        sizes=messages.sizes,  # the arguments above have filled the table
     )
     header = encode(snapshot)
 
@@ -269,6 +277,7 @@ def restore(
 
 
 def _restore(scheduler: Scheduler, snapshot: Snapshot, messages: _MessageTable) -> None:
+    """Replay the running programs, and then restore the states, counters and events, in this order."""
     for name, index in snapshot.finished.items():
         ended = messages.get(index, [Ended])
         assert isinstance(ended, Ended)
@@ -288,12 +297,14 @@ def _restore(scheduler: Scheduler, snapshot: Snapshot, messages: _MessageTable) 
     _restore_counters(scheduler, snapshot)
     _restore_events(scheduler, snapshot, messages)
 
+    # Scheduler.run() starts the party that was saving.
     kinds = _get_role(scheduler, snapshot.starter).receives
     unread = [(sender, messages.get(index, kinds)) for sender, index in snapshot.unread]
     scheduler.restored = (snapshot.starter, snapshot.number, unread)
 
 
 def _restore_counters(scheduler: Scheduler, snapshot: Snapshot) -> None:
+    """Restore the virtual clock, the counters, and the set of crashed parties."""
     scheduler.log.before = {name: Traffic(*counts) for name, counts in snapshot.traffic.items()}
     scheduler.programs_started = snapshot.begun
     scheduler.stale = snapshot.stale
@@ -308,6 +319,7 @@ def _restore_counters(scheduler: Scheduler, snapshot: Snapshot) -> None:
 
 
 def _restore_events(scheduler: Scheduler, snapshot: Snapshot, messages: _MessageTable) -> None:
+    """Replace the three event queues by the snapshot's. The events refer to programs, which must have been replayed."""
     runtime = scheduler.runtime
     runtime.ready.clear()
     runtime.results.clear()
@@ -321,9 +333,11 @@ def _restore_events(scheduler: Scheduler, snapshot: Snapshot, messages: _Message
 
 
 def _serialize_program(scheduler: Scheduler, party: SimulatedParty, messages: _MessageTable) -> Standing:
+    """Return the stored form of a running program."""
     journal = party.journal
     assert journal is not None
 
+    # A closed batch cannot be formed again after a restore, so it is run now and its outcome is stored.
     outcome = _NONE
     job = party.job
     if job is not None and job.batch is not None and job.batch.closed:
@@ -347,6 +361,7 @@ def _serialize_program(scheduler: Scheduler, party: SimulatedParty, messages: _M
 
 
 def _serialize_step(step: Step, messages: _MessageTable) -> StoredStep:
+    """Return the stored form of a journal step, and add its message or value to the table."""
     if step.kind == "took":
         sender, message = step.value
         return StoredStep(step.time, step.kind, sender, messages.put(message))
@@ -356,6 +371,7 @@ def _serialize_step(step: Step, messages: _MessageTable) -> StoredStep:
 
 
 def _deserialize_step(step: StoredStep, kinds: Iterable[type[Message]], messages: _MessageTable) -> Step:
+    """Return a journal step; ``kinds`` are the message classes that its party receives."""
     if step.kind == "took":
         return Step(step.time, step.kind, (step.sender, messages.get(step.value, kinds)))
     if step.kind == "computed":
@@ -364,10 +380,12 @@ def _deserialize_step(step: StoredStep, kinds: Iterable[type[Message]], messages
 
 
 def _serialize_due_events(queue: Iterable[DueEvent], now: float, messages: _MessageTable) -> list[Event]:
+    """Return the stored form of a queue's events, without those that would have no effect any more."""
     return [_serialize_event(now, 0, event, messages) for event in queue if not is_stale(*event)]
 
 
 def _serialize_future_events(heap: Iterable[FutureEvent], messages: _MessageTable) -> list[Event]:
+    """Like :func:`_serialize_due_events`, for the heap. The events are sorted by time and order."""
     events = []
     for time, order, code, target, payload in sorted(heap, key=itemgetter(0, 1)):
         if not is_stale(code, target, payload):
@@ -376,6 +394,7 @@ def _serialize_future_events(heap: Iterable[FutureEvent], messages: _MessageTabl
 
 
 def _serialize_event(time: float, order: int, event: DueEvent, messages: _MessageTable) -> Event:
+    """Return the stored form of an event, which names its party instead of referring to its program."""
     code, target, payload = event
     if code in (DELIVER, REDELIVER):
         receiver, _, _ = target
@@ -388,21 +407,27 @@ def _serialize_event(time: float, order: int, event: DueEvent, messages: _Messag
 
 
 def _deserialize_event(scheduler: Scheduler, event: Event, messages: _MessageTable) -> DueEvent:
+    """Return an event that refers to the restored programs."""
     if event.code in (DELIVER, REDELIVER):
         seat = scheduler.runtime.find(event.party)
         message = messages.get(event.message, _get_role(scheduler, event.party).receives)
         return event.code, seat, (event.sender, message)
 
+    # The scheduler acts on such an event only if its payload is the very object that the party currently holds.
     if event.code in (COMPUTED, TIMER, WOKEN):
         party = scheduler.parties[event.party]
         payloads = {COMPUTED: party.job, TIMER: party.timer, WOKEN: party.coroutine}
         return event.code, party, payloads[event.code]
 
-    return event.code, event.party, event.restart
+    return event.code, event.party, event.restart  # a crash or a restart
 
 
 def _recover(scheduler: Scheduler, program_state: Standing, messages: _MessageTable) -> bool:
-    """Restore a program; return False if it is in a closed round of a secure sum with former thresholds or encoding."""
+    """Restore a program; return False if it is dropped instead.
+
+    A program that diverges from its journal is an error, with one exception. A snapshot of an earlier release may hold
+    an invited program in a closed round of a secure sum, whose thresholds or encoding have changed since.
+    """
     try:
         _replay_program(scheduler, program_state, messages)
     except RunError:
@@ -458,6 +483,7 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Me
     if program_state.waits not in ("", current_wait, former_wait):
         raise divergence_error(party.name, f"it waited for {program_state.waits}, but now waits for {current_wait}")
 
+    # The program has caught up. Restore what its journal does not hold: unread messages, the timer and a pending result.
     journal.resent.clear()
     unread = [(sender, messages.get(index, kinds)) for sender, index in program_state.unread]
     party.invitation = unread.pop(0) if program_state.first else None
@@ -471,6 +497,7 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Me
 
 
 def _load_state(scheduler: Scheduler, name: str, index: int, messages: _MessageTable) -> Message:
+    """Decode a party's saved state from the table."""
     kind = _get_role(scheduler, name).saves
     assert kind is not None
     return messages.get(index, [kind])

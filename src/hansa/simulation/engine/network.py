@@ -62,8 +62,9 @@ class Device:
         if not self.available:
             return time
 
-        base = 0.0 if math.isinf(self.period) else math.floor(time / self.period) * self.period
-        for cycle in (base, base + self.period):
+        # The next window is in the current period or in the following one.
+        period_start = 0.0 if math.isinf(self.period) else math.floor(time / self.period) * self.period
+        for cycle in (period_start, period_start + self.period):
             for start, end in sorted(self.available):
                 if math.isfinite(cycle) and time < cycle + end:
                     return max(time, cycle + start)
@@ -105,7 +106,8 @@ class Devices:
             if draw < 0:
                 return device
 
-        return self.kinds[-1][1]
+        _, last_device = self.kinds[-1]  # rounding can leave a remainder of the draw
+        return last_device
 
 
 @dataclass(frozen=True)
@@ -199,8 +201,8 @@ class Network:
         self.key = key
         self.epochs = epochs
         self.batch_size = batch_size
-        self.down: set[str] = set()
-        self.dropped = 0
+        self.down: set[str] = set()  # the crashed parties, which the scheduler adds and removes
+        self.dropped = 0  # the number of lost messages
         self._assigned_devices: dict[str, Device] = {}
 
         # For each party that reports rounds, a clock of how long it waits for the others.
@@ -223,7 +225,7 @@ class Network:
         arrival = departure + source.latency + target.latency + nbytes / source.up + nbytes / target.down
         if source.site != target.site:
             arrival += self.devices.apart
-        if not math.isfinite(arrival):
+        if not math.isfinite(arrival):  # the sender is never available again
             return self._drop_message()
 
         faults = self.faults
@@ -277,9 +279,11 @@ class Network:
         return [(crash.at, crash.party, crash.restart) for crash in self.faults.crashes]
 
     def _drop_message(self) -> list[float]:
+        """Count a lost message, and return its empty list of arrival times."""
         self.dropped += 1
         return []
 
 
 def _uniform(key: Key) -> float:
+    """Return the uniform draw from the unit interval that a key determines."""
     return int.from_bytes(key.digest[:8], "little") / 2.0**64

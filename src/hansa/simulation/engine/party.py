@@ -3,6 +3,10 @@
 An effect, such as a send or a receive, returns an awaitable of one of two kinds. A completed one (``_SENT``, ``_done``,
 ``_failed``) lets the program continue at once. ``_PENDING`` suspends it, until the scheduler resumes it with the result
 of the event that the effect has queued. These methods run for every message, which is why they avoid further calls.
+
+A *seat* is a party's name, role and index in its roster, and ``incoming`` is a (sender, message) pair. A program keeps a
+*journal* of its effects' results if a checkpoint may have to restore it. While it is replayed from that journal, each
+effect returns the recorded result at once, and a send that was already made is *swallowed*.
 """
 
 from __future__ import annotations
@@ -89,8 +93,8 @@ class Inbox:
     __slots__ = ("arrived", "queues")
 
     def __init__(self) -> None:
-        self.arrived = 0
-        self.queues: dict[type[Message], deque[tuple[int, Incoming]]] = {}
+        self.arrived = 0  # the number of messages so far, which orders them across the queues
+        self.queues: dict[type[Message], deque[tuple[int, Incoming]]] = {}  # an empty queue is removed
 
     def put(self, incoming: Incoming) -> None:
         """Append a message."""
@@ -247,6 +251,7 @@ class SimulatedParty(Party):
 
         runtime.log.note(runtime.clock, self.name, to, message, self.size)
         if receiver_role not in self.accepting:
+            # The observer and the owner are not parties, so no role accepts on their behalf.
             if to == OBSERVER:
                 runtime.observe(self.name, message)
             elif to == OWNER:
@@ -263,6 +268,7 @@ class SimulatedParty(Party):
             for time in arrivals:
                 runtime.schedule(time, DELIVER, seat, (self.name, message))
 
+            # A party with a round clock measures how long each of the others takes to answer it.
             clocks = runtime.network.clocks
             if self.name in clocks:
                 clocks[self.name].asked(to, runtime.clock)
@@ -305,7 +311,7 @@ class SimulatedParty(Party):
             return []
 
         _, own_role, _ = self.seat
-        roles = {seat[1] for seat in seats}
+        roles = {role for _, role, _ in seats}
         if len(roles) == 1 and roles <= runtime.accepting(own_role, type(message)):
             return seats
         return []
@@ -408,12 +414,12 @@ class SimulatedParty(Party):
             self.timer = None
             runtime.count_stale_timer()
 
-        if not self.role.starts:
+        if not self.role.starts:  # only the saves of self-starting programs trigger checkpoints
             return _SENT
 
         # A self-starting program's journal runs from one save to the next, so a replay ends here.
         if journal is not None:
-            if journal.past is not None:
+            if journal.past is not None:  # the program is being replayed
                 return _RESTART_PROGRAM
             runtime.close(self.name, journal)
             self.journal = Journal(self.number, runtime.clock, state)
@@ -443,6 +449,7 @@ class SimulatedParty(Party):
         return _done(signing.sign(self.runtime.key, self.name, label, data))
 
     def verify(self, party: str, label: str, data: bytes, signature: bytes) -> None:
+        # A run that an earlier release began may hold signatures under that release's labels.
         if self.runtime.former_secure_sums:
             former = signing.sign(self.runtime.key, party, label.removesuffix("/2"), data)
             if signature == former:
@@ -520,6 +527,7 @@ class SimulatedParty(Party):
         self.receiver = None
 
     def _find_receiver(self, to: str, message: Message) -> Seat:
+        """Look up a receiver's seat; an unknown name is an error of this party."""
         try:
             return self.runtime.find(to)
         except RunError:
@@ -540,10 +548,12 @@ class SimulatedParty(Party):
         self.runtime.schedule(deadline, TIMER, self, self.timer, self.order)
 
     def _timeout_error(self, kind: Any, sender: Senders) -> DeadlineExpired:
+        """Return the error of a receive that timed out."""
         return DeadlineExpired(f"no {_describe_receive(kind, sender)} by {self.runtime.clock:g} s", party=self.name)
 
 
 def _describe_receive(kind: type[Message] | tuple[type[Message], ...] | None, sender: Senders) -> str:
+    """Name the message classes and the senders that a receive waits for."""
     kinds = kind if isinstance(kind, tuple) else (kind,)
     names = " or ".join(cls.__name__ for cls in kinds if cls is not None) or "a message"
     return names + format_senders(sender)

@@ -4,6 +4,14 @@ Each party is a coroutine, created when its first message arrives and dropped wh
 due now run in FIFO order; future events wait in a heap ordered by (time, order). When two of those fall on the same
 instant, the second runs after all immediate effects of the first. Nothing here reads the wall clock or uses unkeyed
 randomness, so the same (plan, seed, faults) always produce the same message log.
+
+An event is a tuple (code, target, payload); :mod:`hansa.simulation.engine.runtime` defines them and holds the queues.
+The programs add events through their effects (:mod:`hansa.simulation.engine.party`). The loop takes the next one and
+resumes the program that waits for it. An event is not cancelled when it becomes pointless: a timer, result or wake-up
+whose payload is no longer the one that its party holds is *stale*, and is ignored.
+
+A *self-starting* program, such as a server's, starts with the run. Any other is started by an *invitation*: a message of
+a class that its role lists as such.
 """
 
 from __future__ import annotations
@@ -21,7 +29,7 @@ from hansa.core.party import accepts, is_due
 from hansa.core.protocol import OWNER, Role
 from hansa.core.rng import Key
 from hansa.errors import Deadlock, HansaError, PartyFailed, WorkerLost
-from hansa.simulation.engine.batching import Batching, Job
+from hansa.simulation.engine.batching import Batch, Batching, Job
 from hansa.simulation.engine.cohorts import CohortRound, plan_round, send_replies
 from hansa.simulation.engine.journal import Journal, Step
 from hansa.simulation.engine.message_log import MessageLog
@@ -41,6 +49,7 @@ from hansa.simulation.engine.runtime import (
 )
 
 _GC_THRESHOLD: Final = 100_000
+"""The allocations between two runs of the cyclic garbage collector during a simulation."""
 _MAX_LISTED_WAITS: Final = 10
 
 
@@ -213,6 +222,8 @@ class Scheduler:
         self._start(party)
 
     def _loop(self) -> None:
+        """Dispatch events until the run ends. Virtual time advances only when both queues of due events are empty."""
+        # These are bound to local names because the loop runs once for every message.
         runtime = self.runtime
         deliver = self._deliver
         computed = self._on_computed
@@ -244,7 +255,7 @@ class Scheduler:
         elif code == TIMER:
             self._on_timer(target, payload)
         elif code == WOKEN:
-            if target.coroutine is payload:
+            if target.coroutine is payload:  # otherwise the program that slept has crashed since
                 if target.journal is not None:
                     target.journal.steps.append(Step(self.clock, "woke"))
                 self._resume(target, None)
@@ -270,7 +281,7 @@ class Scheduler:
                 self.stale += 1
                 return
 
-            # The deliveries of a broadcast share one payload, so it also ends the queue.
+            # The deliveries of a broadcast share one payload, so this is one if the last queued event has it too.
             ready = self.runtime.ready
             is_broadcast = ready and ready[-1][2] is incoming
             if is_broadcast and self._run_cohort(seat, incoming):
@@ -297,7 +308,11 @@ class Scheduler:
         self._resume(party, incoming)
 
     def _run_cohort(self, first: Seat, invitation: Incoming) -> bool:
-        """Run the vectorized round for the broadcast that fills the ready queue; return False if it does not apply."""
+        """Run the vectorized round for the broadcast that fills the ready queue; return False if it does not apply.
+
+        Such a round trains the invited parties in batches and sends their replies, without running their programs. See
+        :mod:`hansa.simulation.engine.cohorts`.
+        """
         if self._load_train is None:
             return False
 
@@ -313,30 +328,43 @@ class Scheduler:
         batches = self.batching.submit_cohort(round.step.params, round.cohort.train, round.step.works, round.step.keys)
         start = 0
         while batches:
-            outcomes = self.batching.take_outcomes(batches.popleft())
-            end = start + len(outcomes)
-            senders = round.cohort.names[start:end]
-            replies = send_replies(self.runtime, round, senders, outcomes)
+            start = self._reply_for_batch(round, batches.popleft(), start, first_number, invitation)
 
-            if not replies:  # something failed, which the parties' own programs must report
-                for index in range(start, end):
-                    party = self.create(round.seats[index], first_number + index, invitation)
-                    self._finish_precomputed(party, outcomes[index - start])
-            elif self._take_many(round, senders[:-1], replies[:-1]):
-                # The last reply is delivered as usual, which resumes the inviter's program.
-                self.runtime.ready.append((DELIVER, round.inviter.seat, (senders[-1], replies[-1])))
-            else:
-                self.runtime.ready.extend(
-                    (DELIVER, round.inviter.seat, pair) for pair in zip(senders, replies, strict=True)
-                )
-            start = end
-
-            # Memory holds one batch of updates at a time, so no variable may keep a reply.
-            del outcomes, replies
+            # Memory holds one batch of updates at a time, so its replies are delivered before the next one is taken.
             while batches and self.runtime.ready:  # the main loop delivers the last batch, which ends the round
-                self._deliver(*self.runtime.ready.popleft()[1:])
+                self._deliver(*self.runtime.ready.popleft()[1:])  # a variable would keep the last reply alive
 
         return True
+
+    def _reply_for_batch(
+        self, round: CohortRound, batch: Batch, start: int, first_number: int, invitation: Incoming
+    ) -> int:
+        """Pass the replies of one batch to the inviter, or queue them. Return where the next batch starts.
+
+        Args:
+            round: the vectorized round.
+            batch: the batch.
+            start: the position of its first party in the cohort.
+            first_number: the program id of the cohort's first party.
+            invitation: the broadcast that began the round.
+        """
+        outcomes = self.batching.take_outcomes(batch)
+        end = start + len(outcomes)
+        senders = round.cohort.names[start:end]
+        replies = send_replies(self.runtime, round, senders, outcomes)
+
+        if not replies:  # something failed, which the parties' own programs must report
+            for index in range(start, end):
+                party = self.create(round.seats[index], first_number + index, invitation)
+                self._finish_precomputed(party, outcomes[index - start])
+        elif self._take_many(round, senders[:-1], replies[:-1]):
+            # The last reply is delivered as usual, which resumes the inviter's program.
+            self.runtime.ready.append((DELIVER, round.inviter.seat, (senders[-1], replies[-1])))
+        else:
+            incoming = zip(senders, replies, strict=True)
+            self.runtime.ready.extend((DELIVER, round.inviter.seat, pair) for pair in incoming)
+
+        return end
 
     def _finish_precomputed(self, party: SimulatedParty, outcome: object) -> None:
         """Run a program whose only compute call has the result or exception ``outcome``."""
@@ -389,6 +417,7 @@ class Scheduler:
         return party
 
     def _start(self, party: SimulatedParty) -> None:
+        """Start a party's program, and run it until it first waits."""
         party.coroutine = party.role.program(party)
         self._resume(party, None)
 
@@ -397,7 +426,7 @@ class Scheduler:
         program: Any = party.coroutine
         try:
             mark = program.send(value) if error is None else program.throw(error)
-            while mark is RESTART_PROGRAM:
+            while mark is RESTART_PROGRAM:  # with amnesia, a program starts again after each save
                 program.close()
                 program = party.role.program(party)
                 party.coroutine = program
@@ -410,6 +439,7 @@ class Scheduler:
             self._on_failed(party, _strip_scheduler_frame(raised))
 
     def _on_finished(self, party: SimulatedParty, result: object) -> None:
+        """Remove a program that has ended. Its unread invitations are delivered again, to start further programs."""
         name = party.name
         del self.parties[name]
         if party.role.starts:
@@ -433,6 +463,7 @@ class Scheduler:
             party.release()  # the heap still references the party
 
     def _on_failed(self, party: SimulatedParty, error: Exception) -> None:
+        """Handle a program's exception: raise it if the run needs this party, and otherwise record it and continue."""
         text = "".join(traceback.format_exception(error))
         if party.role.starts and not self._can_continue_without(party.name):
             if isinstance(error, HansaError):
@@ -444,6 +475,7 @@ class Scheduler:
         self._on_finished(party, None)
 
     def _on_computed(self, party: SimulatedParty, job: Job) -> None:
+        """Resume a program with the result or the exception of its compute call, which runs now if it has not yet."""
         if party.job is not job:  # the party crashed meanwhile
             return
 
@@ -472,12 +504,13 @@ class Scheduler:
         if party.kind is None or party.deadline is None:
             return
 
-        if party.deadline > self.clock:
+        if party.deadline > self.clock:  # a later receive has reused this timer
             party.arm_timer(party.deadline)
         else:
             self._resume(party, None, party.expire())
 
     def _crash(self, name: str, restart: float | None) -> None:
+        """Kill a party's program, and schedule its restart ``restart`` seconds later; None means never."""
         assert self.network is not None
         if name in self.network.down:
             return  # a process that is already down cannot die again
@@ -508,12 +541,14 @@ class Scheduler:
         return self.roles[role].multi_party and has_others
 
     def _restart(self, name: str) -> None:
+        """Bring a crashed party back. A program that the run awaits starts again from its last save."""
         assert self.network is not None
         self.network.down.discard(name)
         if name in self.unfinished:
             self._start(self.create(self.runtime.find(name)))
 
     def _deadlock_error(self) -> Deadlock:
+        """Return the error that lists what each running program waits for."""
         waits = [f"{party.name} for {party.describe_wait()}" for party in self.parties.values()]
         if len(waits) > _MAX_LISTED_WAITS:
             waits = [*waits[:_MAX_LISTED_WAITS], "..."]
@@ -552,4 +587,5 @@ def _clear_frames(error: BaseException) -> None:
 
 
 def _ends_run(role: Role) -> bool:
+    """Return whether the run waits for the programs of this role to end."""
     return role.starts if role.ends_run is None else role.ends_run
