@@ -28,6 +28,15 @@ Floats = npt.NDArray[np.float64]
 MAX_MEASURED_PARTIES = 10_000
 MAX_PLOTTED_PARTIES = 60
 BINS = 10
+"""The number of quantile bins that stand for the labels of a regression target."""
+
+# The plot's layout, in pixels, and the number of labels that its legend lists.
+_BAR_WIDTH = 14
+_PLOT_HEIGHT = 240
+_LEFT = 50
+_TOP = 30
+_LEGEND_ROW_HEIGHT = 14
+_MAX_LEGEND_LABELS = 40
 _COLOURS = (
     "#4e79a7",
     "#f28e2b",
@@ -109,47 +118,55 @@ class SkewReport:
 
     def svg(self) -> str:
         """Return a stacked bar chart of the label counts of at most 60 parties."""
-        bar_width = 14
-        plot_height = 240
-        left = 50
-        top = 30
         max_count = max((sum(counts) for _, counts in self.drawn), default=0) or 1
-        legend = left + bar_width * len(self.drawn) + 20
-        width = legend + 150
-        height = max(top + plot_height + 90, top + 14 * len(self.labels) + 20)
+        legend_left = _LEFT + _BAR_WIDTH * len(self.drawn) + 20
+        width = legend_left + 150
+        height = max(_TOP + _PLOT_HEIGHT + 90, _TOP + _LEGEND_ROW_HEIGHT * len(self.labels) + 20)
 
         parts = [
             f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" font-family="sans-serif" font-size="10">',
-            f'<text x="{left}" y="18" font-size="12">Label distribution of {len(self.drawn)} of {self.parties} parties</text>',
-            f'<text x="{left - 4}" y="{top + 8}" text-anchor="end">{max_count}</text>',
-            f'<text x="{left - 4}" y="{top + plot_height}" text-anchor="end">0</text>',
+            f'<text x="{_LEFT}" y="18" font-size="12">Label distribution of {len(self.drawn)} of {self.parties} parties</text>',
+            f'<text x="{_LEFT - 4}" y="{_TOP + 8}" text-anchor="end">{max_count}</text>',
+            f'<text x="{_LEFT - 4}" y="{_TOP + _PLOT_HEIGHT}" text-anchor="end">0</text>',
         ]
-        for i, (name, counts) in enumerate(self.drawn):
-            x = left + bar_width * i
-            y = float(top + plot_height)
-            for label, count in enumerate(counts):
-                if count:
-                    bar_height = count / max_count * plot_height
-                    y -= bar_height
-                    title = escape(printable(f"{name}: {count} of {self.labels[label]}" if self.labels else name))
-                    parts.append(
-                        f'<rect x="{x}" y="{y:.2f}" width="{bar_width - 2}" height="{bar_height:.2f}" fill="{_colour(label)}">'
-                        f"<title>{title}</title></rect>"
-                    )
-
-            parts.append(
-                f'<text transform="translate({x + bar_width - 5},{top + plot_height + 6}) rotate(90)">{escape(printable(name[:14]))}</text>'
-            )
-
-        for label, name in enumerate(self.labels[:40]):
-            y = top + 14 * label
-            parts.append(f'<rect x="{legend}" y="{y}" width="10" height="10" fill="{_colour(label)}"/>')
-            parts.append(f'<text x="{legend + 14}" y="{y + 9}">{escape(printable(name[:20]))}</text>')
+        for index, (name, counts) in enumerate(self.drawn):
+            parts += self._draw_bar(name, counts, x=_LEFT + _BAR_WIDTH * index, max_count=max_count)
+        parts += self._draw_legend(legend_left)
 
         return "\n".join([*parts, "</svg>"])
 
+    def _draw_bar(self, name: str, counts: tuple[int, ...], x: int, max_count: int) -> list[str]:
+        """Return one party's bar, with its labels stacked from the bottom up, and its name below it."""
+        parts = []
+        y = float(_TOP + _PLOT_HEIGHT)
+        for label, count in enumerate(counts):
+            if not count:
+                continue
+
+            bar_height = count / max_count * _PLOT_HEIGHT
+            y -= bar_height
+            tooltip = f"{name}: {count} of {self.labels[label]}" if self.labels else name
+            parts.append(
+                f'<rect x="{x}" y="{y:.2f}" width="{_BAR_WIDTH - 2}" height="{bar_height:.2f}" fill="{_colour(label)}">'
+                f"<title>{escape(printable(tooltip))}</title></rect>"
+            )
+
+        position = f"{x + _BAR_WIDTH - 5},{_TOP + _PLOT_HEIGHT + 6}"
+        parts.append(f'<text transform="translate({position}) rotate(90)">{escape(printable(name[:14]))}</text>')
+        return parts
+
+    def _draw_legend(self, left: int) -> list[str]:
+        """Return a coloured square and a name for each label."""
+        parts = []
+        for label, name in enumerate(self.labels[:_MAX_LEGEND_LABELS]):
+            y = _TOP + _LEGEND_ROW_HEIGHT * label
+            parts.append(f'<rect x="{left}" y="{y}" width="10" height="10" fill="{_colour(label)}"/>')
+            parts.append(f'<text x="{left + 14}" y="{y + 9}">{escape(printable(name[:20]))}</text>')
+        return parts
+
 
 def _read_targets(examples: Examples) -> npt.NDArray[Any]:
+    """Return a party's targets. Lazy data is opened to read them."""
     if not isinstance(examples, LocalData):
         return examples.y
 
@@ -181,6 +198,7 @@ def measure(data: FederatedData) -> SkewReport:
     targets = [_read_targets(data.shard(party).train) for party in measured]
     sizes = np.array([len(y) for y in targets], dtype=np.int64)
 
+    # `counts` and the parties' distributions `p` have the shape (measured, labels); the pooled one, `q`, has (labels,).
     counts, labels = _count_labels(targets, data.classes)
     p = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
     q = counts.sum(axis=0) / max(int(counts.sum()), 1)
@@ -232,6 +250,7 @@ def _entropy(p: Floats) -> Floats:
 
 
 def _measure_feature_shift(data: FederatedData, measured: list[int], sizes: npt.NDArray[np.int64]) -> Floats:
+    """Return :attr:`SkewReport.shift`. Only each party's means and sums of squares are kept, both of shape (features,)."""
     means = []
     squares = []
     for party in measured:
@@ -248,6 +267,8 @@ def _measure_feature_shift(data: FederatedData, measured: list[int], sizes: npt.
     party_means = np.stack(means)
     global_mean = weights @ party_means
     variance = np.sum(squares, axis=0) / sizes.sum() - global_mean**2
+
+    # Features that are constant, up to the rounding of this difference, cannot be scaled and are left out.
     varies = variance > 1e-9 * np.maximum(global_mean**2, 1e-12)
     if not varies.any():
         return np.zeros(len(measured))

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
+from itertools import pairwise
 from typing import Any, Final
 
 import numpy as np
@@ -78,43 +79,46 @@ def split_party_rows(
         DataError: the column is unknown or unsuitable, a party has no training row, or a group has training rows at one
             party and test rows at another.
     """
-    kind = split.partition(":")[0]
+    kind, _, _ = split.partition(":")
     column = get_split_column(split)
     if column and column not in columns:
         raise DataError(f"split_by={split}: the data have no column '{column}'; {nearest(column, columns)}")
 
-    # Each kind of split gives every row a sort key, and the rows with the largest keys are held out.
+    # Each kind of split gives every row a sort key, and the rows with the largest keys are held out. Without a column,
+    # a row's time is its index.
     values = columns[column] if column else np.arange(int(rows.max(initial=0)) + 1)
     if kind == "time":
-        values = _parse_times(values, column)
+        sort_keys = _parse_times(values, column)
     elif kind == "column":
-        values = _parse_test_flags(values, column)
+        sort_keys = _parse_test_flags(values, column)
     else:
-        values = _rank_groups(values, column, key)
+        sort_keys = _rank_groups(values, column, key)
 
-    result = rows.copy()
-    train = np.diff(offsets)
-    for party, (start, end) in enumerate(zip(offsets[:-1].tolist(), offsets[1:].tolist(), strict=True)):
+    ordered_rows = rows.copy()
+    train_sizes = np.diff(offsets)
+    for party, (start, end) in enumerate(pairwise(offsets.tolist())):
+        # Sorting by index first makes the order of ties independent of the order in which the rows were given.
         party_rows = np.sort(rows[start:end])
-        party_rows = party_rows[np.argsort(values[party_rows], kind="stable")]
-        result[start:end] = party_rows
+        party_rows = party_rows[np.argsort(sort_keys[party_rows], kind="stable")]
+        ordered_rows[start:end] = party_rows
 
         if kind == "column":
-            train[party] = len(party_rows) - int(values[party_rows].sum())
-            if not train[party]:
+            n_test = int(sort_keys[party_rows].sum())
+            train_sizes[party] = len(party_rows) - n_test
+            if not train_sizes[party]:
                 raise DataError(f"split_by={split} leaves party {party} without a training row")
         else:
-            n_train = len(party_rows) - int(count_test_rows(np.array([len(party_rows)]), test_fraction)[0])
-            train[party] = _find_cut(values[party_rows], n_train)
+            n_test = int(count_test_rows(np.array([len(party_rows)]), test_fraction)[0])
+            train_sizes[party] = _find_cut(sort_keys[party_rows], len(party_rows) - n_test)
 
     if kind == "group":
-        _require_no_group_leakage(result, offsets, train, values, column)
+        _require_no_group_leakage(ordered_rows, offsets, train_sizes, sort_keys, column)
 
-    return result, train
+    return ordered_rows, train_sizes
 
 
 def _find_cut(values: Array, target: int) -> int:
-    """Return the cut index nearest to ``target`` that keeps equal values together and leaves a row before it."""
+    """Return the index nearest to ``target`` that cuts the sorted ``values`` between unequal ones, after at least one."""
     if target >= len(values) or values[target - 1] != values[target]:
         return target
 

@@ -53,6 +53,8 @@ class Columns(FederatedData):
 
         self._tables = tuple(parties.values())
         self.names = tuple(parties)
+
+        # The attributes that describe a single encoding are those of the first table. Each shard has its own.
         first = self._tables[0]
         self.classes = first.classes
         self.features = first.features
@@ -112,7 +114,7 @@ class Columns(FederatedData):
         arrays: list[tuple[npt.NDArray[np.generic], npt.NDArray[np.generic] | None]] = []
         for table in self._tables:
             x, _ = standardize_features(table, *self._as_single_party(table))
-            has_targets = table.y.shape[1:] != (0,)
+            has_targets = table.y.shape[1:] != (0,)  # A table without labels has targets of width 0.
             arrays.append((x, table.y if has_targets else None))
         return arrays
 
@@ -124,12 +126,16 @@ class Columns(FederatedData):
 
 
 def _compute_moments(table: Dataset) -> tuple[Array, Array]:
+    """Return the mean and the standard deviation of each feature, over all of a table's rows."""
     x, _ = table.raw.restore_offsets(table.x)
     return moments(x)
 
 
 def _find_scaling(table: Dataset) -> tuple[tuple[float, float], ...]:
-    """Return :attr:`Shard.scaling`: ``standardize=`` composed with a codebook's scales, or with ``scale=``."""
+    """Return :attr:`Shard.scaling`: ``standardize=`` composed with a codebook's scales, or with ``scale=``.
+
+    It has a pair (center, scale) per feature, with feature = (value - center) / scale. It is empty if nothing is scaled.
+    """
     codebook = table.recipe.get("reading", {}).get("codebook", {})
     codes = [codebook.get(name, {}) for name in table.features]
     center = np.array([code.get("mean", 0.0) for code in codes])

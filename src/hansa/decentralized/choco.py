@@ -75,7 +75,12 @@ class Copy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ChocoState(PeerState, frozen=True):
-    """A peer's checkpoint after a round, with its own public copy and the replicas of its neighbours'."""
+    """A peer's checkpoint after a round.
+
+    Args:
+        sent: its public copy x_hat_i, with the recent deltas and the version that each neighbour holds.
+        copies: its replica of each neighbour's public copy x_hat_j.
+    """
 
     tag = "hansa.choco-state/1"
     discloses = "nothing: it stays with the peer"
@@ -142,6 +147,7 @@ class Choco(Gossip):
 
 
 async def _run_peer(protocol: Choco, learner: Learner, me: Party) -> Params:
+    """Run one peer's rounds, from its checkpoint if it has one, and return its final model."""
     protocol.check_topology(len(me.roster["peer"]))
     state = me.saved
     if not isinstance(state, ChocoState):
@@ -155,6 +161,7 @@ async def _run_peer(protocol: Choco, learner: Learner, me: Party) -> Params:
         params = state.params
         neighbourhood = get_neighbourhood(protocol, me, round, state.places)
 
+        # Add Q(x_i - x_hat_i) to the public copy, and send each neighbour what it lacks of that copy.
         previous = state.sent or Broadcast(params)
         sent = previous.advance(protocol.codec, me, params, round)
         for name in neighbourhood.targets:
@@ -202,6 +209,7 @@ def _track_versions(
 
 
 def _make_message(name: str, round: int, sent: Broadcast, copies: Mapping[str, Copy]) -> CodedModel:
+    """Return the message for the neighbour ``name``: the deltas that it lacks or else the full copy, and an acknowledgement."""
     ack_round = copies[name].round if name in copies else 0
     changes = list(sent.get_missing_changes(name))
 

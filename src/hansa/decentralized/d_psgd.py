@@ -97,17 +97,22 @@ class DecentralizedSGD(Gossip):
         validation.count("DecentralizedSGD.byzantine", self.byzantine, least=0)
         if self.byzantine and self.clip_radius is not None:
             raise ConfigError("DecentralizedSGD: clip_radius and byzantine are two defences; set only one of them")
-        if self.placement == "links" and (self.byzantine or self.clip_radius is not None):
+        if self.placement == "links" and self._has_defence:
             raise ConfigError(
                 "DecentralizedSGD: a Byzantine peer can choose its neighbours by misreporting latencies, which weakens"
                 " clip_radius and byzantine; remove placement"
             )
 
+    @property
+    def _has_defence(self) -> bool:
+        """Whether a Byzantine-robust rule takes the place of the mixing matrix."""
+        return bool(self.byzantine) or self.clip_radius is not None
+
     def forecast(self, parties: int) -> str:
         """Describe how fast this many peers reach consensus; empty if unknown."""
         estimate = Gossip.forecast(self, parties)
         # The forecast assumes the mixing matrix, which the defences depart from.
-        return "" if self.byzantine or self.clip_radius is not None else estimate
+        return "" if self._has_defence else estimate
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         self.check_learner(learner)
@@ -115,6 +120,7 @@ class DecentralizedSGD(Gossip):
 
 
 async def _run_peer(protocol: DecentralizedSGD, learner: Learner, me: Party) -> Params:
+    """Run one peer's rounds, from its checkpoint if it has one, and return its final model."""
     state = me.saved
     if not isinstance(state, PeerState):
         state = PeerState(0, init_model(protocol, learner, me), places=await assign_vertices(protocol, me))
@@ -153,7 +159,7 @@ async def _run_peer(protocol: DecentralizedSGD, learner: Learner, me: Party) -> 
 
 
 def _with_statistics(params: Params, values: Array | float) -> Params:
-    """Return the model with its running statistics replaced by ``values``."""
+    """Return the model with its running statistics, which follow the trained parameters, replaced by ``values``."""
     flat = params.flat.copy()
     flat[params.layout.trained :] = values
     return params.replaced(flat)
@@ -165,7 +171,7 @@ def _mix(
     """Return the mixed model, and the mean distance to the neighbours' models (the median, with a defence)."""
     local = params.flat
     n_trainable = params.layout.trained
-    if not protocol.byzantine and protocol.clip_radius is None:
+    if not protocol._has_defence:
         return neighbourhood.mix(local, models), mean_distance(local, models)
 
     # Report the median: a Byzantine neighbour could set the mean distance to any value.

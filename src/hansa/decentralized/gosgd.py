@@ -4,6 +4,10 @@ A peer holds the push-sum mass (w_i x_i, w_i). In each of its own rounds it adds
 the mass that has arrived, and pushes half of its mass to one random target. Unlike in the paper, mass is sent as the
 running sums of :mod:`hansa.decentralized.push_sum`, so message loss does not bias the mean.
 
+In the code, the mass is one float64 vector: ``mass[:-1]`` is w_i x_i, and ``mass[-1]`` is w_i. A peer trains until it has
+made all its rounds, or a quorum of peers has. It then keeps exchanging mass until all others have stopped too, and only
+then reports its final round.
+
 Source: Blot, Picard, Cord and Thome, "Gossip training for deep learning", 2016, arXiv:1611.09726.
 """
 
@@ -120,6 +124,7 @@ class GoSGD(Gossip):
 
 
 async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
+    """Run one peer, from its checkpoint if it has one, and return its final model."""
     state = me.saved
     names = me.roster["peer"]
 
@@ -134,29 +139,13 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
         )
         await me.save(state)
 
+    # A peer that had finished before the run was resumed says so again, or the others would wait for it.
     if state.last and me.has_lost_messages_since(state.agreement):
         await broadcast(me, [name for name in names if name != me.name], Withdraw(protocol.rounds, RESUMED))
 
     state = await resume(learner, me, state)
     while state.round < protocol.rounds and len(state.ended) < share_of(len(names), protocol.quorum):
-        round = state.round + 1
-        update = await train_locally(protocol, learner, me, state.params, round)
-
-        # The mass is (w x, w), so a change of the model x enters it times the weight w.
-        mass = state.mass.array.copy()
-        if update is not None:
-            mass[:-1] += mass[-1] * update.delta.array
-        state = _with_mass(replace(state, round=round), mass)
-
-        state, models = await _merge_arrived(protocol, me, state)
-        state = await _push_to_random_target(protocol, me, state)
-
-        if round < protocol.rounds:
-            disagreement = mean_distance(state.params.flat, models)
-            received: Received[Any] = Received(models, late={}, note="")
-            state = await finish_round(protocol, learner, me, state, update, received, disagreement)
-        else:
-            await me.save(state)
+        state = await _run_round(protocol, learner, me, state)
 
     if not state.last:
         state = await _wait_for_peers(protocol, me, state)
@@ -166,6 +155,29 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
         )
 
     return get_full_model(learner, state.params, me.data.train)
+
+
+async def _run_round(protocol: GoSGD, learner: Learner, me: Party, state: FreeState) -> FreeState:
+    """Train, merge the mass that has arrived, push to one target, and return the checkpointed state."""
+    round = state.round + 1
+    update = await train_locally(protocol, learner, me, state.params, round)
+
+    # The mass is (w x, w), so a change of the model x enters it times the weight w.
+    mass = state.mass.array.copy()
+    if update is not None:
+        mass[:-1] += mass[-1] * update.delta.array
+    state = _with_mass(replace(state, round=round), mass)
+
+    state, models = await _merge_arrived(protocol, me, state)
+    state = await _push_to_random_target(protocol, me, state)
+
+    if round == protocol.rounds:  # The last round is reported after the wait for the other peers.
+        await me.save(state)
+        return state
+
+    disagreement = mean_distance(state.params.flat, models)
+    received: Received[Any] = Received(models, late={}, note="")
+    return await finish_round(protocol, learner, me, state, update, received, disagreement)
 
 
 async def _merge_arrived(protocol: GoSGD, me: Party, state: FreeState) -> tuple[FreeState, dict[str, Array]]:
@@ -208,8 +220,9 @@ async def _merge_next(
     """
     sender, message = await me.recv((RunningSum, RoundsMade, Withdraw), within=within)
     if isinstance(message, Withdraw):
-        # Only the final wait depends on an absent peer.
-        if message.reason == RESUMED or (within and message.round >= state.round):
+        # A peer that is merely absent counts as stopped only in the final wait, which is the one call with a timeout.
+        is_final_wait = bool(within)
+        if message.reason == RESUMED or (is_final_wait and message.round >= state.round):
             scores = waive_scores(protocol, me, state.scores, sender, protocol.rounds)
             state = replace(state, ended=sorted({*state.ended, sender}), scores=scores)
         return state, sender, None
@@ -224,7 +237,8 @@ async def _merge_next(
         return state, sender, None
 
     share = shares[sender]
-    return _with_mass(state, state.mass.array + share), sender, share[:-1] / share[-1]
+    sender_model = share[:-1] / share[-1]
+    return _with_mass(state, state.mass.array + share), sender, sender_model
 
 
 async def _wait_for_peers(protocol: GoSGD, me: Party, state: FreeState) -> FreeState:

@@ -11,7 +11,7 @@ Source: Marfoq, Xu, Neglia and Vidal, "Throughput-Optimal Topology Design for Cr
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import combinations
@@ -33,6 +33,9 @@ _MAX_MOVES: Final = 20_000
 """The maximum number of moves that the local search tries: about a second for 100 peers."""
 _UNMEASURED: Final = 1e9
 """The latency in seconds at or above which a link counts as unmeasured."""
+
+_Cost = Callable[[Array], tuple[float, float]]
+"""Maps a placement, which is the peer at each vertex, to a pair of costs that is compared lexicographically."""
 
 
 class PeerProbe(Message, frozen=True):
@@ -78,16 +81,24 @@ async def place_by_latency(me: Party, topology: Topology, seconds: float) -> lis
     """
     names = me.roster["peer"]
     get_period(topology, len(names))  # It raises if placement cannot help.
-    deadline = me.now() + 2 * seconds
+    report_deadline = me.now() + 2 * seconds  # It allows for the others' probes, and for their reports.
     local_rtts = await _measure_rtts(me, names, seconds)
     if me.name != names[0]:
         await me.send(names[0], PeerLinks(Tensor(local_rtts)))
-        return await _receive_placement(me, names, deadline + seconds)
+        return await _receive_placement(me, names, report_deadline + seconds)
 
+    links = await _gather_links(me, names, local_rtts, report_deadline)
+    places = await me.compute(optimize_placement, topology, links)
+    await broadcast(me, names[1:], PeerPlaces(places))
+    return places
+
+
+async def _gather_links(me: Party, names: Sequence[str], local_rtts: Array, deadline: float) -> Array:
+    """At the first peer, collect all round-trip times. Row i is peer i's report; infinite if it is missing or invalid."""
     links = np.full((len(names), len(names)), math.inf)
-    missing = set(names[1:])
     links[0] = local_rtts
 
+    missing = set(names[1:])
     with suppress(DeadlineExpired):
         while missing:
             sender, message = await _receive_echoing(me, PeerLinks, deadline)
@@ -96,9 +107,7 @@ async def place_by_latency(me: Party, topology: Topology, seconds: float) -> lis
                 if is_valid_report(message.seconds.array, len(names)):
                     links[names.index(sender)] = message.seconds.array
 
-    places = await me.compute(optimize_placement, topology, links)
-    await broadcast(me, names[1:], PeerPlaces(places))
-    return places
+    return links
 
 
 async def _receive_echoing(me: Party, kind: type[Message], deadline: float) -> tuple[str, Message]:
@@ -127,7 +136,7 @@ async def _measure_rtts(me: Party, names: Sequence[str], seconds: float) -> Arra
     rtts = np.full(count, math.inf)
 
     async def receive_echo(peer: str, sent_at: float) -> None:
-        deadline = sent_at + seconds / 2 / len(targets)
+        deadline = sent_at + seconds / 2 / len(targets)  # The timeout is shared by two attempts per target.
         sender = None
         while sender != peer:  # Any other sender's echo is late.
             sender, _ = await _receive_echoing(me, PeerProbe, deadline)
@@ -166,17 +175,19 @@ def get_period(topology: Topology, peers: int) -> Sequence[RoundGraph]:
     Raises:
         ConfigError: the topology is aperiodic or complete, so no placement is better than another.
     """
-    reason = ""
-    meetings = [get_meeting(topology, peers, round) for round in range(1, 2 * _MAX_PERIOD + 1)]
-    period = next((period for period in range(1, _MAX_PERIOD + 1) if meetings[period:] == meetings[:-period]), 0)
-    if not period:
-        reason = f"{type(topology).__name__} draws other neighbours in each round"
-    elif all(len(targets) == peers - 1 for meeting in meetings[:period] for targets in meeting.targets):
-        reason = f"with {type(topology).__name__} each of {peers} peers sends to all others"
+    name = type(topology).__name__
+    remedy = "so latency-aware placement has no effect; remove placement"
 
-    if reason:
-        raise ConfigError(f"{reason}, so latency-aware placement has no effect; remove placement")
-    return meetings[:period]
+    # The period is the smallest shift that leaves the sequence of graphs unchanged.
+    graphs = [get_meeting(topology, peers, round) for round in range(1, 2 * _MAX_PERIOD + 1)]
+    period = next((shift for shift in range(1, _MAX_PERIOD + 1) if graphs[shift:] == graphs[:-shift]), 0)
+    if not period:
+        raise ConfigError(f"{name} draws other neighbours in each round, {remedy}")
+
+    is_complete = all(len(targets) == peers - 1 for graph in graphs[:period] for targets in graph.targets)
+    if is_complete:
+        raise ConfigError(f"with {name} each of {peers} peers sends to all others, {remedy}")
+    return graphs[:period]
 
 
 def optimize_placement(topology: Topology, links: Array) -> list[int]:
@@ -196,43 +207,59 @@ def optimize_placement(topology: Topology, links: Array) -> list[int]:
             both are infinite, the link is unmeasured and treated as slow.
     """
     latency = np.minimum(links, links.T)
-    peers = len(links)
     measured = latency < _UNMEASURED
-    latency = np.where(measured, latency, 10 * latency[measured].max(initial=1.0))
-    rounds = [
-        [(i, j) for i, targets in enumerate(meeting.targets) for j in targets]
-        for meeting in get_period(topology, peers)
-    ]
-    senders, receivers = np.array([pair for pairs in rounds for pair in pairs]).T
-    round_starts = np.cumsum([0, *map(len, rounds[:-1])])
+    unmeasured_latency = 10 * latency[measured].max(initial=1.0)
+    latency = np.where(measured, latency, unmeasured_latency)
+
+    cost = _make_cost(topology, latency)
+    roster_order = np.arange(len(links))
+    start = min(roster_order, _greedy_order(latency), key=cost)
+    return [int(peer) for peer in _search_locally(start, cost)]
+
+
+def _make_cost(topology: Topology, latency: Array) -> _Cost:
+    """Return the function that gives a placement's duration of one period and its total latency, in seconds."""
+    edges_by_round = []
+    for graph in get_period(topology, len(latency)):
+        edges_by_round.append([(i, j) for i, targets in enumerate(graph.targets) for j in targets])
+
+    # The edges of all rounds are concatenated as two arrays of vertices, and `round_starts` has each round's first index.
+    senders, receivers = np.array([edge for edges in edges_by_round for edge in edges]).T
+    round_starts = np.cumsum([0, *map(len, edges_by_round[:-1])])
 
     def cost(order: Array) -> tuple[float, float]:
         seconds = latency[order[senders], order[receivers]]
         period_duration = float(np.maximum.reduceat(seconds, round_starts).sum())
         total_latency = float(seconds.sum())
-        return round(period_duration, 9), round(total_latency, 9)
+        return round(period_duration, 9), round(total_latency, 9)  # Rounding errors must not break ties.
 
-    best = min(np.arange(peers), _greedy_order(latency), key=cost)
+    return cost
+
+
+def _search_locally(start: Array, cost: _Cost) -> Array:
+    """Improve a placement by swaps and reversals, until a sweep over all pairs of vertices finds none or the moves run out."""
+    best = start
     best_cost = cost(best)
-    attempts = 0
-    previous_cost = (math.inf, math.inf)
-    while best_cost < previous_cost and attempts < _MAX_MOVES:
-        previous_cost = best_cost
-        for i, j in combinations(range(peers), 2):
+    moves = 0
+    cost_before_sweep = (math.inf, math.inf)
+    while best_cost < cost_before_sweep and moves < _MAX_MOVES:
+        cost_before_sweep = best_cost
+        for i, j in combinations(range(len(best)), 2):
             swapped = best.copy()
-            two_opt = best.copy()
             swapped[[i, j]] = swapped[[j, i]]
+            two_opt = best.copy()
             two_opt[i : j + 1] = two_opt[i : j + 1][::-1]
+
             candidate = min(swapped, two_opt, key=cost)
             if cost(candidate) < best_cost:
                 best = candidate
                 best_cost = cost(candidate)
 
-            attempts += 1
-            if attempts == _MAX_MOVES:
+            moves += 1
+            if moves == _MAX_MOVES:
                 break
 
-    return [int(peer) for peer in best]
+    return best
 
 
 def _greedy_order(latency: Array) -> Array:

@@ -51,7 +51,7 @@ class _SharedLoop:
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
-    # On exit, the runner cancels and awaits the remaining tasks, and closes the loop.
+    """Run a loop until it is stopped. On exit, the runner cancels and awaits the remaining tasks, and closes the loop."""
     with asyncio.Runner(loop_factory=lambda: loop):
         loop.run_forever()
 
@@ -83,6 +83,7 @@ class BlockingCall:
             future.add_done_callback(lambda _: self._callbacks.put(lambda: None))
 
             try:
+                # Callbacks that are still queued when the coroutine ends are run too.
                 while not (future.done() and self._callbacks.empty()):
                     remaining = _POLL_INTERVAL if deadline is None else deadline - time.monotonic()
                     if remaining <= 0 and not future.done():

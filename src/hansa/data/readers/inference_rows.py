@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
 import numpy as np
@@ -41,6 +41,8 @@ from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, nearest
 
 T = TypeVar("T")
+
+_MAX_LISTED_PARTIES: Final = 5
 
 
 def get_party_recipe(recipe: Mapping[str, Any], party: str) -> Mapping[str, Any]:
@@ -62,8 +64,8 @@ def get_party_recipe(recipe: Mapping[str, Any], party: str) -> Mapping[str, Any]
         raise DataError(f"the run has no standardization statistics for party {party!r}; {hint}")
 
     if statistics:
-        names = ", ".join(list(statistics)[:5])
-        if len(statistics) > 5:
+        names = ", ".join(list(statistics)[:_MAX_LISTED_PARTIES])
+        if len(statistics) > _MAX_LISTED_PARTIES:
             names += " and others"
         raise DataError(f"the run used standardize=party, so name the party that these rows belong to: {names}")
 
@@ -105,22 +107,10 @@ def read(
     """
     options = recall_formats(parse_options(recipe), recipe)
 
-    is_file = isinstance(source, Path) and source.is_file()
-    if is_file:
-        name = source.name
-        layout = _parse_section(CsvDialect, recipe.get("layout", {}))
-        table = read_new_rows(source, options, {**recipe.get("formats", {}), "csv": {"layout": layout}})
-    elif not isinstance(source, Path):
-        name = "the data frame"
-        table = read_frame(source, (), name)
-    elif str(source).startswith("sql:"):
-        name = "the query"
-        location, _, query = str(source).removeprefix("sql:").partition("?")
-        table = read_query(location, dict(parse_qsl(query)), replace(options, drop=()))
-    else:
-        raise DataError(f"the file {source} does not exist")
+    table, name = _read_table(source, recipe, options)
 
-    if not is_file or detect_scheme(source, "csv") != "csv":
+    is_csv_file = isinstance(source, Path) and source.is_file() and detect_scheme(source, "csv") == "csv"
+    if not is_csv_file:
         # Typed columns do not use the number format of the training CSV.
         options = replace(options, spelling=replace(options.spelling, decimal=".", thousands=""))
 
@@ -134,12 +124,31 @@ def read(
     return table, x, rows
 
 
+def _read_table(source: Any, recipe: Mapping[str, Any], options: TableOptions) -> tuple[RawTable, str]:
+    """Read the raw table of a data frame, a file or a query, and return it with its name for error messages."""
+    if not isinstance(source, Path):
+        name = "the data frame"
+        return read_frame(source, (), name), name
+
+    if source.is_file():
+        layout = _parse_section(CsvDialect, recipe.get("layout", {}))
+        reader_options = {**recipe.get("formats", {}), "csv": {"layout": layout}}
+        return read_new_rows(source, options, reader_options), source.name
+
+    if str(source).startswith("sql:"):
+        location, _, query = str(source).removeprefix("sql:").partition("?")
+        return read_query(location, dict(parse_qsl(query)), replace(options, drop=())), "the query"
+
+    raise DataError(f"the file {source} does not exist")
+
+
 def parse_options(recipe: Mapping[str, Any]) -> TableOptions:
     """Return the options with which a recipe's training data was read."""
     return _parse_section(TableOptions, {"target": "", **recipe.get("reading", {})})
 
 
 def _parse_section(kind: type[T], table: Mapping[str, Any]) -> T:
+    """Convert one entry of a recipe to its settings class."""
     errors: list[str] = []
     parsed: Any = schema.read(kind, table, "", lambda path, message: errors.append(f"{path}: {message}"))
     if errors:

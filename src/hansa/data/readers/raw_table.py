@@ -73,15 +73,14 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
     if len(tables) == 1:
         return first
 
-    common_columns = set(first.columns).intersection(*(table.columns for table in tables))
+    # Index columns may differ between the files. Like any column that some file lacks, they are then dropped.
     for table in tables[1:]:
         unshared = set(first.columns) ^ set(table.columns)
         difference = sorted(name for name in unshared if not INDEX_COLUMN.fullmatch(name))
         if difference and not skips_features():  # a query needs only its own columns
-            file_name = table.origins[0].split(",")[0]
-            first_file_name = first.origins[0].split(",")[0]
-            raise DataError(f"{file_name} and {first_file_name} differ in columns: {', '.join(difference)}")
+            raise DataError(f"{_name_file(table)} and {_name_file(first)} differ in columns: {', '.join(difference)}")
 
+    common_columns = set(first.columns).intersection(*(table.columns for table in tables))
     columns = {
         name: concatenate_cells([table.columns[name] for table in tables])
         for name in first.columns
@@ -91,3 +90,9 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
     files = tuple(file for table in tables for file in table.files)
     layouts = tuple(layout for table in tables for layout in table.layouts)
     return RawTable(columns, origins, files, layouts)
+
+
+def _name_file(table: RawTable) -> str:
+    """Return the file of a table's first row, which its origin names before the first comma."""
+    file_name, _, _ = table.origins[0].partition(",")
+    return file_name

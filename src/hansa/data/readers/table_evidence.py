@@ -1,4 +1,9 @@
-"""The link between a table's options and detection: column names are matched, and the evidence is attached."""
+"""The link between a table's options and the detection of its formats.
+
+A single cell can be ambiguous: ``1,234`` and ``03/04/2020`` each have two readings. The *evidence* is what settles that:
+the rest of the table, what the options say about each column, and the formats that were *recorded* in the recipe of the
+training data. It is attached to ``options.spelling``, which says how values are written, so that the column parsers get it.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +30,10 @@ def attach_evidence(table: RawTable, options: TableOptions) -> tuple[RawTable, T
     """Return the table with its columns spelled as in the options, and the options with the table's evidence."""
     table = match_columns(table, list_named_columns(options))
 
+    # The codebook declares the categories of some columns. Its other columns are numeric, unless `encode` names them.
     declared = {name: code.categories for name, code in options.codebook.items() if code.categories}
-    has_classes = options.task != "regression" and options.threshold is None and not (options.event or options.exposure)
     numeric_in_codebook = options.codebook.keys() - declared.keys() - set(options.encode)
+    has_classes = options.task != "regression" and options.threshold is None and not (options.event or options.exposure)
     evidence = Evidence(
         table,
         table.layouts,
@@ -47,9 +53,11 @@ def record_detection(table: RawTable, columns: Mapping[str, Column]) -> dict[str
     Raises:
         DataError: the files' rows of units disagree.
     """
-    for name in {name for layout in table.layouts for name in layout.units}:
+    columns_with_units = {name for layout in table.layouts for name in layout.units}
+    for name in columns_with_units:
         pairs = zip(table.files, table.layouts, strict=True)
-        require_same_units(name, {file: layout.units[name] for file, layout in pairs if name in layout.units})
+        unit_by_file = {file: layout.units[name] for file, layout in pairs if name in layout.units}
+        require_same_units(name, unit_by_file)
 
     record = build_record(table.files, table.layouts, {name: column.formats for name, column in columns.items()})
     return {"detected": record} if record else {}
@@ -62,6 +70,7 @@ def recall_formats(options: TableOptions, recipe: Mapping[str, Any]) -> TableOpt
     detected_dates = [name for name, column in recorded.items() if column.dates]
     date_columns = (*value_format.parse_dates, *detected_dates)
 
+    # An explicit date format is recorded as the order of day, month and year that it implies.
     order = infer_order(value_format.date_format)
     if order:
         recorded |= {name: ColumnFormat(dates=order) for name in value_format.parse_dates}
@@ -69,8 +78,9 @@ def recall_formats(options: TableOptions, recipe: Mapping[str, Any]) -> TableOpt
     # Separators that detection can find by itself move from the options to the recorded formats.
     decimal = value_format.decimal
     thousands = value_format.thousands
-    if decimal in DECIMAL_MARKS and thousands in ("", ".", ",", "'", " "):
-        if "," in (decimal, thousands):
+    are_detectable = decimal in DECIMAL_MARKS and thousands in ("", ".", ",", "'", " ")
+    if are_detectable:
+        if "," in (decimal, thousands):  # Only a comma's meaning needs to be recorded.
             for name in options.codebook.keys() - set(date_columns):
                 column = recorded.get(name, ColumnFormat())
                 recorded[name] = replace(column, decimal=decimal, thousands=thousands or column.thousands)

@@ -186,8 +186,9 @@ class LogIndex:
 
     def select(self, wanted: Filter) -> npt.NDArray[np.intp]:
         """Return the zero-based positions of the matching records, ascending."""
-        matches = np.array([self._matches(group, wanted) for group in self._groups], bool)
-        return np.flatnonzero(matches[np.array(self._group_of_record, np.intp)])
+        group_matches = np.array([self._matches(group, wanted) for group in self._groups], bool)
+        record_matches = group_matches[np.array(self._group_of_record, np.intp)]
+        return np.flatnonzero(record_matches)
 
     def sum_transfers(self, wanted: Filter) -> list[Transfer]:
         """Return the totals of the matching sent messages, sorted by run ID, receiver and tag."""
@@ -212,6 +213,7 @@ class LogIndex:
         return sorted(record_kinds), sorted(message_kinds)
 
     def _matches(self, group: _Group, wanted: Filter) -> bool:
+        """Return whether a group's records pass a filter. Days are ISO dates, so they compare as strings."""
         label = self.get_label(group.run)
         return (
             (group.run.startswith(wanted.run) or wanted.run == label.name)

@@ -48,7 +48,9 @@ _CLOCK_SKEW: Final = 120
 _MAX_BLOCKS: Final = 1 << 40
 """A bound on the chain's length, which the untrusted node reports."""
 _Number = Annotated[str, msgspec.Meta(pattern=r"\A0x[0-9a-f]{1,64}\Z")]
-_Time = Annotated[str, msgspec.Meta(pattern=r"\A0x[0-9a-f]{1,9}\Z")]  # until the year 4147
+"""An integer in a JSON-RPC response, which is a hexadecimal string."""
+_Time = Annotated[str, msgspec.Meta(pattern=r"\A0x[0-9a-f]{1,9}\Z")]
+"""A POSIX time in that form, up to the year 4147."""
 _JSON_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
@@ -147,6 +149,7 @@ def _refresh(node: Node, file: Path) -> Anchored:
 
 
 def _block_file(file: Path) -> Path:
+    """Return the file that records the block of the transaction in ``file``."""
     return file.with_name(f"{file.name}.block")
 
 
@@ -228,6 +231,9 @@ def _build_transaction(node: Node, chain: int, key: bytes, digest: bytes) -> byt
     return sign_transaction(key, digest, chain=chain, number=nonce, gas=gas, fee=fee, tip=tip)
 
 
+# These are the fields that are read from JSON-RPC responses, and from a block file (`_BlockRecord`).
+
+
 class _Response(msgspec.Struct):
     result: Any = None
     error: dict[str, Any] | None = None
@@ -286,6 +292,8 @@ class Node:
         """
         _, pending = _load_transaction(file)
         indexed: _Transaction | None = self.ask(_Transaction | None, "eth_getTransactionByHash", pending.transaction)
+
+        # The node's index names the block, or says that the transaction is pending, or no longer has it.
         candidates: Iterable[int]
         if indexed is None:
             candidates = self._guess_blocks(file)
@@ -331,6 +339,7 @@ class Node:
             block = self._get_block(number)
             return int(block.timestamp, 16) if block else 0
 
+        # Block times ascend, so a binary search finds the first block that can hold the transaction.
         blocks = range(min(self.number("eth_blockNumber") + 1, _MAX_BLOCKS))
         earliest_time = file.stat().st_mtime - _CLOCK_SKEW
         first = bisect_left(blocks, earliest_time, key=get_time)

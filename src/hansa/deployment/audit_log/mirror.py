@@ -1,4 +1,9 @@
-"""Read a mirror of an audit log from a folder or web server, and find a party's own commitments in the hub's log."""
+"""Read a mirror of an audit log from a folder or web server, and find a party's own commitments in the hub's log.
+
+A *mirror* is a copy of a log as static files, which ``hansa audit export`` writes. A *commitment* is a party's signed
+checkpoint over the messages that it has sent in a run. The hub's record of a round holds the SHA-256 of each party's
+commitment, so a party can recompute its own from its audit log and look for it there.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +39,7 @@ def describe_source(source: str) -> str:
 
 
 def _download(url: str, path: str, max_bytes: int) -> bytes:
+    """Return the file at ``path`` of the mirror at ``url``."""
     name = f"{path} of the mirror at {check_url(url)}"
     try:
         response = request("GET", join_url(url, path), timeout=HTTP_TIMEOUT, max_bytes=max_bytes)
@@ -48,6 +54,7 @@ def _download(url: str, path: str, max_bytes: int) -> bytes:
 
 
 def _read_file(folder: str, path: str, max_bytes: int) -> bytes:
+    """Return the file at ``path`` of the mirror in ``folder``."""
     location = Path(folder, path)
     try:
         with location.open("rb") as file:
@@ -130,7 +137,7 @@ def find_commitments(lines: Sequence[bytes], run: str, node_log: Path, key: Ed25
 
 
 class _PartyFields(msgspec.Struct):
-    sent: str
+    sent: str  # the SHA-256 of the party's commitment
 
 
 class _RoundFields(msgspec.Struct):

@@ -2,6 +2,9 @@
 
 OpenTimestamps needs no account, key or fee, and a completed proof outlives the calendar server that issued it.
 :mod:`hansa.deployment.audit_log.ethereum` timestamps on Ethereum instead, which needs all three.
+
+A *calendar* server first answers a digest with a *pending* attestation, a promise to include it in a Bitcoin block. A later
+call *upgrades* the proof by fetching the path to that block. A proof has one *branch* for each calendar that answered.
 """
 
 from __future__ import annotations
@@ -155,6 +158,7 @@ def _upgrade_branch(branch: Branch, digest: bytes) -> Branch:
 
 
 def _request(address: str, body: bytes | None = None) -> bytes:
+    """POST ``body`` to a calendar, or GET if there is none, and return the body of a successful response."""
     method = "GET" if body is None else "POST"
     headers = {"Accept": "application/vnd.opentimestamps.v1"}
     response = request(method, address, body=body, headers=headers, timeout=HTTP_TIMEOUT, max_bytes=MAX_RESPONSE_BYTES)

@@ -1,5 +1,8 @@
 """A C2SP ``tlog-witness`` server, to be run by an organisation outside the federation.
 
+A witness cosigns a log's checkpoint only if it is consistent with the last one that it cosigned, so the log's owner cannot
+show different histories to different readers (a *split view*). A log's *origin* is its name in its checkpoints.
+
 ``POST /add-checkpoint`` cosigns a checkpoint. ``GET /<digest>/checkpoint`` returns the last one cosigned for a log,
 where the digest is the SHA-256 of the log's origin, so that members can compare it with the checkpoints they were shown.
 
@@ -36,6 +39,9 @@ CONNECTION_TIMEOUT: Final = 10.0
 FORMAT: Final = "hansa.witness/1"
 """The layout of a witness's folder: a raw Ed25519 key, and one C2SP checkpoint for each log."""
 
+_ENTRY_SEPARATOR: Final = re.compile(r"\n|\s(?=[^\s+]+\+[0-9a-f]{8}\+)")
+"""Matches a line break, or white space before a verifier key, which has the form ``NAME+ID+KEY`` with 8 hex digits of ID."""
+
 
 def digest_of(origin: str) -> str:
     """Return the hex SHA-256 of a log's origin, by which the witness identifies the log."""
@@ -52,8 +58,7 @@ def read_logs(text: str) -> dict[str, Ed25519PublicKey]:
         AuditError: a line is not a log's verifier key.
     """
     logs: dict[str, Ed25519PublicKey] = {}
-    lines = re.split(r"\n|\s(?=[^\s+]+\+[0-9a-f]{8}\+)", text)  # a key also ends the entry before it
-    for line in lines:
+    for line in _ENTRY_SEPARATOR.split(text):
         if not line.strip():
             continue
 

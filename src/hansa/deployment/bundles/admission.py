@@ -1,8 +1,9 @@
-"""A node's decision on an offer with a bundle. The node's own process treats the bundle as text only.
+"""A node's decision on an offer with a *bundle*, the code that comes with a plan. The node's process treats it as text only.
 
 An approval covers the bundle for one submitter and dataset, together with the *references* of the approved plan: its
 script or classes, and its initial model. A later plan that goes beyond these, and beyond the policy's allowlist, waits for the
-owner whatever ``approval`` says.
+owner whatever ``approval`` says. A reference that starts with ``SCHEME`` is the digest of an initial model file; any other
+names code.
 """
 
 from __future__ import annotations
@@ -48,8 +49,22 @@ def require_acceptable(
         raise PolicyRefused(f"node.toml: [bundles] deny lists the code bundle {plan.bundle[:19]}")
 
     bundle = Bundle.decode(offer.bundle, plan.bundle)
-    size = len(offer.bundle)
-    files = len(bundle.files)
+    _require_within_limits(settings, size=len(offer.bundle), files=len(bundle.files))
+    if min_batch_size > 1:
+        raise PolicyRefused(
+            f"node.toml: [policy] min_batch_size = {min_batch_size} cannot be enforced on a code bundle"
+        )
+
+    # Code that the policy does not list must come from the bundle, where the owner can review it.
+    for reference in _list_unlisted(plan, code):
+        if not reference.startswith(SCHEME) and not bundle.provides(reference):
+            raise PolicyRefused(
+                f"node.toml: [policy] {registry.name_allowlist(reference)} does not allow {reference[:80]!a}, which is not in the code bundle"
+            )
+
+
+def _require_within_limits(settings: BundleSettings, size: int, files: int) -> None:
+    """Check a bundle's size in bytes and its number of files."""
     if size > settings.max_size:
         raise PolicyRefused(
             f"node.toml: [bundles] max_size = {settings.max_size} does not allow a bundle of {size} bytes"
@@ -58,16 +73,6 @@ def require_acceptable(
         raise PolicyRefused(
             f"node.toml: [bundles] max_files = {settings.max_files} does not allow a bundle of {files} files"
         )
-    if min_batch_size > 1:
-        raise PolicyRefused(
-            f"node.toml: [policy] min_batch_size = {min_batch_size} cannot be enforced on a code bundle"
-        )
-
-    for reference in _list_unlisted(plan, code):
-        if not reference.startswith(SCHEME) and not bundle.provides(reference):
-            raise PolicyRefused(
-                f"node.toml: [policy] {registry.name_allowlist(reference)} does not allow {reference[:80]!a}, which is not in the code bundle"
-            )
 
 
 def explain_review(
@@ -77,7 +82,7 @@ def explain_review(
     if not plan.bundle:
         return ""
 
-    approved = table.read_approval(offer.submitter, offer.data, plan.bundle)
+    approved = table.read_approval(offer.submitter, offer.data, plan.bundle)  # its approved references, or None
     unlisted = _list_unlisted(plan, code)
     if plan.bundle in settings.allow:  # this covers all of the bundle's code, but no initial model
         unlisted = [reference for reference in unlisted if reference.startswith(SCHEME)]

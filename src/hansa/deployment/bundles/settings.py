@@ -41,6 +41,7 @@ class BundleSettings:
                     errors.append(
                         f"{setting} contains {digest[:80]!r}, but a bundle's digest is sha256: and 64 hexadecimal digits"
                     )
+
         example = f'launcher = {{ command = ["python", "{ENTRY}"] }}'
         if self.enabled and self.launcher is None:
             errors.append(f"enabled = true needs a launcher, such as {example}")

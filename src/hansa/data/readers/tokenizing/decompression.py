@@ -34,17 +34,26 @@ def iter_decompressed(path: Path) -> Generator[bytes, None, None]:
         DataError: the file is corrupt, is not a text table, or decompresses to more than the limit.
     """
     with path.open("rb") as file:
-        # Measure a highly compressed file before its content is stored or parsed, which would take far longer.
-        for size, _ in _iter_chunks(path, file, only_compressed=True):
-            if _PROBE_BYTES <= size < limits.MAX_COMPRESSION_RATIO * file.tell() // 4:
-                break
+        _check_compression_ratio(path, file)
         file.seek(0)
         for _, chunk in _iter_chunks(path, file):
             yield chunk
 
 
+def _check_compression_ratio(path: Path, file: BufferedReader) -> None:
+    """Reject a decompression bomb before its content is stored or parsed, which would take far longer.
+
+    The file is decompressed and discarded, so that the size limit applies. That stops early once enough has been read to
+    show that the ratio is well below the maximum.
+    """
+    for size, _ in _iter_chunks(path, file, only_compressed=True):
+        harmless_size = limits.MAX_COMPRESSION_RATIO * file.tell() // 4
+        if _PROBE_BYTES <= size < harmless_size:
+            return
+
+
 def _iter_chunks(path: Path, file: BufferedReader, only_compressed: bool = False) -> Iterator[tuple[int, bytes]]:
-    """Yield each chunk with the number of bytes up to its end."""
+    """Yield each chunk with the number of bytes up to its end. With ``only_compressed``, a plain file yields nothing."""
     try:
         with ExitStack() as stack:
             stream = _open_stream(path, file, stack)
@@ -78,7 +87,8 @@ def _open_stream(path: Path, file: BufferedReader, stack: ExitStack) -> Any:
         return stack.enter_context(bz2.BZ2File(file))
     if start.startswith(b"\xfd7zXZ\x00"):
         return stack.enter_context(lzma.LZMAFile(file))
-    if not start.startswith(b"PK\x03\x04"):
+    is_zip = start.startswith(b"PK\x03\x04")
+    if not is_zip:
         return file
 
     archive = stack.enter_context(zipfile.ZipFile(file))
@@ -92,6 +102,7 @@ def _open_stream(path: Path, file: BufferedReader, stack: ExitStack) -> Any:
 
 
 def _open_member(archive: zipfile.ZipFile, member: zipfile.ZipInfo, file: BufferedReader, stack: ExitStack) -> Any:
+    """Open a zip archive's member, after checking its declared size against the limit."""
     path = Path(file.name)
     limit = limits.get_max_decompressed_bytes(path.stat().st_size, is_text=True)
     limits.check_decompressed_size(path, member.file_size, limit)  # zipfile stops at the declared size
@@ -102,8 +113,10 @@ def iter_line_chunks(path: Path) -> Generator[bytes, None, None]:
     """Like :func:`iter_decompressed`, but also check the limits on a line's length and on its number of fields."""
     max_length = limits.get_max_line_length()
     max_columns = limits.get_max_columns()
-    step = max(min(max_length, max_columns), 1 << 10)  # a line within one step needs no check
+    step = max(min(max_length, max_columns), 1 << 10)
 
+    # A chunk is scanned in pieces of `step` bytes. A line that begins and ends within one piece is short enough to need no
+    # check, so only each piece's first and last line breaks are looked for.
     line = bytearray()  # the line that the previous piece left unfinished
     for chunk in iter_decompressed(path):
         for start in range(0, len(chunk), step):
