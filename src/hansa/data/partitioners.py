@@ -1,4 +1,8 @@
-"""IID and non-IID partitioners: label skew (Dirichlet, shards), quantity skew, feature skew and natural partitions."""
+"""IID and non-IID partitioners: label skew (Dirichlet, shards), quantity skew, feature skew and natural partitions.
+
+A partitioner's ``assign`` returns an :class:`~hansa.data.dataset.Assignment`, which it builds in one of two ways: from an
+order of the rows with the ``offsets`` at which each party's rows start, or from ``owner``, the party of each row.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ from hansa.data.dataset import Assignment, Dataset, Partitioner
 from hansa.errors import DataError, nearest
 
 IntArray = npt.NDArray[np.int64]
+_POWER_ITERATIONS = 30
 
 
 @final
@@ -93,8 +98,10 @@ class Dirichlet:
                 proportions = np.zeros(count)
                 proportions[generator.integers(count)] = 1.0
 
+            # Party p gets the rows up to cuts[p]. If rounding leaves some over, the last party gets them.
             cuts = np.floor(np.cumsum(proportions) * len(rows) + 0.5).astype(np.int64)
-            owner[rows] = np.minimum(np.searchsorted(cuts, np.arange(len(rows)), side="right"), count - 1)
+            party_by_position = np.searchsorted(cuts, np.arange(len(rows)), side="right")
+            owner[rows] = np.minimum(party_by_position, count - 1)
 
         return Assignment.by_owner(top_up_parties(owner, count, self.min_partition_size, generator), count)
 
@@ -127,11 +134,13 @@ class Shards:
             )
 
         shards = count * self.per_party
-        cuts = split_evenly(len(dataset), shards)
+        shard_sizes = np.diff(split_evenly(len(dataset), shards))
         party_of_shard = np.empty(shards, np.int64)
         party_of_shard[rng.permutation(shards)] = np.repeat(np.arange(count), self.per_party)
+
+        rows_by_label = np.argsort(dataset.y, kind="stable")
         owner = np.empty(len(dataset), np.int64)
-        owner[np.argsort(dataset.y, kind="stable")] = np.repeat(party_of_shard, np.diff(cuts))
+        owner[rows_by_label] = np.repeat(party_of_shard, shard_sizes)
 
         return Assignment.by_owner(owner, count)
 
@@ -172,22 +181,28 @@ class LabelLimited:
 
         _require_enough_rows(dataset, count, 1, "LabelLimited")
 
-        if count < n_classes:
-            class_order = generator.permutation(n_classes)
-            party_classes = class_order[np.arange(count * self.classes).reshape(count, -1) % n_classes]
-        else:
-            # Each party takes the classes with its smallest draws, and -1 makes class i mod K one of them.
-            draws = generator.random((count, n_classes))
-            draws[np.arange(count), np.arange(count) % n_classes] = -1.0
-            party_classes = np.argsort(draws, axis=1)[:, : self.classes]
-
+        party_classes = self._choose_classes(count, n_classes, generator)
         owner = np.empty(len(labels), np.int64)
         class_indices = np.searchsorted(present, labels)
         for label, rows in enumerate(rows_by_class(class_indices, n_classes, generator)):
-            holders = generator.permutation(np.flatnonzero((party_classes == label).any(axis=1)))
-            owner[rows] = np.repeat(holders, np.diff(split_evenly(len(rows), len(holders))))
+            holds_class = (party_classes == label).any(axis=1)
+            holders = generator.permutation(np.flatnonzero(holds_class))
+            shares = np.diff(split_evenly(len(rows), len(holders)))
+            owner[rows] = np.repeat(holders, shares)
 
         return Assignment.by_owner(owner, count)
+
+    def _choose_classes(self, parties: int, n_classes: int, generator: np.random.Generator) -> IntArray:
+        """Return each party's classes, shape (parties, self.classes), such that every class has a holder."""
+        if parties < n_classes:
+            class_order = generator.permutation(n_classes)
+            turns = np.arange(parties * self.classes).reshape(parties, -1)
+            return class_order[turns % n_classes]
+
+        # Each party takes the classes with its smallest draws, and -1 makes class i mod K one of them.
+        draws = generator.random((parties, n_classes))
+        draws[np.arange(parties), np.arange(parties) % n_classes] = -1.0
+        return np.argsort(draws, axis=1)[:, : self.classes]
 
 
 @final
@@ -233,13 +248,16 @@ class QuantitySkew:
         else:
             log_weights = -self.exponent * np.log(generator.permutation(count) + 1.0)
 
-        weights = np.exp(log_weights - log_weights.max())
+        weights = np.exp(log_weights - log_weights.max())  # the shift prevents an overflow
 
+        # Round each quota down, and give the rows that remain to the parties that lost most by that.
         spare_rows = len(dataset) - count * self.min_partition_size
         quotas = weights / weights.sum() * spare_rows
         sizes = np.floor(quotas).astype(np.int64)
         remainder = spare_rows - int(sizes.sum())
-        sizes[np.argsort(sizes - quotas, kind="stable")[:remainder]] += 1
+        by_largest_remainder = np.argsort(sizes - quotas, kind="stable")
+        sizes[by_largest_remainder[:remainder]] += 1
+
         offsets = np.concatenate([[0], np.cumsum(sizes + self.min_partition_size)])
 
         return Assignment(generator.permutation(len(dataset)), offsets)
@@ -284,6 +302,7 @@ class FeatureSkew:
         return Assignment(np.argsort(mixed, kind="stable"), split_evenly(n, count))
 
     def _sort_keys(self, dataset: Dataset, generator: np.random.Generator) -> npt.NDArray[Any]:
+        """Return the value by which each row is sorted: its chosen feature, or its first principal component."""
         flat = dataset.x.reshape(len(dataset), -1)
         if self.feature is None:
             return project_on_first_component(flat, generator)
@@ -303,11 +322,12 @@ class FeatureSkew:
 
 
 def project_on_first_component(x: npt.NDArray[Any], generator: np.random.Generator) -> npt.NDArray[np.float32]:
-    """Project the rows onto the first principal component, estimated by 30 steps of power iteration."""
+    """Project the rows onto the first principal component, estimated by power iteration."""
     x32: npt.NDArray[np.float32] = x.astype(np.float32, copy=False)
     mean: npt.NDArray[np.float32] = x32.mean(axis=0)
     direction = generator.standard_normal((x32.shape[1],)).astype(np.float32)
-    for _ in range(30):
+    for _ in range(_POWER_ITERATIONS):
+        # With the centred data C = x - mean, this is direction = C^T C direction, computed without a copy of x.
         scores = np.asarray(x32 @ direction - mean @ direction)
         direction = np.asarray(scores @ x32 - scores.sum() * mean)
         norm = float(np.linalg.norm(direction))
@@ -392,7 +412,7 @@ def top_up_parties(owner: IntArray, parties: int, min_rows: int, generator: np.r
     if not deficit:
         return owner
 
-    # Cutting all parties to the cap frees a few rows too many, so that many donors keep one.
+    # Cutting all parties to the cap frees `surplus` rows more than are needed, so that number of donors keep one each.
     donated = np.maximum(sizes - _find_size_cap(sizes, deficit), 0)
     surplus = int(donated.sum()) - deficit
     donated[np.flatnonzero(donated > 0)[:surplus]] -= 1
@@ -410,7 +430,7 @@ def top_up_parties(owner: IntArray, parties: int, min_rows: int, generator: np.r
 
 
 def _find_size_cap(sizes: IntArray, deficit: int) -> int:
-    """Return the largest size cap at which the parties' excess rows total at least ``deficit``."""
+    """Return the largest size cap at which the parties' excess rows total at least ``deficit``, by binary search."""
     low = 0
     high = int(sizes.max())
     while low < high:

@@ -2,6 +2,10 @@
 
 The classes here are ordinary array data to any caller, and read the arrays when one is first asked for. A run whose
 plan can train on lazy data takes their lazy form instead, and so reads none.
+
+:func:`defer` wraps one dataset as a :class:`DeferredDataset`, and partitioning that gives :class:`DeferredParties`. Both
+hold the two forms, and forward the attributes of their base class to the arrays. Reading such an attribute may therefore
+load the whole dataset.
 """
 
 from __future__ import annotations
@@ -132,12 +136,13 @@ class DeferredParties(FederatedData):
         return self.arrays
 
     def __getattribute__(self, name: str) -> Any:
-        if name in ("codes", "standardize", "mixed_by", "recipe", "origin"):  # the base class has defaults for these
+        # The base class has defaults for these, so __getattr__ would never be asked for them.
+        if name in ("codes", "standardize", "mixed_by", "recipe", "origin"):
             return getattr(self.arrays, name)
         return super().__getattribute__(name)
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_") or name in ("arrays", "lazy"):
+        if name.startswith("_") or name in ("arrays", "lazy"):  # forwarding these could recurse without end
             raise AttributeError(name)
         return getattr(self.arrays, name)
 
@@ -254,11 +259,14 @@ def open_lazily(value: object, name: str) -> LocalDataset | None:
     if adapted[0].has_string_labels:
         return None
 
-    sets = [LocalData(partial(_identity, part.source), shape=part.shape, has_dicts=part.has_dicts) for part in adapted]
-    train = sets[0]
-    test = sets[1] if len(sets) > 1 else None
+    splits = [
+        LocalData(partial(_identity, part.source), shape=part.shape, has_dicts=part.has_dicts) for part in adapted
+    ]
+    train = splits[0]
+    test = splits[1] if len(splits) > 1 else None
     if not len(train):
         raise DataError(f"{name} has no examples")
 
-    class_name = type(getattr(parts[0], "dataset", parts[0])).__qualname__
+    train_dataset = getattr(parts[0], "dataset", parts[0])  # a loader is identified by its dataset
+    class_name = type(train_dataset).__qualname__
     return LocalDataset(train, test, name, identity=f"{class_name}/{len(train)}/{train.shape}")

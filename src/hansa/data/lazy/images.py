@@ -16,6 +16,7 @@ from torch.utils.data import Dataset
 from hansa.errors import DataError
 
 _TRAILERS: Final = {"JPEG": b"\xff\xd9", "PNG": b"IEND"}
+"""The marker near the end of a complete file, which a truncated one lacks."""
 _TRAILER_BYTES: Final = 64
 _MIN_CROP_AREA: Final = 0.35
 _DECODE_ERRORS: Final = (OSError, ValueError, SyntaxError, EOFError, Image.DecompressionBombError)
@@ -85,8 +86,9 @@ class Preprocessing:
         relative_left = 0.5
         relative_top = 0.5
         if "crop" in self.augment:
-            area, relative_left, relative_top = torch.rand(3).tolist()
-            scale *= (_MIN_CROP_AREA + (1 - _MIN_CROP_AREA) * area) ** 0.5
+            draw, relative_left, relative_top = torch.rand(3).tolist()
+            relative_area = _MIN_CROP_AREA + (1 - _MIN_CROP_AREA) * draw
+            scale *= relative_area**0.5
 
         left = relative_left * max(0, image.width - scale * width)
         top = relative_top * max(0, image.height - scale * height)
@@ -98,6 +100,13 @@ class Preprocessing:
 @final
 class ImageFolder(Dataset[Any]):
     """Images that are decoded on access.
+
+    Args:
+        files: the images' paths by class name; the name is empty for images without a label.
+        classes: the class names in label order.
+        channels: 3 for RGB, or 1 for greyscale.
+        transform: turns a decoded image into the model's input.
+        strict: whether an image that cannot be decoded is an error, instead of being replaced by a black one.
 
     Attributes:
         classes: the class names in label order.

@@ -52,6 +52,8 @@ class _Lines:
     def __init__(self, path: Path, is_json: bool, encoding: str) -> None:
         self._path = path
         self._is_json = is_json
+
+        # Any other file is converted to UTF-8 once, and held in memory.
         self._content = None
         if encoding or not _is_plain_utf8(path):
             self._content = read_decoded(path, encoding).replace("\r\n", "\n").replace("\r", "\n").encode()
@@ -102,6 +104,7 @@ class Records:
         return self._starts[-1]
 
     def _locate(self, index: int) -> tuple[int, int]:
+        """Return the index of the file that holds a record, and the record's position in it."""
         if not 0 <= index < len(self):
             raise IndexError(f"index {index} is out of range for {len(self)} records")
         file = bisect_right(self._starts, index) - 1
@@ -137,6 +140,7 @@ class Records:
 
 
 def _open_file(path: Path, file_format: str, dialect: CsvDialect) -> _Lines | list[Any]:
+    """Return a file's records: read on access if each is a line, and otherwise as a list in memory."""
     if not file_format:
         raise DataError(f"the format of {path} is unknown; set format= to txt, jsonl, json or csv")
 

@@ -42,8 +42,10 @@ class PadBatch:
         length = max(len(sample["input_ids"]) for sample in samples)
 
         def pad(key: str, value: Any) -> Any:
+            if not isinstance(value, list):  # a class index or a number
+                return value
             filler = {"input_ids": self.pad_id, "labels": IGNORED}.get(key, 0)
-            return value + [filler] * (length - len(value)) if isinstance(value, list) else value
+            return value + [filler] * (length - len(value))
 
         return {key: torch.tensor([pad(key, sample[key]) for sample in samples]) for key in samples[0]}
 
@@ -84,17 +86,26 @@ class TextDataset(Dataset[dict[str, Any]]):
             labels = self.targets[index]
         else:
             ids, labels = self._encode_text(text) if isinstance(text, str) else self._encode_chat(text)
-
-            # A window without a label would have a loss of NaN, so a long prompt loses its start.
-            first_labelled = next((position for position, label in enumerate(labels) if label != IGNORED), 0)
-            start = max(0, min(len(ids) - self._max_length, first_labelled - self._max_length // 2))
-            window = slice(start, start + self._max_length)
+            window = self._choose_window(labels)
             ids = ids[window]
             labels = labels[window]
 
         return {"input_ids": ids, "attention_mask": [1] * len(ids), "labels": labels}
 
+    def _choose_window(self, labels: Sequence[int]) -> slice:
+        """Return the at most ``max_length`` tokens to keep of a language model's example.
+
+        A window without a label would have a loss of NaN. A long prompt therefore loses its start, until it takes half
+        of the window or the rest of the example fits.
+        """
+        first_labelled = next((position for position, label in enumerate(labels) if label != IGNORED), 0)
+        start_for_half_prompt = first_labelled - self._max_length // 2
+        start_for_rest = len(labels) - self._max_length
+        start = max(0, min(start_for_rest, start_for_half_prompt))
+        return slice(start, start + self._max_length)
+
     def _encode_text(self, text: str) -> tuple[list[int], list[int]]:
+        """Return a plain text's tokens, ending in the end-of-sequence token, and their labels, which equal them."""
         ids = self.tokenizer(text, verbose=False)["input_ids"]
         eos = self.tokenizer.eos_token_id
         if eos is not None and ids[-1:] != [eos]:
@@ -122,6 +133,7 @@ class TextDataset(Dataset[dict[str, Any]]):
             if turn["role"] != "assistant":
                 continue
 
+            # Usually the turn is what its rendering adds to that of the turns before it.
             before = self._render(turns[:index], add_generation_prompt=True)
             after = self._render(turns[: index + 1])
             if text.startswith(after) and after.startswith(before):

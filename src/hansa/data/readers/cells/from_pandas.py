@@ -26,7 +26,10 @@ def iter_pandas_columns(frame: Any, index_levels: Collection[str] | None) -> Ite
 
     for number, level in enumerate(frame.index.names):
         name = f"__index_level_{number}__" if level is None else str(level)
-        is_wanted = level is not None if index_levels is None else name in index_levels
+        if index_levels is None:
+            is_wanted = level is not None
+        else:
+            is_wanted = name in index_levels
         if is_wanted and name not in names:
             yield name, frame.index.get_level_values(number).to_series()
 
@@ -60,6 +63,7 @@ def convert_pandas_column(column: Any) -> Sequence[str]:
 
 
 def _convert_numbers(column: Any) -> NumberCells:
+    """Copy a numeric column. A missing float becomes NaN, and missing integers are marked in a mask."""
     dtype = column.dtype
     if hasattr(dtype, "numpy_dtype"):  # a nullable type
         storage = np.dtype(dtype.numpy_dtype)
@@ -71,7 +75,7 @@ def _convert_numbers(column: Any) -> NumberCells:
     if storage.kind == "b":
         storage = np.dtype(np.uint8)
 
-    if isinstance(dtype, np.dtype):
+    if isinstance(dtype, np.dtype):  # a plain NumPy type has no missing values but NaN
         return NumberCells(np.array(column.to_numpy(), storage))
     if storage.kind == "f":
         return NumberCells(np.array(column.to_numpy(storage, na_value=np.nan)))
@@ -81,6 +85,7 @@ def _convert_numbers(column: Any) -> NumberCells:
 
 
 def _convert_objects(column: Any) -> Sequence[str]:
+    """Convert a column of Python objects, each distinct value once. An unhashable one, such as a list, is unsupported."""
     try:
         codes, distinct = column.factorize()
     except TypeError:

@@ -1,4 +1,8 @@
-"""What a column's reading may depend on besides its own cells: the options, the other columns and the training run."""
+"""What a column's reading may depend on besides its own cells: the options, the other columns and the training run.
+
+A *convention* is a decimal mark or an order of day and month. A column *proves* one if some of its cells are valid under
+that convention alone, and none contradicts it: 2,5 proves the decimal comma, and 31/01/2024 that the day comes first.
+"""
 
 from __future__ import annotations
 
@@ -126,11 +130,13 @@ def _select_sample(table: RawTable, file: int) -> slice:
 def _sample_cells(cells: Sequence[str], rows: slice) -> set[str]:
     """Return distinct cells of ``rows`` that may prove a convention."""
     if isinstance(cells, NumberCells):
-        # The text need not be read again if the values show decimal points that cannot be thousands separators.
+        # Reading the text again is slow, and needless if the values prove the decimal point. A period that separates
+        # thousands, as in 12.345, would give a value from 1 up to 1000 with at most three decimals.
         values = cells.values[rows].astype(np.float64)
         values = values[np.isfinite(values)]
         cannot_be_grouped = (np.abs(values) < 1) | (np.abs(values) >= 1000) | (values != values.round(3))
-        decimals = values[(values % 1 != 0) & cannot_be_grouped]
+        has_fraction = values % 1 != 0
+        decimals = values[has_fraction & cannot_be_grouped]
         if len(decimals) >= MIN_LEAD or not cells.is_text:
             return {f"{value:f}" for value in decimals[:100].tolist()}
 
@@ -153,7 +159,7 @@ def _prove_convention(texts: Collection[str], min_cells: int) -> str:
     """Return the only decimal mark or date order that fits a column's cells, or an empty string."""
     votes = dict.fromkeys((*DECIMAL_MARKS, DAY_FIRST, MONTH_FIRST), 0)
     for text in texts:
-        if text.isdigit() or not any(map(str.isdigit, text)):
+        if text.isdigit() or not any(map(str.isdigit, text)):  # plain integers and words say nothing
             continue
 
         conventions = _list_fitting_conventions(text)

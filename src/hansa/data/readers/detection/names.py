@@ -20,11 +20,11 @@ def match_columns(table: RawTable, wanted: Collection[str]) -> RawTable:
         return table
 
     is_capitals = all(name == name.upper() for name in table.columns if not INDEX_COLUMN.fullmatch(name))
-    if is_capitals and all(name.islower() for name in renamed.values()):
-        are_distinct = len({fold(name) for name in table.columns}) == len(table.columns)
-        if are_distinct:
-            lowered = {name: name.lower() for name in table.columns if name not in wanted and name.isupper()}
-            renamed = lowered | renamed
+    matches_lower_case = all(name.islower() for name in renamed.values())
+    are_distinct = len({fold(name) for name in table.columns}) == len(table.columns)
+    if is_capitals and matches_lower_case and are_distinct:
+        lowered = {name: name.lower() for name in table.columns if name not in wanted and name.isupper()}
+        renamed = lowered | renamed
 
     columns = {renamed.get(name, name): cells for name, cells in table.columns.items()}
     layouts = []

@@ -1,4 +1,9 @@
-"""Numbers as spreadsheets and locales write them: with separators, currency signs, units and accounting negatives."""
+"""Numbers as spreadsheets and locales write them: with separators, currency signs, units and accounting negatives.
+
+A cell is read in two steps, because its value depends on the decimal mark, which only the whole column can decide.
+:func:`split_quantity` separates the sign, the digits and the unit. :meth:`Quantity.parse` then gives the value under one
+decimal mark.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +41,7 @@ def _index_units() -> dict[str, str]:
 
 def _compile_digits(decimal: str, thousands: str, other_grouping: str = "") -> re.Pattern[str]:
     """Return the pattern of an unsigned number. Apostrophes or spaces may also group digits, but only one kind."""
+    # One to three digits, and then groups of three that all follow the same separator, as in 1,234,567.
     grouped = rf"[1-9]\d{{0,2}}(?P<group>[{thousands}' ])\d{{3}}(?:(?P=group)\d{{3}})*"
     return re.compile(
         rf"(?P<integer>\d*|{grouped}{other_grouping})(?:[{decimal}](?P<fraction>\d+))?(?P<exponent>[eE][-+]?\d+)?"
@@ -45,6 +51,7 @@ def _compile_digits(decimal: str, thousands: str, other_grouping: str = "") -> r
 _UNITS: Final = _index_units()
 _KNOWN_UNITS: Final = frozenset((*_UNITS.values(), *_CURRENCY_SIGNS))
 _RATIO_UNIT: Final = re.compile(r"([mμunpkc]?(g|m|mol|l|eq|u|iu)|cells|beats)?/([mμudkc]?(l|g|m[23]?|mol)|h|s|min|day)")
+"""Matches concentrations and rates, such as mg/dl, kg/m2 and beats/min."""
 _QUANTITY: Final = re.compile(
     # A sign and a currency, as in -$5.
     rf"(?P<outer>[-+]?) ?(?P<prefix>[A-Z]{{0,2}}[{_CURRENCY_SIGNS}]|{_CURRENCY_CODES.replace(' ', '|')}|Rs\.?|Fr\.|kr\.?)? ?"
@@ -59,6 +66,7 @@ _DIGITS: Final = {
     ",": _compile_digits(decimal=",", thousands="."),
 }
 _PERIOD_GROUPED: Final = re.compile(r"[-+]?[1-9]\d{0,2}\.\d{3}%?")
+"""Matches a number such as 21.500, whose period may be a thousands separator."""
 _PUNCTUATION: Final = str.maketrans({"\N{MINUS SIGN}": "-", "\N{EN DASH}": "-", "’": "'", "\u200b": None})
 
 

@@ -1,4 +1,11 @@
-"""Reconciliation of datasets that parties loaded from differently spelled tables."""
+"""Reconciliation of datasets that parties loaded from differently spelled tables.
+
+One party may write ``AGE`` and ``Female`` where another writes ``age`` and ``female``. If their encodings are otherwise
+equal, one table serves as the reference, and the others take over its names. No feature value changes.
+
+``Dataset.codes`` maps each column, in order, to a string that identifies its encoding, and ``Dataset.mappings`` maps each
+categorical column to its categories.
+"""
 
 from __future__ import annotations
 

@@ -117,21 +117,11 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
     name = column.name
     cells = DictionaryCells.encode(column.strings)
     if column.absent.any():
+        # The code -1 selects the last entry, which is the added category.
         codes = np.where(column.absent, -1, cells.codes.astype(np.intp))
         cells = DictionaryCells.of([*cells.distinct, MISSING_CATEGORY], codes, cells.order)
 
-    agreed = options.codebook.get(name, CodebookEntry()).categories
-    if agreed:
-        categories = check_categories(cells, agreed, name, origins, options.spelling)
-    else:
-        categories = column_types.sort_categories(cells.distinct, MISSING_CATEGORY)
-        if name not in options.encoded:
-            column_types.require_categories(
-                name, categories, len(cells), f"exclude it with drop={name}", f"encode={name}"
-            )
-        if cells.order and options.categories == "ordinal":
-            ranks = {text: rank for rank, text in enumerate(cells.order)}
-            categories = tuple(sorted(categories, key=lambda text: ranks.get(text, len(ranks))))
+    categories = _choose_categories(name, cells, origins, options)
 
     codes = index_categories(cells, categories)
     encoding = identify_encoding(None, categories, options)
@@ -148,6 +138,25 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
     return EncodedColumn(
         column=name, values=codes, features=features, categories=categories, code=encoding, one_hot=True
     )
+
+
+def _choose_categories(
+    name: str, cells: DictionaryCells, origins: RowOrigins, options: TableOptions
+) -> tuple[str, ...]:
+    """Return a column's categories in the order of their codes: those of the codebook, or else those that occur."""
+    agreed = options.codebook.get(name, CodebookEntry()).categories
+    if agreed:
+        return check_categories(cells, agreed, name, origins, options.spelling)
+
+    categories = column_types.sort_categories(cells.distinct, MISSING_CATEGORY)
+    if name not in options.encoded:
+        column_types.require_categories(name, categories, len(cells), f"exclude it with drop={name}", f"encode={name}")
+
+    # Ordinal codes follow the order that the source declares, as an ordered pandas categorical does.
+    if cells.order and options.categories == "ordinal":
+        ranks = {text: rank for rank, text in enumerate(cells.order)}
+        return tuple(sorted(categories, key=lambda text: ranks.get(text, len(ranks))))
+    return categories
 
 
 def index_categories(strings: Sequence[str], categories: Sequence[str]) -> Array:
@@ -183,8 +192,10 @@ def _reject_id_column(name: str, numbers: Floats, provenance: Provenance) -> Non
     if not _ID_COLUMN.fullmatch(name) or len(numbers) <= column_types.FEW_CATEGORIES or (numbers % 1).any():
         return
 
+    # After sorting by party and then by value, a duplicate within a party would be next to its twin.
     order = np.lexsort((numbers, provenance.owner))
-    if ((np.diff(numbers[order]) != 0) | (np.diff(provenance.owner[order]) != 0)).all():
+    is_duplicate = (np.diff(numbers[order]) == 0) & (np.diff(provenance.owner[order]) == 0)
+    if not is_duplicate.any():
         raise DataError(
             f"column '{name}' looks like a row id (a distinct integer in each row) and may leak the label; exclude it with "
             f"drop={name}, or rename it if it is a real feature"

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import numpy as np
-
 from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.column_types import Column
 from hansa.data.readers.encoding.columns import EncodedColumn
@@ -16,18 +14,29 @@ from hansa.data.readers.table_options import TableOptions
 def describe_fitted_steps(
     parsed: Sequence[Column], blocks: Sequence[EncodedColumn], options: TableOptions, has_classes: bool, party: str
 ) -> dict[str, Any]:
-    """Return the fields of :class:`Dataset` that say which steps were fitted on the rows."""
+    """Return the fields of :class:`Dataset` that say which steps were fitted on the rows.
+
+    Args:
+        parsed, blocks: the feature columns, and their encodings.
+        options: the source's options.
+        has_classes: whether the target holds classes.
+        party: the column that tells the parties apart, within each of which means are computed; empty if there is none.
+    """
     declared = {name for name, code in options.codebook.items() if code.categories}
-    ends = np.cumsum([len(block.features) for block in blocks]).tolist()
     imputes = any(imputes_mean(column, options) and column.absent.any() for column in parsed)
     infers_classes = has_classes and options.threshold is None and options.target not in declared
 
+    # Each column whose categories come from the rows, with the range of its features.
+    inferred_categories = []
+    start = 0
+    for block in blocks:
+        end = start + len(block.features)
+        if block.categories and block.column not in declared:
+            inferred_categories.append((block.column, start, end))
+        start = end
+
     return {
-        "inferred_categories": tuple(
-            (block.column, end - len(block.features), end)
-            for block, end in zip(blocks, ends, strict=True)
-            if block.categories and block.column not in declared
-        ),
+        "inferred_categories": tuple(inferred_categories),
         "inferred_classes": "distinct" if infers_classes else "",
         "pooled_by": "missing=mean" if imputes and not party else "",
     }

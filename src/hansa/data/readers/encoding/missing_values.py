@@ -71,11 +71,11 @@ def _require_remaining_rows(keep: Array, incomplete: Sequence[Column], provenanc
     if not (keep & ~provenance.is_test).any():
         raise DataError("every row has a missing value; exclude the incomplete columns with drop=")
 
-    owned = ~provenance.is_test & ~provenance.owner_missing
-    emptied = np.setdiff1d(provenance.owner[owned], provenance.owner[owned & keep])
-    if len(emptied):
-        party = min(provenance.parties[owner] for owner in emptied.tolist())
-        party_rows = owned & (provenance.owners == party)
+    is_party_row = ~provenance.is_test & ~provenance.owner_missing
+    emptied_parties = np.setdiff1d(provenance.owner[is_party_row], provenance.owner[is_party_row & keep])
+    if len(emptied_parties):
+        party = min(provenance.parties[owner] for owner in emptied_parties.tolist())
+        party_rows = is_party_row & (provenance.owners == party)
         worst = max(incomplete, key=lambda column: int(column.absent[party_rows].sum())).name
         raise DataError(
             f"missing=drop removes every row of party '{party}', where '{worst}' is missing most often; "

@@ -85,7 +85,10 @@ def _read_events(column: Column, options: TableOptions) -> Array:
     if events and len(labels) > 1 and events.isdisjoint(labels.values()):
         raise DataError(f"column '{options.event}' has several values, but none of event_value; check its spelling")
 
-    is_event = {text: label in events if events else _INDICATORS[label] for text, label in labels.items()}
+    if events:
+        is_event = {text: label in events for text, label in labels.items()}
+    else:
+        is_event = {text: _INDICATORS[label] for text, label in labels.items()}
     return np.array([is_event[text] for text in cells], np.bool_)
 
 

@@ -1,4 +1,9 @@
-"""The part of a recipe that encodes a table's columns: building it from training rows, and applying it to new rows."""
+"""The part of a recipe that encodes a table's columns: building it from training rows, and applying it to new rows.
+
+A *recipe* is the preprocessing that is stored with a model. It holds the reader's options with a complete codebook, which
+fixes every category and imputed value that training derived from its rows. New rows are then encoded by the same code as
+the training rows, and nothing is fitted again.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,7 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
         codes[column.name] = replace(code, categories=block.categories)
 
     inference_options = TableOptions(
-        "",
+        target="",
         encode=options.encode,
         missing=options.missing,
         categories=options.categories,
@@ -110,7 +115,7 @@ class ParsedRows:
         hint = "impute them or drop the rows, because the model was trained without missing values"
         options = self.options
         try:
-            select_rows(parsed, [], provenance, options, hint)
+            select_rows(parsed, [], provenance, options, hint)  # only for its errors, since the rows are chosen
             _require_numbers(parsed, provenance, options)
             _require_missing_category(parsed, provenance, options)
             blocks = [encode_column(column, provenance, options) for column in parsed]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import glob
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -31,7 +30,10 @@ from hansa.errors import DataError, nearest
 
 
 def _read_csv(path: Path, options: TableOptions, layout: CsvDialect | None = None) -> RawTable:
-    """Read a CSV file, and undo the formula guard of Hansa's own output in names, ids and categories."""
+    """Read a CSV file, and undo the formula guard of Hansa's own output in names, ids and categories.
+
+    The guard is a leading apostrophe, which keeps a spreadsheet from running a cell as a formula.
+    """
     table = drop_extra_rows(read_csv(path, layout or CsvDialect(), wanted=list_named_columns(options)))
     columns = {unescape_cell(name): cells for name, cells in table.columns.items()}
     categorical = [name for name, code in options.codebook.items() if code.categories]
@@ -130,17 +132,31 @@ def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mappi
 
     layout = reader_options.get("layout", CsvDialect())
     if layout != CsvDialect():
-        # The new file need not have the training file's layout; its own is right if it yields the model's columns.
-        with suppress(DataError):
-            table = _read_csv(path, options)
-            has_columns = options.codebook.keys() <= match_columns(table, options.codebook).columns.keys()
-
-            # cp1252 is only a guess, so an encoding that training declared takes precedence.
-            guessed_encoding = table.layouts[0].encoding == "cp1252"
-            if options.codebook and has_columns and not (guessed_encoding and layout.encoding):
-                return table
+        table = _try_detected_layout(path, options, training_layout=layout)
+        if table is not None:
+            return table
 
     return read_files([path], options, scheme, reader_options)[0]
+
+
+def _try_detected_layout(path: Path, options: TableOptions, training_layout: CsvDialect) -> RawTable | None:
+    """Read a CSV file with the layout that is detected in it; None unless that yields the model's columns.
+
+    A file for prediction need not have the layout that was declared for the training file.
+    """
+    try:
+        table = _read_csv(path, options)
+        has_columns = options.codebook.keys() <= match_columns(table, options.codebook).columns.keys()
+    except DataError:
+        return None
+
+    if not options.codebook or not has_columns:
+        return None
+
+    # cp1252 is only a guess, so an encoding that training declared takes precedence.
+    if table.layouts[0].encoding == "cp1252" and training_layout.encoding:
+        return None
+    return table
 
 
 def require_file(path: str) -> Path:

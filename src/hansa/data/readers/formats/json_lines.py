@@ -18,6 +18,7 @@ from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
 
+_ROWS_PER_SIZE_CHECK = 1024
 _log = logging.getLogger(__name__)
 
 
@@ -28,7 +29,7 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
     unit = "record" if is_array else "line"
 
     columns: dict[str, list[Any]] = {}
-    numbers: list[int] = []
+    numbers: list[int] = []  # each row's line, or its position in the array
     key_orders: Counter[tuple[str, ...]] = Counter()
     for number, record in _parse_records(text, path, is_array=is_array):
         if not isinstance(record, dict):
@@ -43,18 +44,13 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
             column.append(value)
 
         numbers.append(number)
-        if len(numbers) % 1024 == 0:
+        if len(numbers) % _ROWS_PER_SIZE_CHECK == 0:
             check_dense_size(path, len(numbers), len(columns))
 
     check_dense_size(path, len(numbers), len(columns))
     if is_screening() and numbers:
-        # With differential privacy, one row's keys must not add a column or change the order.
         usual_keys, _ = key_orders.most_common(1)[0]
-        names = [*usual_keys, *(column for _, column in options.named_columns)]
-        ignored = sorted(columns.keys() - names)
-        if ignored:
-            _log.warning("%s: ignored the keys that the usual row lacks: %s; list them in the codebook", path, ignored)
-        columns = {name: columns[name] for name in names if name in columns}
+        columns = _keep_usual_columns(columns, usual_keys, options, path)
 
     _complete_columns(columns, len(numbers))
 
@@ -69,8 +65,23 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
     )
 
 
+def _keep_usual_columns(
+    columns: dict[str, list[Any]], usual_keys: tuple[str, ...], options: TableOptions, path: Path
+) -> dict[str, list[Any]]:
+    """Keep only the columns of the most common row, in its order, and those that the options name.
+
+    With differential privacy, one row's keys must not add a column or change the order.
+    """
+    names = [*usual_keys, *(column for _, column in options.named_columns)]
+    ignored = sorted(columns.keys() - names)
+    if ignored:
+        _log.warning("%s: ignored the keys that the usual row lacks: %s; list them in the codebook", path, ignored)
+    return {name: columns[name] for name in names if name in columns}
+
+
 def _complete_columns(columns: dict[str, list[Any]], rows: int) -> None:
     """Pad each column to ``rows`` cells, and delete those that only hold nulls in place of a nested object."""
+    # For the column a.b.c, the parents are a and a.b.
     parents = {name[:end] for name in columns for end, character in enumerate(name) if character == "."}
     for name, column in list(columns.items()):
         column += [None] * (rows - len(column))
@@ -115,6 +126,7 @@ def _iter_records(text: str) -> Iterator[tuple[int, Any]]:
 
 
 def _flatten(record: Mapping[str, Any], prefix: str, drop: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
+    """Yield each value with its dotted name. An object in ``drop`` stays whole, so that its one column is dropped."""
     for key, value in record.items():
         if isinstance(value, dict) and prefix + key not in drop:
             yield from _flatten(value, f"{prefix}{key}.", drop)

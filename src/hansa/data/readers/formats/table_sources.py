@@ -269,6 +269,7 @@ def _load_files(
 
 
 def _build(tables: Sequence[RawTable], test_tables: Sequence[RawTable], options: TableOptions, name: str) -> Dataset:
+    """Join the tables under one spelling of their columns, with the test rows last, and convert them to a dataset."""
     test_rows = sum(len(table.origins) for table in test_tables)
     aligned = align_columns([*tables, *test_tables], list_named_columns(options))
     return build(concatenate_tables(aligned), options, name, test_rows)

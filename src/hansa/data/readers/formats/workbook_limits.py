@@ -13,9 +13,14 @@ from hansa.errors import DataError
 
 _BYTES_PER_CELL: Final = 48
 """The cost of each cell in a sheet's bounding box, which is allocated in full even if only its corners are used."""
+_CHUNK_BYTES: Final = 1 << 20
+_MAX_TAG_BYTES: Final = 4096
 _XLSX_CELL: Final = re.compile(rb"""<(?:\w+:)?c\s[^<>]*?\br=["']([A-Z]{1,3})(\d{1,9})["'][^<>]*(?<!/)>""")
+"""Matches the opening tag of a cell with content, such as ``<c r="B7">``, and captures its column and its row."""
 _ODS_TAG: Final = re.compile(rb"<table:(table|table-row|table-cell|covered-table-cell)((?:\s[^<>]*)?)/?>")
+"""Matches the opening tag of a sheet, a row or a cell, and captures its name and its attributes."""
 _ODS_REPEAT: Final = re.compile(rb"""number-(?:rows|columns)-repeated=["'](\d{1,18})""")
+"""Matches the attribute by which one tag stands for many equal rows or cells."""
 
 
 def check_workbook_size(path: Path) -> None:
@@ -41,10 +46,11 @@ def check_workbook_size(path: Path) -> None:
 def _iter_chunks(file: IO[bytes]) -> Iterator[bytes]:
     """Yield the content in chunks that do not split an XML tag of ordinary length."""
     rest = b""
-    while data := file.read(1 << 20):
+    while data := file.read(_CHUNK_BYTES):
+        # The last tag may be incomplete, so it is carried over to the next chunk.
         chunk = rest + data
-        start = chunk.rfind(b"<", -4096)
-        cut = start if start >= 0 else len(chunk)
+        last_tag = chunk.rfind(b"<", -_MAX_TAG_BYTES)
+        cut = last_tag if last_tag >= 0 else len(chunk)
         rest = chunk[cut:]
         yield chunk[:cut]
 
