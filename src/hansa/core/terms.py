@@ -97,7 +97,10 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
         return min(target, quorum)
 
     def event(self, release: Event, population: int) -> Event:
-        """Return the event of a whole run over ``population`` parties, given the per-round event ``release``.
+        """Return the DP event of a whole run over ``population`` parties, given the per-round event ``release``.
+
+        An *event* describes a mechanism to the privacy accountant. Here it is wrapped in the client sampling, and then
+        composed over the rounds in which one party can take part. If the rounds are unbounded, it stays one round's.
 
         Noise that the parties add gets no amplification by sampling: they know the cohort, and the total noise depends
         on its size.
@@ -109,7 +112,7 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
         separation = self.separation(population)
         is_sampled = self.cohort is not None and self.cohort < population
         if isinstance(release, Correlated):
-            # The mechanism's sensitivity accounts for the separation, so every round is composed.
+            # Correlated noise (DP-FTRL) accounts for the separation in its own sensitivity, so every round is composed.
             release = replace(release, separation=separation)
             separation = 1
         elif is_sampled and not isinstance(release, _CLIENT_SIDE_NOISE):

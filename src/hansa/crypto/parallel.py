@@ -33,6 +33,7 @@ from hansa.errors import ConfigError
 CORES_VARIABLE: Final = "HANSA_CRYPTO_CORES"
 """The environment variable that overrides the number of cores."""
 MIN_THREAD_SECONDS: Final = 0.003
+"""The smallest share of work that is given to a thread."""
 MIN_FORK_SECONDS: Final = 0.025
 """The smallest share of work that pays for a fork and its copy-on-write page faults."""
 _GRACE_SECONDS: Final = 5.0
@@ -85,11 +86,13 @@ def compute_in_threads(function: Callable[[slice], Array], count: int, seconds: 
     threads: list[threading.Thread] = []
 
     def work() -> None:
-        with suppress(Exception):  # the queue is empty, or the caller repeats the slice and raises its error
+        """Compute slices until the queue is empty, which raises IndexError, or until one fails."""
+        with suppress(Exception):
             while True:
                 rows = queue.popleft()
                 results[rows.start] = function(rows)
 
+    # The calling thread is one of the workers. If it is interrupted, emptying the queue stops the others.
     try:
         with suppress(RuntimeError):  # a resource limit allows no more threads
             for _ in range(_limit_to_cores(len(slices)) - 1):
@@ -138,6 +141,7 @@ def compute_in_forks(function: Callable[[slice], Array], count: int, width: int,
         output[first] = function(first)
 
         # A child can inherit a lock that another thread held during the fork, and would then wait forever.
+        # Its slice is as long as the caller's, so ten times the caller's time is ample.
         timeout = _GRACE_SECONDS + 10 * (time.monotonic() - start)
         finished = [child.rows for child in children if child.wait(timeout)]
     finally:
@@ -166,11 +170,14 @@ def _split_rows(count: int, max_parts: float) -> list[slice]:
 
 
 class _Child:
-    """A forked process that writes ``function(rows)`` into the shared ``output``, and reports success through a pipe."""
+    """A forked process that writes ``function(rows)`` into the shared ``output``, and reports success through a pipe.
+
+    Constructing it forks. The parent may then call :meth:`wait`, and must call :meth:`close`.
+    """
 
     def __init__(self, function: Callable[[slice], Array], rows: slice, output: Array) -> None:
         self.rows = rows
-        self._exiting = False
+        self._exiting = False  # `wait` sets this once the child has written to the pipe or closed it.
 
         self._pipe, child_end = os.pipe()
         try:

@@ -58,23 +58,8 @@ def from_function(
     [[999999.0], [999999.0], [999999.0]]
     """
     check_test_fraction(test)
-    if isinstance(parties, int):
-        if isinstance(parties, bool) or parties < 1:
-            raise DataError(f"parties must be a positive integer, not {parties!r}")
-        names: Sequence[str] = Roster("client", parties)
-    else:
-        names = tuple(parties)
-        if not names or len(set(names)) < len(names):
-            raise DataError("parties must be a non-empty list of unique names")
-
-    train_sizes = None
-    if sizes is not None:
-        train_sizes = np.array(sizes, dtype=np.int64)
-        if train_sizes.ndim == 0:
-            train_sizes = np.broadcast_to(train_sizes, (len(names),))
-        if train_sizes.shape != (len(names),) or train_sizes.min() < 1:
-            raise DataError(f"sizes must be a positive integer, or one for each of the {len(names)} parties")
-
+    names = _parse_names(parties)
+    train_sizes = None if sizes is None else _parse_sizes(sizes, len(names))
     test_set = None if central_test is None else arrays(*central_test, classes=classes, name="central_test")
     return LazyFederatedData(
         make=make,
@@ -86,6 +71,29 @@ def from_function(
         seed=seed,
         test=test,
     )
+
+
+def _parse_names(parties: int | Sequence[str]) -> Sequence[str]:
+    """Return the parties' names. For a number of parties they are generated lazily, so that millions cost nothing."""
+    if isinstance(parties, int):
+        if isinstance(parties, bool) or parties < 1:
+            raise DataError(f"parties must be a positive integer, not {parties!r}")
+        return Roster("client", parties)
+
+    names = tuple(parties)
+    if not names or len(set(names)) < len(names):
+        raise DataError("parties must be a non-empty list of unique names")
+    return names
+
+
+def _parse_sizes(sizes: int | Sequence[int], n_parties: int) -> npt.NDArray[np.int64]:
+    """Return each party's declared number of training examples, shape (parties,)."""
+    train_sizes = np.array(sizes, dtype=np.int64)
+    if train_sizes.ndim == 0:
+        train_sizes = np.broadcast_to(train_sizes, (n_parties,))
+    if train_sizes.shape != (n_parties,) or train_sizes.min() < 1:
+        raise DataError(f"sizes must be a positive integer, or one for each of the {n_parties} parties")
+    return train_sizes
 
 
 @final
@@ -112,28 +120,32 @@ class LazyFederatedData(FederatedData):
         self._rng = Key.root(seed).child("partition").child("order")
         self._test = test
         self._seed = seed
-        self._hash_key: bytes | None = None
+        self._hash_key: bytes | None = None  # Only `split_by_hash` sets this, on a copy.
 
     def split_by_hash(self) -> LazyFederatedData:
-        """Return the same population with each (x, y) split by a hash of its rows; declared ``sizes`` still hold."""
+        """Return the same population with each (x, y) split by a hash of its rows; declared ``sizes`` still hold.
+
+        Without declared sizes, a row's side then does not depend on the party's other rows, as example-level DP needs.
+        """
         population = copy(self)
         population._hash_key = derive_key(self._seed)
+
+        # The copy has inherited the cached properties of the old split.
         for cached in ("sizes", "central_test", "example"):
             vars(population).pop(cached, None)
         return population
 
     def shard(self, party: int) -> Shard:
+        """Generate a party's data by calling the user's function, and check it against the declared size."""
         if not 0 <= party < len(self.names):
             raise DataError(f"party index {party} is out of range for {len(self)} parties")
 
         name = self.names[party]
         value = convert_foreign(self.make(party), f"party '{name}'")
         if isinstance(value, Shard):
-            train = value.train
-            test = value.test
             shard = Shard(
-                train.named((party, TRAIN)),
-                test.named((party, TEST)),
+                value.train.named((party, TRAIN)),
+                value.test.named((party, TEST)),
                 value.features,
                 classes=value.classes or self.classes,
                 mixed_by=value.mixed_by,
@@ -161,7 +173,9 @@ class LazyFederatedData(FederatedData):
         if self._hash_key is None or not self._test:
             order = self._rng.child("party", party).permutation(size)
         else:
-            owner = np.zeros(size, np.int64)
+            # Each row gets a pseudorandom score, and those below the test fraction are the test rows. With declared
+            # sizes, the number of training rows stays as computed above, and they are those with the highest scores.
+            owner = np.zeros(size, np.int64)  # All rows belong to this one party.
             salts = hash_names(self._hash_key, [self.names[party]])[owner]
             score = score_rows(key=self._hash_key, x=data.x, y=data.y, rows=np.arange(size), owner=owner, salts=salts)
             order = np.argsort(-score, kind="stable")
@@ -196,5 +210,6 @@ class LazyFederatedData(FederatedData):
         return self.shard(0).train
 
     def _require_small_population(self, operation: str, option: str) -> None:
+        """Check that ``operation`` may generate every party; ``option`` is the argument that would avoid it."""
         if len(self) > MAX_EAGER_PARTIES:
             raise DataError(f"{operation} would generate all {len(self)} parties; pass {option}= to from_function")

@@ -27,6 +27,7 @@ _MAP: Final = 5
 _SIMPLE: Final = 7
 
 # Additional information.
+_INFO_BITS: Final = 5
 _NULL: Final = 22
 _ONE_BYTE_ARGUMENT: Final = 24
 _TWO_BYTE_ARGUMENT: Final = 25
@@ -63,7 +64,7 @@ def write_bytes(data: bytes) -> bytes:
     '426162'
     """
     size = len(data)
-    type_bits = _BYTES << 5
+    type_bits = _BYTES << _INFO_BITS
     if size < _ONE_BYTE_ARGUMENT:
         head = bytes([type_bits | size])
     elif size < 256:
@@ -76,7 +77,7 @@ def write_bytes(data: bytes) -> bytes:
 
 def _read_item(data: bytes, offset: int, depth: int) -> tuple[Any, int]:
     """Decode the item at ``offset``; return it and the end offset."""
-    major, info = divmod(data[offset], 32)
+    major, info = divmod(data[offset], 2**_INFO_BITS)
     argument, offset = _read_argument(data, offset + 1, info)
     if depth > _MAX_DEPTH:
         raise TrustError(f"the CBOR in the evidence is nested deeper than {_MAX_DEPTH} levels")

@@ -5,6 +5,11 @@ Five signatures lead from a workload to Intel: the attestation key signs the quo
 chains to Intel's root. Verification also needs the *collateral*, which Intel reissues monthly: certificate revocation
 lists (CRLs), the QE identity, and the TCB info with the status of each firmware level.
 
+The *TCB* (trusted computing base) is the platform's firmware and microcode, each component of which has a security
+version number (SVN). The TCB info lists *levels*, which are minimum SVNs with a status such as ``UpToDate``; the first
+level that a platform meets gives its status. The FMSPC and the PCE ID name the kind of platform that it is for.
+
+A caller runs :func:`verify_quote` for the signatures, and then :func:`require_statuses` for its own policy.
 References: Intel, SGX ECDSA Quote Library API and TDX DCAP Quoting Library API, appendices "Quote Format"; Intel
 Provisioning Certification Service, version 4, for the collateral.
 """
@@ -145,7 +150,7 @@ class VerifiedQuote:
 @final
 @dataclass(frozen=True, slots=True)
 class _Quote:
-    """The fields of a quote, in wire order."""
+    """The fields of a quote, in wire order. ``signed`` is the header and the report body, which ``signature`` covers."""
 
     signed: bytes
     signature: bytes
@@ -195,46 +200,65 @@ def verify_quote(
     Raises:
         TrustError: a signature is invalid, or a part is expired, revoked or for another platform.
     """
-    # Follow the signatures from Intel's root down to the quote.
     parts = _parse_quote(quote, layout)
-    pck, *pck_issuers = verify_chain(parts.pck_chain, roots, at)
-    _verify_raw(pck.key, parts.qe_signature, parts.qe_report)
-    key_digest = hashlib.sha256(parts.attestation_key + parts.qe_authentication_data).digest()
-    if parts.qe_report[_KEY_DIGEST] != key_digest:
-        raise TrustError("the quoting enclave does not vouch for the quote's key")
-    _verify_raw(_public_key(parts.attestation_key), parts.signature, parts.signed)
+    pck_chain = verify_chain(parts.pck_chain, roots, at)
+    pck = pck_chain[0]
+    _verify_quote_signatures(parts, pck)
 
-    signer, *signer_issuers = verify_chain(collateral.issuers, roots, at)
+    signer_chain = verify_chain(collateral.issuers, roots, at)
+    signer = signer_chain[0]
     if _TCB_SIGNER_NAME not in signer.subject:
         raise TrustError("the collateral is not signed by Intel's TCB signing key")
-
-    # The collateral has the CRLs of the PCK's CA and of the root, and none for any further intermediate CA.
-    if len(pck_issuers) != 2 or len(signer_issuers) != 1:
-        raise TrustError("the evidence has an issuer that no CRL in the collateral covers")
-    pck_ca, pck_root = pck_issuers
-    (signer_root,) = signer_issuers
-    _require_unrevoked(pck, pck_ca, collateral.pck_crl, at)
-    _require_unrevoked(pck_ca, pck_root, collateral.root_crl, at)
-    _require_unrevoked(signer, signer_root, collateral.root_crl, at)
+    _require_unrevoked_chains(pck_chain, signer_chain, collateral, at)
 
     tcb = _verify_document(collateral.tcb_info, collateral.tcb_info_signature, signer, layout.tcb_info_id, at)
     qe_identity = _verify_document(
         collateral.qe_identity, collateral.qe_identity_signature, signer, layout.qe_identity_id, at
     )
 
+    return VerifiedQuote(
+        body=parts.signed[layout.body_offset :],
+        versions=_read_platform_versions(pck, tcb),
+        tcb=tcb,
+        qe_status=_check_qe_identity(parts.qe_report, qe_identity),
+    )
+
+
+def _verify_quote_signatures(parts: _Quote, pck: Certificate) -> None:
+    """Follow the signatures from the PCK, through the QE report and the attestation key, down to the quote."""
+    _verify_raw(pck.key, parts.qe_signature, parts.qe_report)
+
+    key_digest = hashlib.sha256(parts.attestation_key + parts.qe_authentication_data).digest()
+    if parts.qe_report[_KEY_DIGEST] != key_digest:
+        raise TrustError("the quoting enclave does not vouch for the quote's key")
+
+    _verify_raw(_public_key(parts.attestation_key), parts.signature, parts.signed)
+
+
+def _require_unrevoked_chains(
+    pck_chain: Sequence[Certificate], signer_chain: Sequence[Certificate], collateral: Collateral, at: datetime
+) -> None:
+    """Check every certificate below the root, in the chains of the PCK and of the collateral's signer, against a CRL."""
+    # The collateral has the CRLs of the PCK's CA and of the root, and none for any further intermediate CA.
+    if len(pck_chain) != 3 or len(signer_chain) != 2:
+        raise TrustError("the evidence has an issuer that no CRL in the collateral covers")
+
+    pck, pck_ca, pck_root = pck_chain
+    signer, signer_root = signer_chain
+    _require_unrevoked(pck, pck_ca, collateral.pck_crl, at)
+    _require_unrevoked(pck_ca, pck_root, collateral.root_crl, at)
+    _require_unrevoked(signer, signer_root, collateral.root_crl, at)
+
+
+def _read_platform_versions(pck: Certificate, tcb: Mapping[str, Any]) -> dict[str, int]:
+    """Return the security versions in the PCK certificate, after checking that the TCB info is for its platform."""
     fields = _parse_sgx_extension(pck.extensions.get(_SGX_EXTENSION_OID, b""))
     fmspc = bytes.fromhex(tcb["fmspc"])
     pce_id = bytes.fromhex(tcb["pceId"])
     if fields.get(_FMSPC) != fmspc or fields.get(_PCE_ID) != pce_id:
         raise TrustError("the collateral is for another platform: FMSPC or PCE ID mismatch")
 
-    versions = {name: int.from_bytes(value, "big") for name, value in fields.items() if name.startswith(f"{_TCB}.")}
-    return VerifiedQuote(
-        body=parts.signed[layout.body_offset :],
-        versions=versions,
-        tcb=tcb,
-        qe_status=_check_qe_identity(parts.qe_report, qe_identity),
-    )
+    return {name: int.from_bytes(value, "big") for name, value in fields.items() if name.startswith(f"{_TCB}.")}
 
 
 @reading_collateral()
@@ -288,6 +312,7 @@ def _parse_quote(quote: bytes, layout: Layout) -> _Quote:
     rest = memoryview(quote)
 
     def take(length: int) -> bytes:
+        """Consume the next ``length`` bytes of the quote."""
         nonlocal rest
         if length > len(rest):
             raise TrustError("the quote is truncated")

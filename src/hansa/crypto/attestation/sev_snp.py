@@ -2,7 +2,8 @@
 
 A report holds the VM's launch *measurement*, its guest policy, the processor's TCB version, and 64 bytes of report data
 that the guest chooses (see :func:`~hansa.crypto.attestation.binding.bound_data`). It is signed with the VCEK, a key
-specific to the chip and its TCB version, whose certificate chains to AMD's root.
+specific to the chip and its TCB version, whose certificate chains through AMD's signing key (ASK) to its root (ARK).
+The *TCB version* lists the patch levels of the trusted computing base: the processor's firmware and microcode.
 
 **Not proved.** The measurement covers the guest firmware and whatever that verifies at boot, but no program loaded
 later. AMD's revocation lists are not consulted. Attacks on the processor itself remain possible.
@@ -114,7 +115,10 @@ def read_report(report: bytes) -> SnpReport:
     if len(report) != REPORT_BYTES:
         raise TrustError(f"an SEV-SNP report must have {REPORT_BYTES} bytes, got {len(report)}")
 
+    # The offsets are those of the table "ATTESTATION_REPORT" in the ABI specification.
     version = int.from_bytes(report[0x00:0x04], "little")
+
+    # Turin orders the components of the TCB version differently.
     tcb = report[0x180:0x188]
     if version >= 3 and report[0x188:0x189] == _TURIN_FAMILY:
         fmc = tcb[0]
@@ -165,12 +169,10 @@ def verify_snp(
     if fields.version not in _VERSIONS:
         raise TrustError(f"the report has version {fields.version}; only versions 2 to 5 are supported")
 
-    certificate, *_ = verify_chain(chain, roots, at)
-    signature = report[_SIGNED_BYTES:]
-    r = int.from_bytes(signature[:_SCALAR_BYTES], "little")
-    s = int.from_bytes(signature[_SCALAR_BYTES : 2 * _SCALAR_BYTES], "little")
-    verify_signature(certificate.key, ECDSA_SHA384, encode_dss_signature(r, s), report[:_SIGNED_BYTES])
-    _require_same_processor(certificate, fields)
+    # First establish that an AMD processor made the report, and then judge what it says.
+    vcek, *_ = verify_chain(chain, roots, at)
+    _verify_report_signature(report, vcek)
+    _require_same_processor(vcek, fields)
 
     if fields.data != data:
         raise TrustError("the report is bound to another nonce, connection or plan; ask the machine for a new one")
@@ -185,6 +187,14 @@ def verify_snp(
     if fields.measurement.hex() not in policy.measurements:
         raise TrustError(f"the policy does not list the virtual machine's measurement {fields.measurement.hex()}")
     return fields
+
+
+def _verify_report_signature(report: bytes, vcek: Certificate) -> None:
+    """Verify the ECDSA signature at the end of a report, whose r and s are little-endian."""
+    signature = report[_SIGNED_BYTES:]
+    r = int.from_bytes(signature[:_SCALAR_BYTES], "little")
+    s = int.from_bytes(signature[_SCALAR_BYTES : 2 * _SCALAR_BYTES], "little")
+    verify_signature(vcek.key, ECDSA_SHA384, encode_dss_signature(r, s), report[:_SIGNED_BYTES])
 
 
 def _require_tcb(policy: SnpPolicy, report: SnpReport) -> None:
@@ -206,6 +216,7 @@ def _require_same_processor(certificate: Certificate, report: SnpReport) -> None
 
     Only Turin's VCEK has the FMC component, so this also authenticates the TCB layout that the report chose.
     """
+    # Each component has its own extension with one DER integer. Before Turin, that of the FMC must be absent.
     extensions = [parse_der(certificate.extensions.get(f"{_TCB_OID_PREFIX}{n}", b"")) for n in _TCB_OID_SUFFIXES]
     for elements, reported in zip(extensions, (*report.firmware, report.fmc), strict=True):
         certified = [int.from_bytes(element.content, "big") for element in elements]

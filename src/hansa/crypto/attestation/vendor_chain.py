@@ -68,6 +68,7 @@ def parse_der(data: bytes) -> list[Element]:
     elements = []
     offset = 0
     while offset < len(data):
+        # An element is one byte of tag, one byte of length, and then its content from `start` on.
         start = offset + 2
         length = int.from_bytes(data[offset + 1 : start], "big")
         if length >= 0x80:  # the long form: the low bits say how many further bytes hold the length
@@ -152,6 +153,7 @@ def read_certificate(data: bytes) -> Certificate:
 
 
 def _parse_certificate(data: bytes) -> Certificate:
+    """Parse the structure of RFC 5280, section 4.1. A malformed one raises one of the errors that the caller catches."""
     (outer,) = parse_der(data)
     signed, algorithm, signature = parse_der(outer.content)
     _version, serial, _algorithm, issuer, validity, subject, key, *optional_fields = parse_der(signed.content)
@@ -225,6 +227,7 @@ def verify_chain(chain: Sequence[bytes], roots: Mapping[str, str], at: datetime)
                 f"to {certificate.not_after}"
             )
 
+        # The CAs between the issuer and the leaf. For the root's own signature they are the same as one step earlier.
         intermediates = min(depth, len(certificates) - 2)
         if certificate.issuer != issuer.subject or not _may_issue(issuer, intermediates):
             raise TrustError("a certificate of the evidence was not issued by the next one")
@@ -248,7 +251,7 @@ def _may_issue(issuer: Certificate, intermediates: int) -> bool:
     if not key_usage:
         return True
 
-    usage_bits = int.from_bytes(key_usage[0].content[1:2], "big")
+    usage_bits = int.from_bytes(key_usage[0].content[1:2], "big")  # Byte 0 is the BIT STRING's number of unused bits.
     return bool(usage_bits & _KEY_CERT_SIGN)
 
 
@@ -269,6 +272,8 @@ def verify_signature(key: bytes, algorithm: str, signature: bytes, signed: bytes
             return
     except (InvalidSignature, UnsupportedAlgorithm, ValueError):
         pass
+
+    # Every path but a successful verification ends here, including an algorithm that does not suit the key.
     raise TrustError("invalid signature in the evidence")
 
 

@@ -1,6 +1,10 @@
 """Big-integer arithmetic on GMP: prime generation, fixed-base exponentiation and bucketed modular products.
 
-A vector of integers modulo n is sent and stored as a byte matrix, one little-endian integer per row.
+A vector of integers modulo n (*residues*), such as ciphertexts, is sent and stored as a byte matrix, one little-endian
+integer per row. Integers are GMP's ``mpz``, although they are annotated as ``int``.
+
+Fixed-base exponentiation splits an exponent into *digits* of a few bits; a digit's position is its *window*. With a
+table of the base's powers for every digit in every window, an exponentiation takes one multiplication per window.
 
 Reference: Brickell, Gordon, McCurley and Wilson, "Fast Exponentiation with Precomputation", EUROCRYPT 1992.
 """
@@ -82,6 +86,7 @@ def derive_prime(secret: bytes, label: str, bits: int, other: int = 3) -> int:
     """
     attempt = 0
     while True:
+        # For p = 3 mod 4, p // 2 is the odd number (p - 1) / 2. So the gcd is 2 exactly if these halves are coprime.
         candidate = _sample_candidate(secret, label, attempt, bits) | 0b11
         if is_prime(candidate) and is_coprime(candidate // 2, other // 2):
             return candidate
@@ -93,7 +98,7 @@ def derive_prime_with_subgroup(secret: bytes, label: str, bits: int, factor: int
     attempt = 0
     while True:
         start = _sample_candidate(secret, label, attempt, bits)
-        candidate = start - start % (2 * factor) + 1
+        candidate = start - start % (2 * factor) + 1  # This rounds down to a multiple of 2 * factor, and adds 1.
         if is_prime(candidate):
             return candidate
         attempt += 1
@@ -106,6 +111,7 @@ def derive_safe_prime(secret: bytes, label: str, bits: int) -> int:
     """
     attempt = 0
     while True:
+        # A safe prime is 3 modulo 4, so only those numbers are searched.
         start = _sample_candidate(secret, label, attempt, bits) | 0b11
         for step in _sieve(start):
             q = start + 4 * step
@@ -321,6 +327,7 @@ class PrimeSquareTable:
         table_size = 1 << digit
 
         def build_tables(rows: slice) -> Array:
+            """Return the tables of some windows, each as one row of bytes."""
             tables = []
             for window in range(windows)[rows]:
                 window_base = power(base, 1 << (digit * window), prime * prime)
@@ -342,7 +349,7 @@ class PrimeSquareTable:
         table_starts = np.arange(exponents.shape[1]) << self.digit
         indices = exponents.T + table_starts[:, None]  # shape (windows, count)
 
-        # Multiply the a of all windows.
+        # Multiply the a of all windows. `factors` has one entry per window, which yields one a per exponent.
         factors: list[Iterable[int]] = [map(mpz.from_bytes, strings) for strings in self._a.take(indices).tolist()]
         products = factors.pop()
         while len(factors) >= 3:  # three half-width factors share one reduction
@@ -365,6 +372,8 @@ class PrimeSquareTable:
     def _list_powers(self, base: int) -> list[int]:
         """Return a and b of ``base ** d`` for each digit d, interleaved."""
         prime = self._prime
+
+        # base = a + high * p = a (1 + b p) modulo p^2, with b = high / a modulo p.
         high, base_a = divmod(base, prime)
         base_a_inverse = inverse(base_a, prime)
         base_b = high * base_a_inverse % prime

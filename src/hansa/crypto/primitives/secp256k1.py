@@ -88,7 +88,8 @@ def multi_scalar_mul(points: Sequence[PublicKey], weights: Sequence[int], blind:
         shift = 0
     scalars = [(weight + shift) % ORDER for weight in weights]
 
-    # offset_count is the multiple of _OFFSET that the parts contain.
+    # The library cannot add up to the point at infinity, so every partial sum includes _OFFSET. `offset_count` is the
+    # multiple of _OFFSET that `parts` contains in total.
     if len(points) < _MIN_PIPPENGER:
         products = [_multiply(point, scalar) for point, scalar in zip(points, scalars, strict=True) if scalar]
         parts = [_OFFSET, *products]
@@ -97,6 +98,7 @@ def multi_scalar_mul(points: Sequence[PublicKey], weights: Sequence[int], blind:
         bucket_total, offset_count = _pippenger(points, scalars, scalar_bytes)
         parts = [bucket_total]
 
+    # Take out shift * sum(points), and then all of the offset.
     if shift:
         parts.append(_multiply(_add(_OFFSET, *points), -shift))
         offset_count -= shift
@@ -114,11 +116,14 @@ def multi_scalar_mul(points: Sequence[PublicKey], weights: Sequence[int], blind:
 
 def _pippenger(points: Sequence[PublicKey], scalars: Sequence[int], size: int) -> tuple[PublicKey, int]:
     """Run the bucket method on scalars of ``size`` bytes; return the sum and the multiple of the offset in it."""
+    # Split the scalars into digits of `width` bits, most significant first; shape (points, windows).
     raw = b"".join(scalar.to_bytes(size, "big") for scalar in scalars)
     digits = np.frombuffer(raw, np.uint8).reshape(-1, size)
     width = 8
     if len(points) < _MIN_WIDE_WINDOW:
-        digits = np.stack([digits >> 4, digits & 15], -1).reshape(len(points), -1)
+        high_nibbles = digits >> 4
+        low_nibbles = digits & 0x0F
+        digits = np.stack([high_nibbles, low_nibbles], -1).reshape(len(points), -1)
         width = 4
 
     total = _OFFSET
@@ -134,6 +139,8 @@ def _pippenger(points: Sequence[PublicKey], scalars: Sequence[int], size: int) -
         for bit in reversed(range(width)):
             selected = [bucket for digit, bucket in enumerate(buckets) if (digit >> bit) & 1]
             total = _add(total, total, *selected)
+
+        # Every bucket contains the offset once, and bucket d was added d times.
         offset_count = (offset_count << width) + sum(range(2**width))
 
     return total, offset_count

@@ -4,6 +4,8 @@ A calendar server aggregates many users' digests and commits to all of them on t
 that lead from the text's SHA-256 to that commitment. It first ends in a pending attestation from the calendar, and some
 hours later can be upgraded to a Bitcoin attestation with a block height.
 
+A proof is serialized as a tree, since several calendars share the first operations. Here it is a flat list of
+:class:`Branch`, one for each leaf.
 **Not verified.** This module evaluates the operations, but does not check the result against the Bitcoin block. Use
 OpenTimestamps' ``ots verify`` for that.
 
@@ -22,11 +24,16 @@ from hansa.errors import AuditError
 MAX_TIMESTAMP: Final = 1 << 15
 """The maximum size of a proof in bytes; a confirmed one has about 1,000 per calendar."""
 _MAGIC: Final = b"\x00OpenTimestamps\x00\x00Proof\x00\xbf\x89\xe2\xe8\x84\xe8\x92\x94\x01"
+
+# The opcodes: three operations, the attestation that ends a branch, and the marker of a fork in the tree.
 _SHA256 = 0x08
 _APPEND = 0xF0
 _PREPEND = 0xF1
 _ATTESTATION = 0x00
 _FORK = 0xFF
+
+# The types of attestation.
+_NOTARY_BYTES: Final = 8
 _PENDING: Final = bytes.fromhex("83dfe30d2ef90c8e")
 _BITCOIN: Final = bytes.fromhex("0588960d73d71901")
 MAX_STEPS: Final = 256
@@ -63,7 +70,10 @@ class Branch:
     @property
     def block(self) -> int:
         """The Bitcoin block height, or 0 if there is none yet."""
-        return _read_varint(self.payload, 0)[0] if self.notary == _BITCOIN else 0
+        if self.notary != _BITCOIN:
+            return 0
+        height, _ = _read_varint(self.payload, 0)
+        return height
 
     def result(self, digest: bytes) -> bytes:
         """Apply the operations to a digest, and return the attested commitment."""
@@ -110,6 +120,7 @@ def write_branches(branches: Sequence[Branch]) -> bytes:
     >>> read_branches(write_branches([branch])) == [branch]
     True
     """
+    # A node's children are the attestations that end here, and one subtree for each distinct next operation.
     children = []
     for branch in branches:
         if not branch.steps:
@@ -139,13 +150,15 @@ def read_timestamp(text: bytes, file: bytes) -> list[Branch]:
     header = _MAGIC + bytes((_SHA256,))
     if not file.startswith(header):
         raise AuditError("invalid OpenTimestamps proof: unknown file header")
-    if not file.startswith(header + hashlib.sha256(text).digest()):
+
+    header_with_digest = header + hashlib.sha256(text).digest()
+    if not file.startswith(header_with_digest):
         raise AuditError("digest mismatch: the timestamp is for another text")
-    return read_branches(file[len(header) + 32 :])
+    return read_branches(file[len(header_with_digest) :])
 
 
 def _parse_tree(data: bytes, offset: int, steps: tuple[Step, ...], branches: list[Branch]) -> int:
-    """Append the branches that start at ``offset`` to ``branches``, and return the end offset."""
+    """Append the branches of the subtree at ``offset``, to which ``steps`` lead, to ``branches``; return its end."""
     if len(steps) > MAX_STEPS:
         raise _invalid(f"more than {MAX_STEPS} operations in a branch")
 
@@ -160,8 +173,8 @@ def _parse_tree(data: bytes, offset: int, steps: tuple[Step, ...], branches: lis
         if opcode == _ATTESTATION:
             if len(branches) >= _MAX_BRANCHES:
                 raise _invalid(f"more than {_MAX_BRANCHES} branches")
-            notary = data[offset : offset + 8]
-            payload, offset = _read_varbytes(data, offset + 8)
+            notary = data[offset : offset + _NOTARY_BYTES]
+            payload, offset = _read_varbytes(data, offset + _NOTARY_BYTES)
             branches.append(Branch(steps, notary, payload))
         elif opcode == _SHA256:
             offset = _parse_tree(data, offset, (*steps, (opcode, b"")), branches)
@@ -216,8 +229,8 @@ def _write_varbytes(data: bytes) -> bytes:
     """Prefix bytes with their length as a varint."""
     size = len(data)
     head = bytearray()
-    while size > 0x7F:
-        head.append(size & 0x7F | 0x80)
+    while size > 0x7F:  # Seven bits per byte, lowest first; the top bit says that more follow.
+        head.append((size & 0x7F) | 0x80)
         size >>= 7
 
     return bytes((*head, size)) + data

@@ -1,6 +1,7 @@
 """Transparency-log witness (C2SP ``tlog-witness``): cosigns only append-only extensions of a log.
 
-The witness never sees the log's entries. The log sends the old size, a consistency proof and its new checkpoint::
+A *checkpoint* is a log's name (its *origin*), size and Merkle root, and a *note* is that text with its signatures. The
+witness never sees the log's entries. The log sends the old size, a consistency proof and its new checkpoint::
 
     old 128
     PlRNCrwHpqhGrupue0L7gxbjbMiKA9temvuZZDDpkaw=
@@ -47,6 +48,7 @@ MAX_REQUEST: Final = MAX_NOTE + 4096
 SIZE_CONTENT_TYPE: Final = "text/x.tlog.size"
 """The content type of a conflict response, whose body is the size of the last cosigned checkpoint."""
 _REQUEST: Final = re.compile(r"old (0|[1-9][0-9]{0,18})\n((?:[A-Za-z0-9+/]{43}=\n){0,63})\n(.+)", re.DOTALL)
+"""The old size, up to 63 lines with one base64 hash each, an empty line, and the note."""
 
 
 @final
@@ -126,7 +128,7 @@ class LogWitness:
     def add_checkpoint(self, request: str) -> Answer:
         """Handle an ``add-checkpoint`` request: respond with a cosignature, or with the reason for rejecting it."""
         try:
-            old, proof, note = read_request(request)
+            old_size, proof, note = read_request(request)
             origin = read_checkpoint(note).origin
         except AuditError as error:
             return Answer(HTTPStatus.BAD_REQUEST, f"{error}\n")
@@ -134,6 +136,7 @@ class LogWitness:
         if origin not in self._logs:
             return Answer(HTTPStatus.NOT_FOUND, "this witness does not know the log\n")
 
+        # Verify the log's own signature, and keep no other.
         try:
             key = self._logs[origin]
             note = strip_other_signatures(note, find_key_name(note, key) or origin, key)
@@ -141,31 +144,38 @@ class LogWitness:
         except AuditError as error:
             return Answer(HTTPStatus.FORBIDDEN, f"{error}\n")
 
-        if old > head.size:
+        if old_size > head.size:
             return Answer(HTTPStatus.BAD_REQUEST, "the old size exceeds the checkpoint's size\n")
 
+        # Without the lock, two requests could both extend the stored checkpoint, and get a fork cosigned.
         with self._lock:
-            stored = self._load(origin)
-            previous = read_checkpoint(stored) if stored else Checkpoint(origin, 0, MerkleTree().root())
-            if old != previous.size:
-                return Answer(HTTPStatus.CONFLICT, f"{previous.size}\n", SIZE_CONTENT_TYPE)
+            return self._cosign_if_consistent(origin, old_size, proof, note, head)
 
-            try:
-                _require_consistency(previous, head, proof)
-            except AuditError as error:
-                return Answer(HTTPStatus.UNPROCESSABLE_ENTITY, f"{error}\n")
+    def _cosign_if_consistent(
+        self, origin: str, old_size: int, proof: Sequence[bytes], note: str, head: Checkpoint
+    ) -> Answer:
+        """Cosign and store ``note``, whose checkpoint is ``head``, if it extends the stored one. The lock must be held."""
+        stored = self._load(origin)
+        previous = read_checkpoint(stored) if stored else Checkpoint(origin, 0, MerkleTree().root())
+        if old_size != previous.size:
+            return Answer(HTTPStatus.CONFLICT, f"{previous.size}\n", SIZE_CONTENT_TYPE)
 
-            try:
-                line = cosign(note, self._name, self._key, int(self._clock()))
-            except AuditError as error:
-                return Answer(HTTPStatus.BAD_REQUEST, f"{error}\n")
+        try:
+            _require_consistency(previous, head, proof)
+        except AuditError as error:
+            return Answer(HTTPStatus.UNPROCESSABLE_ENTITY, f"{error}\n")
 
-            self._store(origin, note + line)
+        try:
+            cosignature = cosign(note, self._name, self._key, int(self._clock()))
+        except AuditError as error:
+            return Answer(HTTPStatus.BAD_REQUEST, f"{error}\n")
 
-        return Answer(HTTPStatus.OK, line)
+        self._store(origin, note + cosignature)
+        return Answer(HTTPStatus.OK, cosignature)
 
 
 def _require_consistency(previous: Checkpoint, head: Checkpoint, proof: Sequence[bytes]) -> None:
+    """Check that the log at ``head`` is an extension of the log at ``previous``; raise ``AuditError`` otherwise."""
     if head.size == previous.size and head.root != previous.root:
         raise AuditError(f"root hash mismatch: the log has another root at size {head.size}")
     if previous.size:

@@ -120,7 +120,7 @@ class _GroupEquations(NamedTuple):
 
     Args:
         digest: the hash of the proof and its statement.
-        numbers, blinds: the opening of each equation.
+        numbers, blinds: the scalars and the blinding factor of each equation's left side.
         points: (P, Q) of each equation.
         challenge: the challenge e.
     """
@@ -200,6 +200,7 @@ class NormProof:
         if sum(squares) > self.norm**2:
             raise ConfigError(f"the vector's norm is above {self.norm}; clip it before it is committed")
 
+        # The roots are the y of the module docstring: three for the norm, and then three per bounded coordinate.
         roots = list(three_squares(_target(self.norm) - 4 * sum(squares)))
         if self.largest is not None:
             if max(squares) > self.largest**2:
@@ -312,7 +313,7 @@ class NormProof:
             AuditError: the proof is malformed, or fails the check of the linear form.
         """
         size = self.committed.size
-        witness_size = self.committed.size + self._n_roots
+        witness_size = size + self._n_roots
         parsed = _parse(proof, witness_size)
         if parsed is None or not is_commitment(point):
             raise AuditError(f"the proof of {party!a} is malformed for a vector of {size} coordinates")
@@ -328,6 +329,7 @@ class NormProof:
         if _dot(form, z) != (parsed.form + e * _dot(gamma, parsed.sums)) % ORDER:
             raise self._rejection(party)
 
+        # <W z, z> - e^2 t, which the third group equation commits to.
         weights, target = self._merge_equations(transcript)
         square = _dot(_hadamard(weights, z), z) - e**2 * target
 
@@ -355,7 +357,9 @@ class NormProof:
         seed = b""
         for equations in batch:
             seed = sha512(seed + equations.digest).digest()
-            weight = int.from_bytes(seed[:_WEIGHT_BYTES], "little") if factors else 1
+            # The first proof needs no random weight. The right side P + e Q gives two points, and so two factors.
+            is_first = not factors
+            weight = 1 if is_first else int.from_bytes(seed[:_WEIGHT_BYTES], "little")
             factors += [weight, weight * equations.challenge % ORDER]
 
             for index, added in enumerate(equations.numbers):
@@ -371,6 +375,7 @@ class NormProof:
         )
 
     def _rejection(self, party: str) -> AuditError:
+        """Build the error for a proof that is well formed but invalid."""
         per_coordinate = "" if self.largest is None else f", and no coordinate above {self.largest}"
         return AuditError(
             f"the proof of {party!a} does not show that its vector has a norm of at most {self.norm}{per_coordinate}"
@@ -393,16 +398,19 @@ class NormProof:
 
     @property
     def _bases(self) -> Points:
+        """The generators of the commitment to the vector x."""
         return generators("sum", self.committed.size)
 
     @property
     def _aux_bases(self) -> Points:
+        """The generators of the commitment A: one per root, and then one per mask."""
         return generators("aid", self._n_roots + _N_PROJECTIONS)
 
     @property
     def _n_roots(self) -> int:
         """The number of roots in the witness."""
-        return _ROOTS * (1 if self.largest is None else 1 + self.committed.size)
+        n_bounds = 1 if self.largest is None else 1 + self.committed.size
+        return _ROOTS * n_bounds
 
     def _hash_transcript(self, party: str, point: bytes, aux: bytes) -> bytes:
         """Return the Fiat-Shamir hash of the statement and A, from which R and W are derived."""
@@ -452,7 +460,7 @@ def _project(transcript: bytes, witness: Sequence[int]) -> list[int]:
 
 
 def _linear_form(transcript: bytes, sums: Sequence[int], count: int) -> list[int]:
-    """Return the coefficients of the linear form f: first for the witness, then for the masks."""
+    """Return the coefficients of f: R^T gamma for the ``count`` entries of the witness, then gamma for the masks."""
     stream = shake_256(b"combination" + transcript + _encode_ints(sums, _SUM_BYTES)).digest(16 * _N_PROJECTIONS)
 
     # Each entry of gamma has 128 bits. In limbs of 16 bits, its product with R fits int64.
@@ -480,8 +488,9 @@ def _derive_challenge(transcript: bytes, sums: Sequence[int], announcement: Sequ
 
 
 def _sample_scalars(seed: bytes, count: int) -> list[int]:
-    raw = shake_256(seed).digest(64 * count)
-    return [int.from_bytes(raw[at : at + 64], "little") % ORDER for at in range(0, len(raw), 64)]
+    """Derive scalars from a seed. Each is reduced from 64 bytes, which makes its bias negligible."""
+    stream = shake_256(seed).digest(64 * count)
+    return [number % ORDER for number in _decode_ints(stream, 64)]
 
 
 def _hadamard(weights: Sequence[int], scalars: Sequence[int]) -> list[int]:
@@ -504,6 +513,7 @@ def _decode_ints(raw: bytes, width: int) -> list[int]:
 
 
 def _serialize(proof: _Proof) -> bytes:
+    """Return a proof's bytes: the five points, the masked sums, and then v, the blinding factors and z."""
     points = b"".join((proof.aux, proof.nonce, proof.aux_nonce, proof.constant, proof.linear))
     sums = _encode_ints(proof.sums, _SUM_BYTES)
     scalars = _encode_ints([proof.form, *proof.blinds, *proof.numbers], _SCALAR_BYTES)
