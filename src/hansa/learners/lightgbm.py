@@ -1,4 +1,9 @@
-"""LightGBM as the local tree learner for federated bagging and cyclic boosting."""
+"""LightGBM as the local tree learner for federated bagging and cyclic boosting.
+
+Hansa computes the gradients, and LightGBM grows one round's trees on them as a custom objective. The gradients are
+divided by a ``unit`` near their size; see :func:`~hansa.learners.boosting.external_trees.compute_gradients`. The default
+numbers in this module are LightGBM's own.
+"""
 
 from __future__ import annotations
 
@@ -129,16 +134,25 @@ class LightGBM(LibraryTrees):
             return [make_leaf(bins)] * outputs
 
         # LightGBM leaves a tree without a split at 0, but a party with one class must still move the model.
-        for output, (tree, g, h) in enumerate(zip(trees, gradient.T, hessian.T, strict=True)):
+        for output, tree in enumerate(trees):
             if len(tree.column) == 1:
-                trees[output] = make_leaf(bins, rate * self._fit_root(g.sum(), h.sum(), unit))
+                value = self._fit_root(gradient[:, output].sum(), hessian[:, output].sum(), unit)
+                trees[output] = make_leaf(bins, rate * value)
 
-        return finish_trees(trees, unit, model.loss, codes, y - scores[:, 0], weights, rate)
+        return finish_trees(
+            trees=trees,
+            unit=unit,
+            loss=model.loss,
+            codes=codes,
+            residuals=y - scores[:, 0],
+            weights=weights,
+            rate=rate,
+        )
 
     def _balance_classes(self, loss: str, y: Array, weights: Array | None) -> Array | None:
         """Return the sample weights, with the rarer class upweighted if ``is_unbalance`` is set."""
         is_unbalance = str(self.params.get("is_unbalance")).lower() in ("true", "+")  # LightGBM's spellings of true
-        if loss != "logistic" or not is_unbalance or not np.ptp(y):
+        if loss != "logistic" or not is_unbalance or y.min() == y.max():
             return weights
 
         counts = np.bincount(y)
@@ -148,7 +162,22 @@ class LightGBM(LibraryTrees):
     def _fit_trees(self, codes: Array, bins: int, gradient: Array, hessian: Array, unit: float, rng: Key) -> list[Tree]:
         """Return LightGBM's tree for each output; none if the rows cannot be split, which LightGBM rejects."""
         rows, outputs = gradient.shape
-        sampled = rows * self._get_number(1.0, "bagging_fraction", "subsample")
+        sampled_rows = rows * self._get_number(1.0, "bagging_fraction", "subsample")
+        settings = self._make_settings(rows, outputs, bins, unit, rng)
+
+        # Constructing the dataset validates the settings, so it comes first even if there is nothing to train on.
+        dataset = lightgbm.Dataset(to_matrix(codes, bins), np.zeros(rows), params=settings).construct()
+        has_varying_feature = np.ptp(codes, axis=1).any()
+        if sampled_rows < 1 or not has_varying_feature:
+            return []
+
+        grad_hess = (gradient, hessian) if outputs > 1 else (gradient[:, 0], hessian[:, 0])
+        settings["objective"] = lambda *_: grad_hess
+        tree_info = lightgbm.train(settings, dataset, num_boost_round=1).dump_model()["tree_info"]
+        return [_parse_tree(tree["tree_structure"], bins) for tree in tree_info]
+
+    def _make_settings(self, rows: int, outputs: int, bins: int, unit: float, rng: Key) -> dict[str, Any]:
+        """Return the user's parameters, with those that make LightGBM deterministic and keep the shared bins as they are."""
         settings = {
             **self._rescale_params(unit),
             "objective": "none",
@@ -166,16 +195,7 @@ class LightGBM(LibraryTrees):
         groups = settings.get("interaction_constraints")
         if isinstance(groups, tuple):  # LightGBM ignores groups unless they are lists
             settings["interaction_constraints"] = [list(group) for group in groups]
-
-        dataset = lightgbm.Dataset(to_matrix(codes, bins), np.zeros(rows), params=settings).construct()  # checks them
-        has_varying_feature = np.ptp(codes, axis=1).any()
-        if sampled < 1 or not has_varying_feature:
-            return []
-
-        grad_hess = (gradient, hessian) if outputs > 1 else (gradient[:, 0], hessian[:, 0])
-        settings["objective"] = lambda *_: grad_hess
-        tree_info = lightgbm.train(settings, dataset, num_boost_round=1).dump_model()["tree_info"]
-        return [_parse_tree(tree["tree_structure"], bins) for tree in tree_info]
+        return settings
 
     def _fit_root(self, gradient: float, hessian: float, unit: float) -> float:
         """Return LightGBM's leaf value, before shrinkage, for these sums over all rows."""
@@ -196,6 +216,7 @@ class LightGBM(LibraryTrees):
 
 
 def _parse_tree(root: Mapping[str, Any], bins: int) -> Tree:
+    """Convert a tree of LightGBM's model dump. Its thresholds apply to bin indices, on which it was trained."""
     values = np.arange(bins - 1)
 
     def parse_node(node: Mapping[str, Any]) -> ParsedNode:

@@ -49,14 +49,14 @@ class Minibatches:
     @property
     def epochs(self) -> int:
         """The number of epochs, including a partial last one."""
-        return -(-self.steps // self.per_epoch)
+        return (self.steps + self.per_epoch - 1) // self.per_epoch
 
     @property
     def total_examples(self) -> int:
         """The number of examples over all steps, with repetition."""
         full_epochs, rest = divmod(self.steps, self.per_epoch)
-        epoch = min(self.examples, self.per_epoch * self.batch)
-        return full_epochs * epoch + min(rest * self.batch, epoch)
+        epoch_examples = min(self.examples, self.per_epoch * self.batch)
+        return full_epochs * epoch_examples + min(rest * self.batch, epoch_examples)
 
 
 def minibatches(
@@ -67,7 +67,10 @@ def minibatches(
     The steps or epochs in ``work`` override the learner's.
     """
     batch = examples if work.full_batch else min(batch_size, examples)
-    per_epoch = max(1, examples // batch) if drop_last else -(-examples // batch)
+    if drop_last:
+        per_epoch = max(1, examples // batch)
+    else:
+        per_epoch = (examples + batch - 1) // batch
     if work.steps is not None:
         total = work.steps
     elif work.epochs is not None:
@@ -125,26 +128,16 @@ def padded_batches(schedules: Sequence[Minibatches], rngs: Sequence[Key], width:
     Parties with equal schedules are shuffled in one vectorized call, each by its own key.
     """
     max_steps = max([schedule.steps for schedule in schedules])
-    groups: dict[Minibatches, list[int]] = {}
-    if _are_identical(schedules):
-        groups[schedules[0]] = list(range(len(schedules)))
-    else:
-        for index, schedule in enumerate(schedules):
-            groups.setdefault(schedule, []).append(index)
-
     table = np.full((len(schedules), max_steps, width), -1, np.int64)
-    for schedule, members in groups.items():
+    for schedule, members in _group_by_schedule(schedules).items():
         keys = [rngs[index] for index in members]
         for epoch in range(schedule.epochs):
-            order = permutations(keys, schedule.examples, epoch)
-            used = min(schedule.examples, schedule.per_epoch * schedule.batch)
-            padded = np.full((len(members), schedule.per_epoch * schedule.batch), -1, np.int64)
-            padded[:, :used] = order[:, :used]
-
+            # The last epoch may end early.
             first = epoch * schedule.per_epoch
             last = min(first + schedule.per_epoch, schedule.steps)
-            block = padded.reshape(len(members), schedule.per_epoch, schedule.batch)[:, : last - first]
-            if len(members) == len(schedules):
+            block = _shuffle_epoch(schedule, keys, epoch)[:, : last - first]
+
+            if len(members) == len(schedules):  # a slice is faster than an index array
                 table[:, first:last, : schedule.batch] = block
             else:
                 table[np.asarray(members)[:, None], np.arange(first, last), : schedule.batch] = block
@@ -152,8 +145,30 @@ def padded_batches(schedules: Sequence[Minibatches], rngs: Sequence[Key], width:
     return table
 
 
+def _group_by_schedule(schedules: Sequence[Minibatches]) -> dict[Minibatches, list[int]]:
+    """Return the indices of the parties that have each distinct schedule."""
+    if _are_identical(schedules):
+        return {schedules[0]: list(range(len(schedules)))}
+
+    groups: dict[Minibatches, list[int]] = {}
+    for index, schedule in enumerate(schedules):
+        groups.setdefault(schedule, []).append(index)
+    return groups
+
+
+def _shuffle_epoch(schedule: Minibatches, keys: Sequence[Key], epoch: int) -> npt.NDArray[np.int64]:
+    """Return one epoch's example indices for each key, shape (keys, batches, batch size), padded with -1."""
+    order = permutations(keys, schedule.examples, epoch)
+    capacity = schedule.per_epoch * schedule.batch
+    used = min(schedule.examples, capacity)
+
+    padded = np.full((len(keys), capacity), -1, np.int64)
+    padded[:, :used] = order[:, :used]
+    return padded.reshape(len(keys), schedule.per_epoch, schedule.batch)
+
+
 def factors(datas: Sequence[Examples], table: npt.NDArray[np.int64]) -> npt.NDArray[np.float64] | None:
-    """Return the normalized sample weight of each entry of ``table``, or None if no party has weights."""
+    """Return the normalized sample weight of each entry of a :func:`padded_batches` table; None without any weights."""
     sample_weights = [data.normalized_weights() for data in datas]
     if sample_weights[0] is None and _are_identical(sample_weights):
         return None

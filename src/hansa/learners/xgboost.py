@@ -1,4 +1,9 @@
-"""XGBoost as the local tree learner for federated bagging and cyclic boosting."""
+"""XGBoost as the local tree learner for federated bagging and cyclic boosting.
+
+Hansa computes the gradients, and XGBoost grows one round's trees on them as a custom objective. The gradients are
+divided by a ``unit`` near their size; see :func:`~hansa.learners.boosting.external_trees.compute_gradients`. The default
+numbers in this module are XGBoost's own.
+"""
 
 from __future__ import annotations
 
@@ -130,52 +135,61 @@ class XGBoost(LibraryTrees):
 
         positive_weight = self._get_number(1.0, "scale_pos_weight")
         gradient, hessian, unit = compute_gradients(model.loss, scores, y, weights, positive_weight)
-        settings = {
-            **self._rescale_params(unit),
-            "max_bin": bins,
-            "base_score": 0.5,
-            "nthread": 1,
-            "verbosity": 0,
-            "seed": derive_seed(rng),
-        }
+        settings = self._make_settings(model, unit, rng)
+
+        # The Hessians are scaled as in XGBoost's own objectives.
         if model.loss == "softmax":
-            hessian = 2 * hessian  # as in XGBoost's own objective
+            hessian = 2 * hessian
         elif model.loss == "poisson":
-            settings["max_delta_step"] = self._get_number(POISSON_MAX_STEP, "max_delta_step")
             hessian = hessian * np.exp(settings["max_delta_step"] - POISSON_MAX_STEP)
-
-        if form.numbers:
-            settings["objective"] = "reg:squarederror"  # the others would refit the leaves to the absent labels
-
-        groups = settings.get("interaction_constraints")
-        if isinstance(groups, tuple):  # XGBoost reads sequences as feature names; indices need a JSON string
-            settings["interaction_constraints"] = json.dumps(groups)
 
         dmatrix = xgboost.DMatrix(to_matrix(codes, bins), np.zeros(len(y)), nthread=1)
         booster = xgboost.train(settings, dmatrix, num_boost_round=1, obj=lambda *_: (gradient, hessian))
-        trees = json.loads(booster.save_raw("json"))["learner"]["gradient_booster"]["model"]["trees"]
-
-        # XGBoost groups its trees by class; interleave them.
-        order = np.arange(len(trees)).reshape(outputs, -1).T.ravel()
-        parsed = [_parse_tree(trees[index], bins) for index in order.tolist()]
-        rate = self._get_number(0.3, "eta", "learning_rate") / form.num_parallel_tree
 
         return finish_trees(
-            trees=parsed,
+            trees=_read_trees(booster, outputs, bins),
             unit=unit,
             loss=model.loss,
             codes=codes,
             residuals=y - scores[:, 0],
             weights=weights,
-            rate=rate,
+            rate=self._get_number(0.3, "eta", "learning_rate") / form.num_parallel_tree,
         )
+
+    def _make_settings(self, model: Trees, unit: float, rng: Key) -> dict[str, Any]:
+        """Return the user's parameters, with those that make XGBoost deterministic and keep the shared bins."""
+        settings = {
+            **self._rescale_params(unit),
+            "max_bin": model.bins.count,
+            "base_score": 0.5,
+            "nthread": 1,
+            "verbosity": 0,
+            "seed": derive_seed(rng),
+        }
+        if model.loss == "poisson":
+            settings["max_delta_step"] = self._get_number(POISSON_MAX_STEP, "max_delta_step")
+        if self.form.numbers:
+            settings["objective"] = "reg:squarederror"  # the others would refit the leaves to the absent labels
+
+        groups = settings.get("interaction_constraints")
+        if isinstance(groups, tuple):  # XGBoost reads sequences as feature names; indices need a JSON string
+            settings["interaction_constraints"] = json.dumps(groups)
+        return settings
 
     def to_native(self, params: Params) -> Any:
         """Return an ``xgboost.Booster`` with these trees."""
         return xgboost.Booster(model_file=bytearray(xgboost_model(self.form.trees(params))))
 
 
+def _read_trees(booster: xgboost.Booster, outputs: int, bins: int) -> list[Tree]:
+    """Return a booster's trees. XGBoost groups them by class, whereas in Hansa the classes alternate."""
+    trees = json.loads(booster.save_raw("json"))["learner"]["gradient_booster"]["model"]["trees"]
+    order = np.arange(len(trees)).reshape(outputs, -1).T.ravel()
+    return [_parse_tree(trees[index], bins) for index in order.tolist()]
+
+
 def _parse_tree(tree: Mapping[str, Any], bins: int) -> Tree:
+    """Convert a tree of XGBoost's JSON model. Its thresholds apply to bin indices, on which it was trained."""
     values = np.arange(bins - 1)
 
     def parse_node(node: int) -> ParsedNode:
@@ -184,6 +198,7 @@ def _parse_tree(tree: Mapping[str, Any], bins: int) -> Tree:
         condition = tree["split_conditions"][node]  # a leaf's value, or a split's threshold
         if left < 0:
             return float(condition)
+
         goes_left = np.append(values < condition, bool(tree["default_left"][node]))
         return tree["split_indices"][node], goes_left, tree["loss_changes"][node], left, right
 

@@ -7,13 +7,16 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from time import monotonic
-from typing import Any, Final, final
+from typing import Any, Final, TypeAlias, final
 
 from hansa.artifacts import saved_run
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, Tracker
 from hansa.artifacts.saved_run import SavedRun
 from hansa.reporting import details, headline, svg_charts
 from hansa.reporting.svg_charts import text
+
+Show: TypeAlias = Callable[[str], Callable[[str], Any]]
+"""Displays HTML in a notebook, and returns a function that replaces it with other HTML."""
 
 REDRAW_INTERVAL: Final = 0.2
 """Minimum seconds between redraws of a notebook progress bar."""
@@ -63,7 +66,7 @@ class Notebook:
         show: displays HTML and returns a function that updates it.
     """
 
-    def __init__(self, show: Callable[[str], Callable[[str], Any]]) -> None:
+    def __init__(self, show: Show) -> None:
         self._show = show
         self._rounds = 0
         self._name = ""
@@ -95,6 +98,7 @@ class Notebook:
         self._redraw(f"<div>{text(summary)}</div>")
 
     def _bar(self, done: int, caption: str) -> str:
+        """Return the bar's HTML. If the number of rounds is unknown, the bar is indeterminate."""
         attributes = ""
         rounds = f"round {done}"
         if self._rounds:
@@ -110,10 +114,10 @@ def progress_trackers(enabled: bool | None) -> Iterator[list[Tracker]]:
     Args:
         enabled: True always shows progress, False never does, and None does so only in a terminal or notebook.
     """
-    show = None if enabled is False else _display()
+    show = None if enabled is False else _find_notebook_display()
     if show is not None:
         yield [Notebook(show)]
-    elif enabled or (enabled is None and sys.stderr is not None and sys.stderr.isatty()):
+    elif enabled or (enabled is None and _is_terminal()):
         from hansa.monitoring.progress import Live, progress
 
         tracker = progress()
@@ -126,7 +130,11 @@ def progress_trackers(enabled: bool | None) -> Iterator[list[Tracker]]:
         yield []
 
 
-def _display() -> Callable[[str], Callable[[str], Any]] | None:
+def _is_terminal() -> bool:
+    return sys.stderr is not None and sys.stderr.isatty()
+
+
+def _find_notebook_display() -> Show | None:
     """Return a function that displays updatable HTML, or None outside a notebook."""
     ipython = sys.modules.get("IPython")
     shell = None if ipython is None else ipython.get_ipython()

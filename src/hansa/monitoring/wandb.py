@@ -49,8 +49,10 @@ class WandB:
         self._mode = mode
         self._folder = None if folder is None else Path(folder)
         self._run: Any = None
-        self._cursor: Path | None = None  # holds the last logged round; an offline run cannot be asked for it
-        self._logged = -1
+
+        # A networked run can be followed again. An offline run cannot be asked for its last round, so a file holds it.
+        self._cursor_file: Path | None = None
+        self._already_logged = -1
 
     def begin(self, info: RunInfo) -> None:
         """Start a run in Weights & Biases, with the plan as its configuration."""
@@ -74,15 +76,11 @@ class WandB:
             "first_round": info.first_round,
         }
 
-        self._cursor = None
-        self._logged = -1
+        self._cursor_file = None
+        self._already_logged = -1
         identity = {}
         if info.run_id and self._mode != "disabled":
-            name = sha256(f"{self._project}/{self._mode}/{info.run_id}".encode()).hexdigest()[:16]
-            self._cursor = (self._folder or Path()) / "wandb" / f"hansa-{name}.round"
-            with contextlib.suppress(OSError, ValueError):
-                self._logged = int(self._cursor.read_text(encoding="ascii"))
-
+            self._read_cursor(info.run_id)
             identity["id"] = info.run_id
             if self._mode == "online":
                 identity["resume"] = "allow"
@@ -98,23 +96,30 @@ class WandB:
             **identity,
         )
 
+    def _read_cursor(self, run_id: str) -> None:
+        """Find the cursor file of a networked run, and read the last round that an earlier tracker logged, if any."""
+        name = sha256(f"{self._project}/{self._mode}/{run_id}".encode()).hexdigest()[:16]
+        self._cursor_file = (self._folder or Path()) / "wandb" / f"hansa-{name}.round"
+        with contextlib.suppress(OSError, ValueError):
+            self._already_logged = int(self._cursor_file.read_text(encoding="ascii"))
+
     def round(self, record: RoundRecord) -> None:
         """Log a round's metrics."""
-        if record.round <= self._logged:
+        if record.round <= self._already_logged:
             return
 
         values = {**record.metrics, "virtual_seconds": record.time, "real_seconds": record.seconds}
-        if self._cursor is None:
+        if self._cursor_file is None:
             self._run.log(values, step=record.round)
             return
 
         self._run.log(values, step=record.round, commit=True)  # else the round would show only when the next one ends
-        self._cursor.parent.mkdir(parents=True, exist_ok=True)
-        self._cursor.write_text(str(record.round), encoding="ascii")
+        self._cursor_file.parent.mkdir(parents=True, exist_ok=True)
+        self._cursor_file.write_text(str(record.round), encoding="ascii")
 
     def end(self, end: RunEnd) -> None:
         """Write traffic, baselines and the cause into the summary, and end the run."""
-        is_detached = self._cursor is not None and end.status == "interrupted"  # the networked run continues
+        is_detached = self._cursor_file is not None and end.status == "interrupted"  # the networked run continues
         summary: dict[str, Any] = {"status": "running" if is_detached else end.status, "cause": end.cause}
         for kind, counts in end.traffic.items():
             summary |= {f"traffic/{kind}/{unit}": count for unit, count in counts.items()}

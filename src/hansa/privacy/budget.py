@@ -3,6 +3,10 @@
 A plan with a budget and no noise stage gets the smallest noise multiplier that meets the budget. The calibrated stage
 becomes part of the plan's text, so the plan digest commits every party to it. A plan that sets its own noise stops
 before the round that would exceed the budget.
+
+:meth:`PrivacyBudget.kept_by` returns the parts of the plan that change. The protocol is always one of them: it receives
+an :class:`~hansa.core.privacy.allowance.Allowance`, the budget in the form that it enforces. ``protocol.within(None)``
+removes an earlier allowance. The stages are looked up in the registry, by the names that they have in a plan.
 """
 
 from __future__ import annotations
@@ -110,26 +114,34 @@ class PrivacyBudget(Budget):
         population = self.population
         if population is None and plan.data is not None:
             population = plan.data.population
+        return _adapt_to_client_budget(replace(self, population=population), plan, protocol)
 
-        budget = replace(self, population=population)
-        aggregation = plan.aggregation
-        has_noise = bool(_list_noise_events(aggregation))
-        if not has_noise:
-            aggregation = _choose_aggregation(aggregation, protocol.terms())
-        if not any(isinstance(event, Correlated) for event in _list_noise_events(aggregation)):
-            protocol = _choose_sampling(protocol, aggregation, population or 0)
-        if not has_noise:
-            aggregation = _add_calibrated_noise(
-                budget, aggregation, protocol.terms(), plan.published_constructions_only
-            )
 
-        allowance = _fit_rounds(budget, aggregation, protocol.terms())
-        return {"privacy": budget, "protocol": protocol.within(allowance), "aggregation": aggregation}
+def _adapt_to_client_budget(budget: PrivacyBudget, plan: Plan, protocol: Protocol) -> Mapping[str, Any]:
+    """Return the parts of ``plan`` that change under a client-level budget. ``protocol`` has no allowance yet.
+
+    The order matters: the sampling depends on whether the aggregation is secure, and the noise depends on both.
+    """
+    aggregation = plan.aggregation
+    has_noise = bool(_list_noise_events(aggregation))
+    if not has_noise:
+        aggregation = _choose_aggregation(aggregation, protocol.terms())
+
+    # A plan with correlated noise keeps its sampling.
+    is_correlated = any(isinstance(event, Correlated) for event in _list_noise_events(aggregation))
+    if not is_correlated:
+        protocol = _choose_sampling(protocol, aggregation, budget.population or 0)
+
+    if not has_noise:
+        aggregation = _add_calibrated_noise(budget, aggregation, protocol.terms(), plan.published_constructions_only)
+
+    allowance = _fit_rounds(budget, aggregation, protocol.terms())
+    return {"privacy": budget, "protocol": protocol.within(allowance), "aggregation": aggregation}
 
 
 def _make_example_allowance(budget: PrivacyBudget, terms: Terms) -> Allowance:
     """Return the allowance for example-level DP, where each party calibrates its own noise."""
-    return Allowance(budget.epsilon, budget.delta, None, terms.rounds or 1, population=1)
+    return Allowance(budget.epsilon, budget.delta, release=None, rounds=terms.rounds or 1, population=1)
 
 
 def _enable_dp_sgd(budget: PrivacyBudget, plan: Plan) -> Learner:
@@ -195,36 +207,17 @@ def _fit_rounds(budget: PrivacyBudget, aggregation: Aggregation[Any, Any], terms
     Raises:
         ConfigError: a single round exceeds the budget.
     """
-    round_terms = structs.replace(accounting_terms(terms, aggregation), rounds=None)
-    population = _get_population(budget, terms)
-    rounds = terms.rounds or 1
-    allowances = [
-        Allowance(
-            epsilon=budget.epsilon,
-            delta=budget.delta,
-            release=round_terms.event(candidate, population),
-            rounds=rounds,
-            population=population,
-            separation=round_terms.separation(population),
-        )
-        for candidate in _list_noise_events(aggregation)
-    ]
-
-    # Each mechanism gives DP by itself, whatever the others add, so the smallest epsilon applies.
-    if len(allowances) == 1:
-        allowance = allowances[0]
-    else:
-        allowance = min(allowances, key=lambda candidate: _compute_epsilon(candidate.after(rounds), candidate.delta))
+    allowance = _make_client_allowance(budget, aggregation, terms)
 
     def fits_budget(count: int) -> bool:
         return _compute_epsilon(allowance.after(count), budget.delta) <= budget.epsilon
 
-    if fits_budget(rounds):
+    if fits_budget(allowance.rounds):
         return allowance
 
     # Bisect between a number of rounds that fits the budget and one that does not.
     low = 0
-    high = rounds
+    high = allowance.rounds
     while high - low > 1:
         middle = (low + high) // 2
         if fits_budget(middle):
@@ -242,7 +235,31 @@ def _fit_rounds(budget: PrivacyBudget, aggregation: Aggregation[Any, Any], terms
     return replace(allowance, rounds=low)
 
 
+def _make_client_allowance(budget: PrivacyBudget, aggregation: Aggregation[Any, Any], terms: Terms) -> Allowance:
+    """Return the allowance for all planned rounds, whether or not they fit the budget."""
+    round_terms = structs.replace(accounting_terms(terms, aggregation), rounds=None)  # their event is one round's
+    population = _get_population(budget, terms)
+    rounds = terms.rounds or 1
+    allowances = [
+        Allowance(
+            epsilon=budget.epsilon,
+            delta=budget.delta,
+            release=round_terms.event(noise, population),
+            rounds=rounds,
+            population=population,
+            separation=round_terms.separation(population),
+        )
+        for noise in _list_noise_events(aggregation)
+    ]
+    if len(allowances) == 1:
+        return allowances[0]
+
+    # Each mechanism gives DP by itself, whatever the others add, so the smallest epsilon applies.
+    return min(allowances, key=lambda candidate: _compute_epsilon(candidate.after(rounds), candidate.delta))
+
+
 def _get_population(budget: PrivacyBudget, terms: Terms) -> int:
+    """Return the number of parties to account with. If it is not stated, only one cohort is assumed to exist."""
     return budget.population or terms.cohort or len(terms.named or ()) or 1
 
 
@@ -264,7 +281,8 @@ def _choose_aggregation(aggregation: Aggregation[Any, Any], terms: Terms) -> Agg
 def _choose_sampling(protocol: Protocol, aggregation: Aggregation[Any, Any], population: int) -> Protocol:
     """Replace uniform sampling by the scheme that needs the least noise."""
     terms = protocol.terms()
-    if terms.sampling != "uniform" or (terms.cohort or population) >= population:
+    is_sampled = terms.sampling == "uniform" and (terms.cohort or population) < population
+    if not is_sampled:
         return protocol
     sampling = registry.find("samplings", "round_robin" if aggregation.is_secure else "poisson")()
     return replace(protocol, sampling=sampling)  # type: ignore[type-var]
@@ -278,16 +296,17 @@ def _add_calibrated_noise(
     Raises:
         ConfigError: calibration fails, or the stages are incompatible with noise.
     """
-    plain = registry.find("stages", "mean")
-    parts = [plain("uniform") if part == plain() else part for part in stages(aggregation)]
+    make_mean = registry.find("stages", "mean")
+    parts = [make_mean("uniform") if part == make_mean() else part for part in stages(aggregation)]
+
     population = _get_population(budget, terms)
-    noise = _choose_noise(aggregation, terms, population, published_only)
-    multiplier = _calibrate(budget.epsilon, noise, accounting_terms(terms, aggregation), population, budget.delta)
+    make_noise = _choose_noise(aggregation, terms, population, published_only)
+    multiplier = _calibrate(budget.epsilon, make_noise, accounting_terms(terms, aggregation), population, budget.delta)
 
     # Before a secure sum each client adds its share of the noise. After a plain mean the server adds all of it.
-    index = next(position for position, part in enumerate(parts) if isinstance(part, Aggregation))
-    noise_index = index if aggregation.is_secure else index + 1
-    parts.insert(noise_index, noise(_round_up(multiplier)))
+    aggregator_index = next(index for index, part in enumerate(parts) if isinstance(part, Aggregation))
+    noise_index = aggregator_index if aggregation.is_secure else aggregator_index + 1
+    parts.insert(noise_index, make_noise(_round_up(multiplier)))
     if Pipeline(tuple(parts)).bound is None:
         parts.insert(0, registry.find("stages", "clip")(_DEFAULT_CLIP_NORM))
 
@@ -318,7 +337,10 @@ def _make_rdp_skellam(multiplier: float) -> Mechanism:
 
 @lru_cache(maxsize=256)
 def _make_blt_factory(separation: int) -> Callable[[float], Mechanism]:
-    """Return a factory, from noise multiplier to stage, of BLT-correlated noise for this minimum separation."""
+    """Return a factory, from noise multiplier to stage, of BLT-correlated noise for this minimum separation.
+
+    It is cached so that it stays the same object, which is a key of the cache of :func:`_calibrate`.
+    """
     return partial(registry.find("stages", "dp_ftrl"), correlation=BLT(separation))
 
 
@@ -326,6 +348,7 @@ def _make_blt_factory(separation: int) -> Callable[[float], Mechanism]:
 def _calibrate(
     epsilon: float, noise: Callable[[float], Mechanism], terms: Terms, population: int, delta: float
 ) -> float:
+    """Return the smallest multiplier for the factory ``noise`` with which the whole run meets (epsilon, delta)."""
     return noise_multiplier(epsilon, lambda multiplier: noise(multiplier).guarantee(), terms, population, delta)
 
 

@@ -167,15 +167,19 @@ def one_run_bound(canaries: int, guesses: int, correct: int, delta: float = 1e-5
     if not (0 <= delta < 1 and 0 < confidence < 1):
         raise ConfigError("one_run_bound: delta and confidence must lie between 0 and 1")
 
+    def is_refuted(epsilon: float) -> bool:
+        return _p_value(canaries, guesses, correct, epsilon, delta) < 1 - confidence
+
+    # The bound is the largest epsilon that the guesses refute. Bracket it by doubling, and then bisect.
     low = 0.0
     high = 1.0
-    while _p_value(canaries, guesses, correct, high, delta) < 1 - confidence:
+    while is_refuted(high):
         low = high
         high = 2 * high
 
     for _ in range(_BISECTION_STEPS):
         middle = (low + high) / 2
-        if _p_value(canaries, guesses, correct, middle, delta) < 1 - confidence:
+        if is_refuted(middle):
             low = middle
         else:
             high = middle
@@ -190,11 +194,12 @@ def _p_value(canaries: int, guesses: int, correct: int, epsilon: float, delta: f
 
     # Under pure DP the number of correct guesses is at most binomial, with p = e^epsilon / (e^epsilon + 1).
     log_p = -math.log1p(math.exp(-epsilon))
+    log_q = log_p - epsilon  # the logarithm of 1 - p
     counts = np.arange(guesses + 1)
     log_binomials = [
         math.lgamma(guesses + 1) - math.lgamma(k + 1) - math.lgamma(guesses - k + 1) for k in counts.tolist()
     ]
-    pmf = np.exp(np.array(log_binomials) + counts * log_p + (guesses - counts) * (log_p - epsilon))
+    pmf = np.exp(np.array(log_binomials) + counts * log_p + (guesses - counts) * log_q)
     tail = pmf[correct:].sum()
 
     # The term for delta is the largest mean probability of the i counts just below the observed one, over all i.
@@ -209,13 +214,15 @@ def _run_trials(pipeline: Aggregation[Any, Any], release: Event, draws: int, key
     of the two rounds the party's contributions add up, while reused noise cancels.
     """
     direction = np.full(_MODEL_SIZE, _MODEL_SIZE**-0.5)
-    updates = _UPDATE_NORM * np.outer([1.0, -1.0], direction)
+    updates = _UPDATE_NORM * np.outer([1.0, -1.0], direction)  # shape (rounds, size)
+
+    # Under local DP the two cohorts differ in the audited party's data, and otherwise in whether it takes part.
     if isinstance(release, LocalDPEvent):
-        cohorts = {"audited": updates}, {"audited": -updates}
+        cohorts = ({"audited": updates}, {"audited": -updates})
     else:
-        # Secure aggregation needs at least three parties.
-        others = {f"other-{number}": updates for number in range(3 if pipeline.is_secure else 1)}
-        cohorts = others | {"audited": -updates}, others
+        n_others = 3 if pipeline.is_secure else 1  # secure aggregation needs at least three parties
+        others = {f"other-{number}": updates for number in range(n_others)}
+        cohorts = (others | {"audited": -updates}, others)
 
     size = max(map(len, cohorts))
 
@@ -247,7 +254,7 @@ def two_sample_bound(one: Floats, other: Floats, delta: float = 0.1, confidence:
         MissingExtra: the extra ``privacy`` is not installed.
     """
     split = len(one) // 4
-    alpha = (1 - confidence) / 2
+    alpha = (1 - confidence) / 2  # the two rates share the probability of error
 
     # Either input can be the positive class, and either tail can reveal it.
     candidates = ((one, other), (other, one), (-one, -other), (-other, -one))
@@ -256,7 +263,14 @@ def two_sample_bound(one: Floats, other: Floats, delta: float = 0.1, confidence:
         thresholds = np.sort(negatives[:split])
         bounds = _bound_epsilon(positives[:split], negatives[:split], thresholds, delta, alpha)
         best = int(bounds.argmax())
-        attacks.append(_Attack(float(bounds[best]), thresholds[best : best + 1], positives[split:], negatives[split:]))
+        attacks.append(
+            _Attack(
+                selection_bound=float(bounds[best]),
+                threshold=thresholds[best : best + 1],
+                positives=positives[split:],
+                negatives=negatives[split:],
+            )
+        )
 
     attack = max(attacks, key=lambda attack: attack.selection_bound)
     (bound,) = _bound_epsilon(attack.positives, attack.negatives, attack.threshold, delta, alpha)

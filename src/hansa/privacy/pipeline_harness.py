@@ -48,16 +48,18 @@ def run_pipeline(pipeline: Aggregation[Any, Any], changes: Mapping[str, Array], 
     if isinstance(pipeline, Pipeline):
         pipeline = replace(pipeline, terms=None)  # the audit's cohort is smaller than the plan's terms allow
 
-    room = _Network(key, {"server": (_AGGREGATOR,), "client": tuple(changes)})
-    members = {name: _LocalParty(name, room) for name in (_AGGREGATOR, *changes)}
+    network = _Network(key, {"server": (_AGGREGATOR,), "client": tuple(changes)})
+    members = {name: _LocalParty(name, network) for name in (_AGGREGATOR, *changes)}
     states: dict[str, StageState] = dict.fromkeys(members, NOTHING)
+
+    updates_by_round = np.stack(list(changes.values()), axis=1)  # shape (rounds, parties, size)
     aggregates = []
-    for index, updates in enumerate(np.stack(list(changes.values()), axis=1)):
+    for index, updates in enumerate(updates_by_round):
         params = Params.of({"weight": np.zeros(updates.shape[1], np.float32)})
         broadcast = pipeline.get_broadcast_settings(states[_AGGREGATOR])
         context = RoundContext(
             round=index + 1,
-            agreement=key.digest * 2,
+            agreement=network.agreement,
             params=params,
             seconds=_TIMEOUT,
             quorum=max(1, cohort - 1),
@@ -122,20 +124,29 @@ def _run_round(
         states[_AGGREGATOR] = collected.memory
         aggregates.append(collected.value)
 
-    _run([*map(contribute, changes), collect()], members[_AGGREGATOR].room)
+    programs = [contribute(name) for name in changes]
+    programs.append(collect())
+    _run(programs, members[_AGGREGATOR].network)
+
     (aggregate,) = aggregates
-    return (aggregate.mean if isinstance(aggregate, Noised) else aggregate).delta
+    mean = aggregate.mean if isinstance(aggregate, Noised) else aggregate
+    return mean.delta
 
 
 @final
 @dataclass
 class _Network:
-    """The parties' inboxes and the root key of their randomness."""
+    """The parties' inboxes and the root key of their randomness. ``received`` counts the messages taken from them."""
 
     key: Key
     roster: Mapping[str, Sequence[str]]
     inboxes: dict[str, list[tuple[str, Message]]] = field(default_factory=dict)
     received: int = 0
+
+    @property
+    def agreement(self) -> bytes:
+        """A stand-in for the identifier of a run and its attempt, on which real parties agree."""
+        return self.key.digest * 2
 
 
 @final
@@ -146,7 +157,7 @@ class _Yield:
         yield
 
 
-def _run(programs: list[Coroutine[Any, Any, None]], room: _Network) -> None:
+def _run(programs: list[Coroutine[Any, Any, None]], network: _Network) -> None:
     """Run the programs round-robin until all have finished.
 
     Raises:
@@ -154,9 +165,10 @@ def _run(programs: list[Coroutine[Any, Any, None]], room: _Network) -> None:
     """
     try:
         while programs:
-            received_before = room.received
+            # A pass in which no message is received and no program ends would repeat forever.
+            received_before = network.received
             blocked = [program for program in programs if not _step_until_blocked(program)]
-            is_stuck = room.received == received_before and len(blocked) == len(programs)
+            is_stuck = network.received == received_before and len(blocked) == len(programs)
             programs = blocked
             if is_stuck:
                 raise Deadlock("every party is waiting, but no message is in flight")
@@ -178,25 +190,25 @@ def _step_until_blocked(program: Coroutine[Any, Any, None]) -> bool:
 class _LocalParty(Party):
     """An in-memory party whose secrets and signatures are keyed hashes."""
 
-    def __init__(self, name: str, room: _Network, examples: Examples = _NO_ROWS) -> None:
+    def __init__(self, name: str, network: _Network, examples: Examples = _NO_ROWS) -> None:
         self.name = name
-        self.room = room
-        self.roster = room.roster
+        self.network = network
+        self.roster = network.roster
         self.data = Shard(examples, _NO_ROWS)
         self.saved = None
         self.inputs = {}
-        self.agreement = room.key.digest * 2
-        room.inboxes[name] = []
+        self.agreement = network.agreement
+        network.inboxes[name] = []
 
     async def send(self, to: str, message: Message) -> None:
-        self.room.inboxes[to].append((self.name, message))
+        self.network.inboxes[to].append((self.name, message))
 
     async def recv(self, kind: Any, *, within: float | None, sender: Senders = None, until: int | None = None) -> Any:
-        inbox = self.room.inboxes[self.name]
+        inbox = self.network.inboxes[self.name]
         while True:
             for index, (source, message) in enumerate(inbox):
                 if isinstance(message, kind) and accepts(sender, source) and is_due(until, message):
-                    self.room.received += 1
+                    self.network.received += 1
                     return inbox.pop(index)
             await _Yield()
 
@@ -213,7 +225,7 @@ class _LocalParty(Party):
         await _Yield()
 
     def rng(self, label: str, *indices: int) -> Key:
-        return self.room.key.child(f"{self.name}/{label}", *indices)
+        return self.network.key.child(f"{self.name}/{label}", *indices)
 
     def secret(self, label: str, *indices: int) -> bytes:
         return self._hash("secret", self.name, label, indices)
@@ -226,4 +238,4 @@ class _LocalParty(Party):
             raise IdentityError(f"the signature under {label!r} is not that of '{party}'")
 
     def _hash(self, *parts: object) -> bytes:
-        return blake2b(repr(parts).encode(), digest_size=32, key=self.room.key.digest).digest()
+        return blake2b(repr(parts).encode(), digest_size=32, key=self.network.key.digest).digest()

@@ -1,11 +1,15 @@
-"""JIT-compiled functions for batched training, inference, losses and gradients."""
+"""JIT-compiled functions for batched training, inference, losses and gradients.
+
+Each function is written for one example or one party, and ``jax.vmap`` maps it over the others. ``flat`` is always a
+model's variables as one vector. JAX compiles a function anew for every shape, so callers pad to :func:`bucket_size`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeAlias, final
+from typing import Any, NamedTuple, TypeAlias, final
 
 import jax
 import jax.numpy as jnp
@@ -63,7 +67,7 @@ class Batch:
         steps: step counts, (parties,).
         rates: learning rates, (parties, max steps).
         proximal: proximal coefficients, (parties,).
-        linear: linear terms, (parties, size); None if no party has one.
+        linear: the algorithm's corrections, which are added to each gradient, (parties, size); None if no party has one.
         frozen: the mask of frozen parameters, (parties, size); None if all are trained.
         keys: dropout keys, (parties,); None for a deterministic model.
     """
@@ -89,39 +93,67 @@ def train(config: TrainConfig, start: Traced, batch: Batch) -> tuple[Traced, Tra
 
     ``start`` is shared, shape (size,), or per party, shape (parties, size).
     """
-    return jax.vmap(partial(_train_party, config), in_axes=(None if start.ndim == 1 else 0, 0))(start, batch)
+    start_axis = None if start.ndim == 1 else 0
+    return jax.vmap(partial(_train_party, config), in_axes=(start_axis, 0))(start, batch)
+
+
+class _LoopState(NamedTuple):
+    """What one step of local training hands to the next."""
+
+    flat: Traced
+    optimizer_state: Traced
+    loss_sum: Traced
 
 
 def _train_party(config: TrainConfig, start: Traced, batch: Batch) -> tuple[Traced, Traced]:
-    def step(index: Traced, carry: tuple[Traced, ...]) -> tuple[Traced, ...]:
-        flat, state, total = carry
-        indices = batch.indices[index]
-        weights = jnp.where(indices >= 0, batch.weights[indices], 0)
-        keys = None if batch.keys is None else jax.random.split(jax.random.fold_in(batch.keys, index), len(indices))
+    """Return one party's delta and summed loss. Under ``vmap``, the arrays of ``batch`` lack their axis of parties."""
 
-        def objective(flat: Traced) -> tuple[Traced, Traced]:
-            losses = config.losses(flat, batch.x[indices], batch.y[indices], keys)
-            total = jnp.sum(losses * weights)
-            return total / jnp.maximum(jnp.sum(indices >= 0), 1), total
+    def step(index: Traced, state: _LoopState) -> _LoopState:
+        grad, batch_loss = _compute_step_gradient(config, state.flat, batch, index)
+        correction = 0 if batch.linear is None else batch.linear
+        grad += batch.proximal * (state.flat - start) + correction
 
-        grad, batch_loss = jax.grad(objective, has_aux=True)(flat)
-        grad += batch.proximal * (flat - start) + (0 if batch.linear is None else batch.linear)
-        updated, state = take_optimizer_step(config.optimizer, flat, grad, state, batch.rates[index], index)
+        updated, optimizer_state = take_optimizer_step(
+            config.optimizer, state.flat, grad, state.optimizer_state, batch.rates[index], index
+        )
         if batch.frozen is not None:
             updated = jnp.where(batch.frozen, start, updated)
-        return updated, state, total + batch_loss
+        return _LoopState(updated, optimizer_state, state.loss_sum + batch_loss)
 
     is_stateless = isinstance(config.optimizer, SGD) and not config.optimizer.momentum
     moments = 0 if is_stateless else jnp.zeros_like(start)
-    zero = jnp.zeros((), start.dtype)
-    flat, _, total = jax.lax.fori_loop(0, batch.steps, step, (start, (moments, moments), zero))
-    return flat - start, total
+    initial = _LoopState(flat=start, optimizer_state=(moments, moments), loss_sum=jnp.zeros((), start.dtype))
+
+    trained = jax.lax.fori_loop(0, batch.steps, step, initial)
+    return trained.flat - start, trained.loss_sum
+
+
+def _compute_step_gradient(config: TrainConfig, flat: Traced, batch: Batch, step: Traced) -> tuple[Traced, Traced]:
+    """Return the gradient of the mean loss on one party's minibatch of this step, and the sum of its losses."""
+    indices = batch.indices[step]
+    is_example = indices >= 0  # the others are padding
+    weights = jnp.where(is_example, batch.weights[indices], 0)
+
+    keys = None
+    if batch.keys is not None:
+        keys = jax.random.split(jax.random.fold_in(batch.keys, step), len(indices))
+
+    def objective(flat: Traced) -> tuple[Traced, Traced]:
+        losses = config.losses(flat, batch.x[indices], batch.y[indices], keys)
+        total = jnp.sum(losses * weights)
+        return total / jnp.maximum(jnp.sum(is_example), 1), total
+
+    grad, loss_sum = jax.grad(objective, has_aux=True)(flat)
+    return grad, loss_sum
 
 
 def take_optimizer_step(
     optimizer: Optimizer, flat: Traced, grad: Traced, state: Traced, rate: Traced, index: Traced
 ) -> tuple[Traced, Traced]:
-    """Return the parameters and the optimizer's state after one step, by the formulas of ``hansa.learners.optimizers``."""
+    """Return the parameters and the optimizer's state after one step, by the formulas of ``hansa.learners.optimizers``.
+
+    ``state`` is (m, v): Adam's two moments, of which SGD uses only m, as its momentum. ``index`` counts steps from 0.
+    """
     m, v = state
     if isinstance(optimizer, AdamW):
         flat = flat - rate * optimizer.weight_decay * flat
@@ -183,8 +215,8 @@ def bucket_size(count: int, digits: int = 3) -> int:
     >>> [bucket_size(count) for count in (1, 7, 9, 100, 1000)], bucket_size(100, digits=1)
     ([1, 7, 10, 112, 1024], 128)
     """
-    grain = 1 << max(0, count.bit_length() - digits)
-    return -(-count // grain) * grain
+    grain = 2 ** max(0, count.bit_length() - digits)
+    return int((count + grain - 1) // grain * grain)
 
 
 def pad_and_stack(arrays: Sequence[Array], parties: int, length: int) -> Array:

@@ -1,4 +1,12 @@
-"""A compiled Keras model that trains one party after another, with all its state swapped in between."""
+"""A compiled Keras model that trains one party after another, with all its state swapped in between.
+
+Tracing a training step takes seconds, so parties share one :class:`LocalModel`. Its variables fall into three groups:
+
+- *Parameters* (trainable variables and statistics) are exchanged: see ``load`` and ``read_params``.
+- *State* (counters, random states and the optimizers' variables) stays with a party: see ``load_state`` and
+  ``read_state``.
+- *Fixed* variables (frozen and constant ones) keep the values with which the model was built.
+"""
 
 from __future__ import annotations
 
@@ -121,13 +129,15 @@ class LocalModel:
         self._checksums = self._checksum_fixed()
 
         self.optimizers = [value for value in vars(self.model).values() if isinstance(value, keras.Optimizer)]
-        for optimizer in self.optimizers:  # now, so that a party's state can be restored before its first step
+        # Keras would build an optimizer in its first step, but a party's state must be restored before that.
+        for optimizer in self.optimizers:
             if not optimizer.built:
                 optimizer.build(self.model.trainable_variables)
 
-        self._initial = self.read_state()
+        self._initial_state = self.read_state()
 
     def _select(self, *roles: TensorRole) -> dict[str, Any]:
+        """Return the variables that have any of these roles, by name."""
         return {entry.spec.name: entry.variable for entry in self.entries if entry.spec.role in roles}
 
     def _checksum_fixed(self) -> dict[str, int]:
@@ -179,6 +189,7 @@ class LocalModel:
             self._variables[name].assign(value.copy())  # a backend may alias the array, and then write to it
 
     def _list_state(self) -> dict[str, Any]:
+        """Return the variables that make up a party's state, by their keys in a saved one."""
         state = {f"counter/{name}": variable for name, variable in self._select("counter").items()}
         for number, optimizer in enumerate(self.optimizers):
             state |= {f"optimizer/{number}/{index}": variable for index, variable in enumerate(optimizer.variables)}
@@ -190,11 +201,12 @@ class LocalModel:
 
     def load_state(self, saved: Mapping[str, Array], seed: int) -> None:
         """Assign a party's saved state, and reset the rest; a generator without a fixed seed gets one from ``seed``."""
-        values = dict(self._initial)
+        values = dict(self._initial_state)
         rng = Key.root(seed).generator()
-        if not saved.keys() >= set(self._unseeded):
+        has_own_generators = saved.keys() >= set(self._unseeded)
+        if not has_own_generators:
             for name in self._unseeded:
-                values[name] = np.array([rng.integers(2**31), 0], values[name].dtype)
+                values[name] = np.array([rng.integers(2**31), 0], values[name].dtype)  # a seed, and a counter
 
         values |= saved
         for name, variable in self._list_state().items():
@@ -211,24 +223,30 @@ class LocalModel:
         unseeded = []
         for entry in list_variables(build_model(self._factory, self._seed + 1)):
             key = f"counter/{entry.spec.name}"
-            if entry.spec.name in names and not np.array_equal(read_value(entry.variable), self._initial[key]):
+            if entry.spec.name in names and not np.array_equal(read_value(entry.variable), self._initial_state[key]):
                 unseeded.append(key)
         return unseeded
 
     def add_terms(self, params: Params, start: Params, work: LocalWork) -> None:
         """Add an algorithm's proximal and linear terms as regularizers, and hold tensors still with constraints.
 
+        The proximal term pulls towards ``params``. A tensor that ``work`` does not train keeps its value in ``start``.
         The model is then specific to this training, and must not have been traced before.
         """
         make_frozen_mask(self.layout, work.trainable)  # raises for an unknown name
         linear = {} if work.gradient_correction is None else self.layout.views(work.gradient_correction)
         for name, variable in self._select("trainable").items():
             if work.trainable is not None and name not in work.trainable:
-                variable.constraint = lambda value, kept=start[name]: keras.ops.cast(kept.copy(), value.dtype)
+                variable.constraint = _make_constant_constraint(start[name])
             elif work.proximal or linear:
                 variable.regularizer = _make_penalty(
                     variable.regularizer, params[name], work.proximal, linear.get(name)
                 )
+
+
+def _make_constant_constraint(kept: Array) -> Callable[[Any], Any]:
+    """Return a constraint that resets a variable to ``kept`` after each step."""
+    return lambda value: keras.ops.cast(kept.copy(), value.dtype)
 
 
 def _make_penalty(regularizer: Any, anchor: Array, proximal: float, linear: Array | None) -> Callable[[Any], Any]:
@@ -239,6 +257,8 @@ def _make_penalty(regularizer: Any, anchor: Array, proximal: float, linear: Arra
         coefficient = 0.5 * proximal * offset
         if linear is not None:
             coefficient = keras.ops.add(coefficient, linear.astype(anchor.dtype))
-        return keras.ops.sum(coefficient * offset) + (0.0 if regularizer is None else regularizer(value))
+        penalty = keras.ops.sum(coefficient * offset)
+        own_penalty = 0.0 if regularizer is None else regularizer(value)
+        return penalty + own_penalty
 
     return penalize

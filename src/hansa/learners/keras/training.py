@@ -31,7 +31,7 @@ class Feed:
         self._data = data
         self._batch_size = batch_size
         self._shuffle = shuffle
-        self._source = data.open() if isinstance(data, LocalData) else None
+        self._source = data.open() if isinstance(data, LocalData) else None  # None for arrays in memory
         self.examples = 0.0
         """The number of examples in an epoch, or their total weight; for a stream, known after a pass."""
         self.is_stream = False
@@ -50,7 +50,7 @@ class Feed:
             self.is_stream = True
 
     def make_arguments(self) -> dict[str, Any]:
-        """Return the keyword arguments that describe the data."""
+        """Return the keyword arguments that describe the data. For a stream, each call starts a new pass."""
         data = self._data
         source = self._source
         if source is None:
@@ -69,9 +69,10 @@ class Feed:
         assert isinstance(self._data, LocalData)
         batches: Any = self._data.open() if isinstance(self._source, _Exhausted) else self._source
         self._source = _Exhausted() if isinstance(batches, Iterator) else batches
-        return self._count(batches)
+        return self._yield_and_count(batches)
 
-    def _count(self, batches: Iterable[Any]) -> Iterator[Any]:
+    def _yield_and_count(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """Yield the batches as Keras takes them, and raise :attr:`examples` to the number of rows read in this pass."""
         count = 0
         for batch in batches:
             count += _count_rows(batch)
@@ -90,6 +91,7 @@ def _is_arrays(source: Any) -> bool:
 
 
 def _count_rows(batch: Any) -> int:
+    """Return the number of examples in a batch, which may be a nested structure of arrays."""
     return len(keras.tree.flatten(batch)[0])
 
 
@@ -98,7 +100,11 @@ def run_fit(
 ) -> Progress:
     """Train the model for the epochs with these numbers, unless a callback or ``work.steps`` stops it earlier."""
     progress = Progress(work.steps, work.lr_scale)
-    spans = [(epoch, epoch + 1) for epoch in epochs] if feed.is_stream else [(epochs.start, epochs.stop)]
+
+    # Each span of epochs is one call of ``fit``.
+    spans = [(epochs.start, epochs.stop)]
+    if feed.is_stream:
+        spans = [(epoch, epoch + 1) for epoch in epochs]
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", _STREAM_ENDED)
         for begin, end in spans:
@@ -120,7 +126,11 @@ def run_evaluate(model: Any, feed: Feed) -> dict[str, Any]:
 
 @final
 class Progress(keras.callbacks.Callback):  # type: ignore[misc]
-    """Counts steps, records each epoch's loss, and applies an algorithm's step limit and learning-rate factor."""
+    """Counts steps, records each epoch's loss, and applies an algorithm's step limit and learning-rate factor.
+
+    The learning rate is scaled at the start of each epoch and restored at its end, so that the factor does not compound
+    in the optimizer's saved state.
+    """
 
     def __init__(self, max_steps: int | None, factor: float) -> None:
         super().__init__()

@@ -4,6 +4,15 @@ A worker ends by SIGKILL and cannot clean up, and launchers such as torchrun sta
 runs in a session of its own and, on Linux, adopts orphaned descendants (``PR_SET_CHILD_SUBREAPER``, see prctl(2)).
 It ends them when the script exits, when its parent dies, or on SIGTERM. It runs as a file and imports only the standard
 library.
+
+The worker sends the launch as one JSON object, called ``spec`` below:
+
+- ``command``, ``folder`` and ``environment``: the script's command line, working directory and environment.
+- ``cancel``: a command that ends a job which the launcher started elsewhere; empty if there is none.
+- ``parent``: the worker's process ID. The guardian has another parent once the worker has died.
+- ``exchange``: the folder through which the worker and the script exchange tasks.
+- ``heartbeat`` and ``stop``: the names of the files in that folder which tell the script that the guardian is alive, and
+  that it should end.
 """
 
 from __future__ import annotations
@@ -124,7 +133,7 @@ def _terminate(script: subprocess.Popen[bytes]) -> None:
 
 
 def _supervise(script: subprocess.Popen[bytes], spec: Mapping[str, Any], signals: list[int]) -> None:
-    """Write heartbeats until the script exits or must be stopped."""
+    """Write heartbeats until the script exits or must be stopped. The handlers append to ``signals`` meanwhile."""
     folder = Path(spec["exchange"])
     last_heartbeat = 0
     is_stopping = False
@@ -136,17 +145,26 @@ def _supervise(script: subprocess.Popen[bytes], spec: Mapping[str, Any], signals
             with contextlib.suppress(OSError):
                 (folder / spec["heartbeat"]).write_text(str(second))
 
-        if not is_stopping and (signals or os.getppid() != spec["parent"]):
+        if not is_stopping and (signals or _has_parent_died(spec)):
             is_stopping = True
-            deadline = time.monotonic()
-            with contextlib.suppress(OSError):
-                (folder / spec["stop"]).touch()
-                # Only an idle script is given time to finish.
-                if not (folder / BUSY).exists():
-                    deadline += EXIT_GRACE
+            deadline = _request_stop(folder, spec["stop"])
 
         time.sleep(_POLL_INTERVAL)
         _reap(script)
+
+
+def _has_parent_died(spec: Mapping[str, Any]) -> bool:
+    return bool(os.getppid() != spec["parent"])
+
+
+def _request_stop(folder: Path, stop_file: str) -> float:
+    """Ask the script to end, and return the time until which to wait for that. Only an idle script is given any."""
+    deadline = time.monotonic()
+    with contextlib.suppress(OSError):
+        (folder / stop_file).touch()
+        if not (folder / BUSY).exists():
+            deadline += EXIT_GRACE
+    return deadline
 
 
 def _run(spec: Mapping[str, Any], signals: list[int]) -> int:
@@ -159,7 +177,7 @@ def _run(spec: Mapping[str, Any], signals: list[int]) -> int:
         return _STATUS_CANNOT_LAUNCH
 
     _supervise(script, spec, signals)
-    status = script.returncode
+    status = script.returncode  # it is read now, because terminating the script would set it
     if status != 0 and spec["cancel"]:  # a killed launcher leaves its job running
         try:
             subprocess.run(spec["cancel"], timeout=_CANCEL_TIMEOUT, check=False, **options)  # noqa: S603
@@ -188,7 +206,7 @@ def main() -> int:
     try:
         return _run(spec, signals)
     finally:
-        if os.getppid() != spec["parent"]:  # otherwise the parent may still read the last answer
+        if _has_parent_died(spec):  # otherwise the parent may still read the last answer
             _remove_tree(Path(spec["exchange"]))
 
 
