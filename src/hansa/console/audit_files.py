@@ -34,6 +34,7 @@ _TILE: Final = re.compile(
     r"(?P<level>entries|[0-7])/(?P<index>(?:x[0-9]{3}/){0,5}[0-9]{3})(?:\.p/(?P<width>[1-9][0-9]{0,2}))?"
 )
 """The path of a tile, such as ``0/x001/234.p/44``. Only a partial tile states its width."""
+_MAX_READ_BYTES: Final = 1 << 20
 
 
 class StoredRecord(msgspec.Struct, frozen=True):
@@ -91,10 +92,11 @@ class AuditFiles:
         self._path = home / LOG_FILE
         self._home = home
         self._lock = threading.Lock()
-        self._file_state = (-1, -1)
+        self._file_state = (-1, -1)  # The log's size and modification time when it was last indexed.
         self._reset()
 
     def _reset(self) -> None:
+        """Forget all indexed lines. The four structures always cover the same prefix of the log."""
         self._offsets = array("Q", [0])  # Line i occupies the bytes from offset i to offset i + 1.
         self._digest = hashlib.sha256()  # It covers the indexed lines, and shows whether any of them has changed.
         self._tree = MerkleTree()
@@ -161,10 +163,13 @@ class AuditFiles:
         if match is None:
             raise ConfigError("the audit log has no such file")
 
+        # An entry bundle holds the records themselves, and corresponds to the hash tile of level 0 with its index.
         index = int(re.sub(r"[x/]", "", match["index"]))
         width = int(match["width"] or TILE_WIDTH)
         wants_entries = match["level"] == "entries"
         level = 0 if wants_entries else int(match["level"])
+
+        # Each hash of a tile covers TILE_WIDTH^level records.
         records_needed = (index * TILE_WIDTH + width) * TILE_WIDTH**level
 
         with self._lock:
@@ -180,8 +185,9 @@ class AuditFiles:
             except AuditError as error:
                 raise ConfigError(str(error)) from None
 
-    def _read_lines(self, first: int, most: int) -> list[bytes]:
-        offsets = self._offsets[first : first + most + 1]
+    def _read_lines(self, first: int, max_lines: int) -> list[bytes]:
+        """Read indexed lines from the file, without their newlines. The caller must hold the lock."""
+        offsets = self._offsets[first : first + max_lines + 1]
         lines = []
         try:
             with self._path.open("rb") as file:
@@ -194,13 +200,14 @@ class AuditFiles:
         return lines
 
     def _refresh(self) -> None:
-        """Index the lines that were appended, or all lines again if an indexed one has changed."""
+        """Index the lines that were appended, or all lines again if an indexed one has changed. It needs the lock."""
         try:
             state = self._path.stat()
             if (state.st_size, state.st_mtime_ns) == self._file_state:
                 return
 
             with self._path.open("rb") as file:
+                # Hashing the indexed part also moves the file's position to the first new line.
                 if _hash_prefix(file, self._offsets[-1]) != self._digest.digest():
                     self._reset()
                     file.seek(0)
@@ -227,7 +234,11 @@ class AuditFiles:
 def _hash_prefix(file: BinaryIO, size: int) -> bytes:
     """Return the SHA-256 of the next ``size`` bytes."""
     digest = hashlib.sha256()
-    while size and (chunk := file.read(min(size, 1 << 20))):
+    remaining = size
+    while remaining:
+        chunk = file.read(min(remaining, _MAX_READ_BYTES))
+        if not chunk:
+            break
         digest.update(chunk)
-        size -= len(chunk)
+        remaining -= len(chunk)
     return digest.digest()

@@ -21,13 +21,9 @@ from hansa.reporting.svg_plots import draw_probabilities
 
 def render_comparison(header: str, runs: Sequence[SavedRun]) -> str:
     """Render the comparison page: overlaid curves and the tables of ``hansa compare``."""
-    titles = [display_name(run) for run in runs]
-    names = []
+    names = _name_runs(runs)
     links = ""
-    for run, title in zip(runs, titles, strict=True):
-        name = f"{title} {run.folder.name[:8]}" if titles.count(title) > 1 else title
-        names.append(name)
-
+    for run, name in zip(runs, names, strict=True):
         status = facts.get_status(run)
         status_badge = badge(status, facts.STATUS_CLASSES.get(status, "open"))
         links += f'<li><a href="{make_run_url(run.folder.name)}">{text(name)}</a> {status_badge}</li>'
@@ -45,6 +41,15 @@ def render_comparison(header: str, runs: Sequence[SavedRun]) -> str:
     return frame("Comparison", content, styles=["runs.css"])
 
 
+def _name_runs(runs: Sequence[SavedRun]) -> list[str]:
+    """Return each run's name, followed by the start of its folder's name if another run has the same."""
+    titles = [display_name(run) for run in runs]
+    names = []
+    for run, title in zip(runs, titles, strict=True):
+        names.append(f"{title} {run.folder.name[:8]}" if titles.count(title) > 1 else title)
+    return names
+
+
 def _render_tables(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
     """Return a panel for each section of the comparison, the differing settings first."""
     comparison = compare_runs(runs, names=names)
@@ -56,9 +61,10 @@ def _render_tables(runs: Sequence[SavedRun], names: Sequence[str]) -> list[str]:
     titles = sorted(sections, key=lambda title: "differ" not in title)
     panels = [panel(title, table(head, sections[title])) for title in titles]
 
-    experiments = comparison.experiment_lines()
-    if experiments:
-        panels.append(panel("Across seeds", table(experiments[0], experiments[1:])))
+    experiment_lines = comparison.experiment_lines()
+    if experiment_lines:
+        experiment_head, *experiment_rows = experiment_lines
+        panels.append(panel("Across seeds", table(experiment_head, experiment_rows)))
     panels.append(panel("Notes", *map(paragraph, sentences)))
     return panels
 
@@ -77,8 +83,10 @@ def _split_sections(rows: Sequence[Sequence[str]], width: int) -> tuple[dict[str
 
         label, *cells = row
         if cells:
-            # Among the results, indentation marks a line as part of the one above.
-            label = label.replace("  ", "\N{NO-BREAK SPACE}" * 4) if title == "Results" else label.strip()
+            if title == "Results":  # There, indentation marks a line as part of the one above.
+                label = label.replace("  ", "\N{NO-BREAK SPACE}" * 4)
+            else:
+                label = label.strip()
             padding = [""] * (width - len(row))
             sections[title].append([label, *cells, *padding])
         elif len(next_row) > 1:
@@ -91,10 +99,14 @@ def _split_sections(rows: Sequence[Sequence[str]], width: int) -> tuple[dict[str
 
 
 def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -> str:
-    """Render a chart of each metric: the quality metrics and epsilon in view, the rest folded."""
+    """Render a chart of each metric: the quality metrics and epsilon in view, the rest folded.
+
+    ``runs`` are the first of ``total`` runs, as many as there are distinct line styles.
+    """
+    # The runs' primary metrics come first.
     primary_metrics = [saved_run.select_primary_metric(run.records) for run in runs]
     all_metrics = [name for run in runs for name in saved_run.names(run.records)]
-    metrics = dict.fromkeys([*filter(None, primary_metrics), *all_metrics])
+    metrics = dict.fromkeys([name for name in primary_metrics if name] + all_metrics)
 
     curves = []
     evaluated_once = []
@@ -133,6 +145,7 @@ def _list_series(runs: Sequence[SavedRun], names: Sequence[str], metric: str) ->
 
 
 def _draw_single_values(title: str, series: Sequence[Series], metric: str) -> str:
+    """Draw a metric that each run evaluated once as a bar per run."""
     values = {}
     for line in series:
         _, value = line.points[0]

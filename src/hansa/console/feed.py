@@ -2,6 +2,11 @@
 
 A cursor (:class:`Cursor`) counts the changes and rounds that a viewer's page shows. There are no per-viewer queues, so
 a slow viewer delays only itself, and one that reconnects receives exactly what it missed.
+
+A :class:`Feed` renders the run into a :class:`Snapshot`. Each snapshot that differs from the last gets the next *change
+number*, and each section records the number at which its HTML last changed. A viewer's delta is then the sections that
+changed after its cursor, and the metrics of the rounds after it. If the run's rounds restart, the feed takes a new ID,
+which invalidates all cursors, so that every viewer reloads.
 """
 
 from __future__ import annotations
@@ -180,7 +185,7 @@ class Feed:
     def __init__(self, reader: RunReader, now: Callable[[], float]) -> None:
         self._reader = reader
         self._previous: Snapshot | None = None
-        self._passes = 0
+        self._passes = 0  # The reader's count of restarts when it read the previous snapshot.
         self._page = CachedValue(self._read_snapshot, now)
         self._details = {name: CachedValue(partial(self._detail, name), now) for name in DETAILS}
 
@@ -208,11 +213,14 @@ class Feed:
         return self._details[name].get()
 
     def _read_snapshot(self) -> Snapshot:
+        """Read the run, and build its snapshot on the previous one, unless the rounds have restarted since."""
         run = self._reader.read()
-        before = self._previous if self._reader.passes == self._passes else None
+        has_restarted = self._reader.passes != self._passes
         self._passes = self._reader.passes
-        self._previous = _build_snapshot(run, before)
-        return self._previous
+
+        snapshot = _build_snapshot(run, None if has_restarted else self._previous)
+        self._previous = snapshot
+        return snapshot
 
     def _detail(self, name: str) -> str:
         return DETAILS[name].render(self.refresh().run)
@@ -248,7 +256,8 @@ def _encode_delta(snapshot: Snapshot, cursor: Cursor) -> bytes:
     ]
 
     new_records = snapshot.run.records[cursor.rounds : current.rounds]
-    if not resumable or snapshot.levels > start.change:
+    have_baselines_changed = snapshot.levels > start.change
+    if not resumable or have_baselines_changed:
         events.append(_encode_event("curves", {}))  # This makes the page fetch all curves again.
     elif new_records:
         events.append(_encode_event("rounds", points(new_records)))
@@ -263,7 +272,7 @@ def _build_snapshot(run: SavedRun, previous: Snapshot | None) -> Snapshot:
     """Build the next snapshot, giving a new change number to each section whose HTML differs."""
     if previous is None:
         previous = Snapshot(run, {}, Cursor(secrets.token_hex(4)))
-    elif _state(run) == _state(previous.run):
+    elif _get_visible_state(run) == _get_visible_state(previous.run):
         return replace(previous, run=run)
 
     cursor = Cursor(previous.cursor.feed, previous.cursor.change + 1, len(run.records))
@@ -275,35 +284,37 @@ def _build_snapshot(run: SavedRun, previous: Snapshot | None) -> Snapshot:
             changes[name] = Section(cursor.change, html)
 
     same_baselines = run.table("baselines") == previous.run.table("baselines")
-    return Snapshot(run, changes, cursor, previous.levels if same_baselines else cursor.change)
+    baselines_change = previous.levels if same_baselines else cursor.change
+    return Snapshot(run, changes, cursor, levels=baselines_change)
 
 
 def curves(run: SavedRun) -> dict[str, Any]:
     """Return the curves of a run: the charts with their lines, and the points of at most :data:`MAX_POINTS` rounds."""
     step = max(1, math.ceil(len(run.records) / MAX_POINTS))
-    sampled = [*run.records[:-1:step], *run.records[-1:]]
+    sampled = [*run.records[:-1:step], *run.records[-1:]]  # The last round is always included.
     charts = curve_groups(run)
     series = points(sampled)
+
+    # Each baseline is added to its chart as a constant metric, which is drawn as a horizontal line.
     for title, lines in charts.items():
-        for name, value in baseline_levels(run, lines).items():  # one horizontal line per baseline
-            lines[name] = f"{title}: {name}"
-            series["values"][lines[name]] = [value] * len(sampled)
+        for name, value in baseline_levels(run, lines).items():
+            metric = f"{title}: {name}"
+            lines[name] = metric
+            series["values"][metric] = [value] * len(sampled)
 
     return {"charts": charts, "every": step, **series}
 
 
 def points(records: Sequence[RoundRecord]) -> dict[str, Any]:
     """Return the round numbers and each metric's values: None if not finite, an empty string if missing."""
-    return {
-        "rounds": [record.round for record in records],
-        "values": {
-            name: [finite(entry.metrics[name]) if name in entry.metrics else "" for entry in records]
-            for name in saved_run.names(records)
-        },
-    }
+    values = {}
+    for name in saved_run.names(records):
+        values[name] = [finite(record.metrics[name]) if name in record.metrics else "" for record in records]
+    return {"rounds": [record.round for record in records], "values": values}
 
 
-def _state(run: SavedRun) -> tuple[int, Mapping[str, Any], Mapping[str, Any]]:
+def _get_visible_state(run: SavedRun) -> tuple[int, Mapping[str, Any], Mapping[str, Any]]:
+    """Return the parts of a run that change as it progresses. While they are equal, the page is not rendered again."""
     return len(run.records), run.status, run.traffic
 
 

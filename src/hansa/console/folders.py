@@ -39,6 +39,8 @@ class Folders:
             raise ConfigError(f"{folder} is a single run; pass its parent folder instead: {folder.resolve().parent}")
 
         self._folder = folder
+
+        # What the last list_rows found, by run name: each row, and the readers of the runs in progress.
         self._rows: dict[str, _CachedRow] = {}
         self._readers: dict[str, IncrementalReader] = {}
         self._lock = threading.Lock()
@@ -55,11 +57,7 @@ class Folders:
                 cached = self._rows.get(name)
                 if cached is None or cached.stamp != stamp:
                     reader = reader or IncrementalReader(self._folder / name)
-                    try:
-                        row = make_row(reader.read(), modified)
-                    except ConfigError as error:
-                        row = RunRow(key=name, name=name, status="damaged", note=str(error), began=modified)
-                    cached = _CachedRow(stamp, row)
+                    cached = _CachedRow(stamp, _read_row(reader, name, modified))
                 rows[name] = cached
 
                 # A reader holds all of a run's records, so it is kept only while more are expected.
@@ -97,7 +95,8 @@ class Folders:
         Raises:
             ConfigError: there is no such run.
         """
-        if name in ("", ".", "..") or Path(name).name != name or not os.path.isdir(self._folder / name):
+        is_plain_name = name not in ("", ".", "..") and Path(name).name == name
+        if not is_plain_name or not os.path.isdir(self._folder / name):
             raise ConfigError(f"no run is named {name[:80]!r}")
         return IncrementalReader(self._folder / name)
 
@@ -136,7 +135,16 @@ class Folders:
         return (run.folder / file).open("rb")
 
 
+def _read_row(reader: IncrementalReader, name: str, modified: float) -> RunRow:
+    """Return a run's row, which shows the error if the run cannot be read."""
+    try:
+        return make_row(reader.read(), modified)
+    except ConfigError as error:
+        return RunRow(key=name, name=name, status="damaged", note=str(error), began=modified)
+
+
 def _stamp(path: str) -> tuple[int, int, int] | None:
+    """Return a value that changes when a file is written or replaced; None if the file is missing."""
     try:
         status = os.stat(path)
     except OSError:
@@ -145,6 +153,7 @@ def _stamp(path: str) -> tuple[int, int, int] | None:
 
 
 def _read_summary(folder: Path) -> SavedRun:
+    """Return a run with its last rounds, or a stand-in with the error if it cannot be read."""
     try:
         return read_tail(folder)
     except ConfigError as error:

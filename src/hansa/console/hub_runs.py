@@ -79,9 +79,11 @@ class HubRuns:
         events: list[RunEvent] = []
 
         def add(event: Event) -> None:
-            if event.kind != "round" or event.text:
-                kind = "note" if event.kind == "round" else event.kind
-                events.append(RunEvent(event.time, kind, event.party, event.round, event.text))
+            # A round's event is shown only for its note.
+            if event.kind != "round":
+                events.append(RunEvent(event.time, event.kind, event.party, event.round, event.text))
+            elif event.text:
+                events.append(RunEvent(event.time, "note", event.party, event.round, event.text))
 
         client.watch(self._credentials(), name, add, follow=False)
         return events
@@ -105,6 +107,10 @@ class HubRuns:
 class HubRun:
     """A reader that follows one run through the hub's event stream.
 
+    Fetching the run's files is expensive, so :meth:`read` does it only when the flag ``_needs_fetch`` is set. In between,
+    a background thread receives the run's events. It collects the rounds, and sets the flag if the status changes or the
+    connection drops. :meth:`read` also polls the hub for the changes that cause no event.
+
     Args:
         credentials: returns the member's credentials.
         run: the full run ID.
@@ -115,15 +121,19 @@ class HubRun:
         self._credentials = credentials
         self._run = run
         self._view = view
-        self._timeline = Timeline()
+        self.passes = 1  # A hub's event stream never restarts.
+
+        # The state of read: the last fetched files, and when the hub was last polled.
         self._saved: SavedRun | None = None
-        self._changed = threading.Event()
-        self._changed.set()
+        self._checked_at = monotonic()
+        self._needs_fetch = threading.Event()
+        self._needs_fetch.set()
+
+        # The watcher thread writes these. The first thread is a placeholder that is never started.
+        self._watcher = threading.Thread()
+        self._timeline = Timeline()
         self._records: list[RoundRecord] = []
         self._last_event = 0
-        self._checked_at = monotonic()
-        self._watcher = threading.Thread()
-        self.passes = 1
 
     def read(self) -> SavedRun:
         """Return the run's current state.
@@ -136,12 +146,12 @@ class HubRun:
         if self._saved is not None and monotonic() - self._checked_at >= POLL_INTERVAL:
             self._poll(self._saved)
 
-        if self._changed.is_set():
-            self._changed.clear()  # This comes first, because the status may change again during the fetch.
+        if self._needs_fetch.is_set():
+            self._needs_fetch.clear()  # This comes first, because the status may change again during the fetch.
             try:
                 self._saved = self._fetch()
             except BaseException:
-                self._changed.set()
+                self._needs_fetch.set()
                 raise
 
         assert self._saved is not None
@@ -149,6 +159,7 @@ class HubRun:
             self._watcher = threading.Thread(target=self._watch, daemon=True)
             self._watcher.start()
 
+        # The stream starts at the first round, so it replaces the fetched rounds once it has overtaken them.
         records = list(self._records)
         if len(records) > len(self._saved.records):
             return replace(self._saved, records=records)
@@ -162,7 +173,7 @@ class HubRun:
         status_changed = view.status != saved.status.get("status")
         answers_changed = self._view is not None and _list_answers(view) != _list_answers(self._view)
         if status_changed or answers_changed:
-            self._changed.set()
+            self._needs_fetch.set()
         self._view = view
 
     def _fetch(self) -> SavedRun:
@@ -179,6 +190,7 @@ class HubRun:
         return self._saved is not None and self._saved.status.get("status") in TERMINAL
 
     def _watch(self) -> None:
+        """Receive the run's events from the last one on. This runs in the watcher thread."""
         try:
             # If the connection drops, the next read refetches the files and surfaces the error.
             client.watch(
@@ -186,11 +198,11 @@ class HubRun:
                 self._run,
                 self._on_event,
                 after=self._last_event,
-                lost=lambda _: self._changed.set(),
+                lost=lambda _: self._needs_fetch.set(),
             )
         except NotAuthorized:  # a node may fetch its runs' results but not stream their events
             sleep(POLL_INTERVAL)
-            self._changed.set()
+            self._needs_fetch.set()
         except HansaError:  # the next read restarts the watch
             return
 
@@ -200,16 +212,21 @@ class HubRun:
         if record is not None:
             self._records.append(record)
         elif event.kind == "status":
-            self._changed.set()
+            self._needs_fetch.set()
 
 
 def _list_answers(view: RunView) -> tuple[str, list[tuple[str, str]]]:
-    return describe_wait(view), [(seat.party, seat.answer) for seat in view.participants]
+    """Return what the run waits for, and each invited party's answer."""
+    return describe_wait(view), [(participant.party, participant.answer) for participant in view.participants]
 
 
 def _add_wait(run: SavedRun, view: RunView | None) -> SavedRun:
     """Return an unfinished run with its real status, if its hub is of 0.2.0, whose files call every such run "running"."""
-    if view is None or "deployment" in run.status or view.status in TERMINAL or run.status.get("status") in TERMINAL:
+    has_deployment_status = "deployment" in run.status  # which later hubs write
+    if view is None or has_deployment_status:
         return run
+    if view.status in TERMINAL or run.status.get("status") in TERMINAL:
+        return run
+
     deployment = {"started": view.status == "running", "waiting": describe_wait(view)}
     return replace(run, status={**run.status, "status": view.status, "deployment": deployment})

@@ -1,4 +1,8 @@
-"""The page shell, and the elements that all pages share. Every page is readable without JavaScript."""
+"""The page shell, and the elements that all pages share. Every page is readable without JavaScript.
+
+Titles, labels and messages are escaped here. Arguments that are described as HTML, such as ``content`` and a table's
+cells, are not, so the caller must escape what it puts into them. An argument ``kind`` is an extra CSS class.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +75,8 @@ def header(
     if path.startswith(("/runs/", "/compare")):
         current = "/"
     else:
-        current = "/".join(path.split("/")[:2])
+        first_segment = path.split("/")[:2]  # the empty string before the leading slash, and the name after it
+        current = "/".join(first_segment)
 
     if principal is not None:
         links = {"Runs": "/", **links}
@@ -177,19 +182,24 @@ def login(guests: bool, federation: str = "", *, provider: str = "", exclusive: 
         provider: the host of the OpenID provider; empty without single sign-on.
         exclusive: whether single sign-on is the only way to log in.
     """
-    message = (
-        "Open the login link printed in the console's terminal. Links are single-use; an unused one is shown there."
-    )
-    if guests:
-        message = "To get a login link, run: hansa console --home HOME --login URL, where URL is this page's address."
     if exclusive:
         message = "This console accepts only single sign-on."
+    elif guests:
+        message = "To get a login link, run: hansa console --home HOME --login URL, where URL is this page's address."
+    else:
+        message = (
+            "Open the login link printed in the console's terminal. Links are single-use; an unused one is shown there."
+        )
 
     status = f'<p id="live" role="status">{text(message)}</p>'
-    content = panel("", status)
-    if provider:
+    if not provider:
+        content = panel("", status)
+    else:
         sso = paragraph(f"Log in with your account at {provider}.") + render_oidc_buttons("Log in with single sign-on")
-        content = panel("", status, sso) if exclusive else panel("", sso) + panel("Without single sign-on", status)
+        if exclusive:
+            content = panel("", status, sso)
+        else:
+            content = panel("", sso) + panel("Without single sign-on", status)
 
     main = f'<main class="narrow"><h1>Log in</h1>{content}</main>'
     return frame("Login", [header({}, federation), main], scripts=["login.js"])

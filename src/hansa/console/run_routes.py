@@ -23,6 +23,7 @@ from anyio import sleep, to_thread
 from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingResponse
 
 from hansa.artifacts.result_table import get_answer
+from hansa.artifacts.saved_run import SavedRun
 from hansa.console import comparison, run_list, run_log
 from hansa.console.cached_value import PERIOD
 from hansa.console.feed import Cursor, curves
@@ -35,6 +36,11 @@ from hansa.reporting import answers, report
 
 _KEEPALIVE_INTERVAL: Final = 10.0
 """Seconds between keep-alive comments on an idle event stream, which detect dead connections."""
+_KEEPALIVE: Final = b":\n\n"
+"""An empty comment in the format of server-sent events."""
+_RECONNECT_DELAY: Final = b"retry: 2000\n\n"
+"""Tells the browser to reconnect two seconds after a stream has ended."""
+_CHUNK_BYTES: Final = 1 << 20
 
 
 def _list_runs(context: Context) -> str:
@@ -62,21 +68,24 @@ async def _stream_events(context: Context) -> Response:
     """Send the changes of a run's page as server-sent events, until the session or the server ends."""
     feed = await to_thread.run_sync(context.view.feed, context.path["name"])
 
-    def since(cursor: Cursor) -> tuple[bytes, Cursor]:
+    def poll(cursor: Cursor) -> tuple[bytes, Cursor]:
         context.reauthenticate()
         return feed.since(cursor)
 
+    # A browser that reconnects sends the ID of its last event. A new page passes the cursor at which it was rendered.
     start = Cursor.of(context.request.headers.get("last-event-id") or context.query("place"))
-    first = await to_thread.run_sync(since, start)
 
-    async def changes() -> AsyncIterator[bytes]:
-        events, cursor = first
-        yield b"retry: 2000\n\n"
+    # The first poll precedes the response, so that its errors still become an HTTP status.
+    first_poll = await to_thread.run_sync(poll, start)
+
+    async def stream() -> AsyncIterator[bytes]:
+        events, cursor = first_poll
+        yield _RECONNECT_DELAY
 
         idle_seconds = 0.0
         while not context.request.app.state.closing():
             if events or idle_seconds >= _KEEPALIVE_INTERVAL:
-                yield events or b":\n\n"
+                yield events or _KEEPALIVE
                 idle_seconds = 0.0
 
             await sleep(PERIOD)
@@ -85,17 +94,22 @@ async def _stream_events(context: Context) -> Response:
             try:
                 # A cached poll cannot block, so it needs no thread.
                 if context.is_cached() and feed.is_fresh:
-                    events, cursor = since(cursor)
+                    events, cursor = poll(cursor)
                 else:
-                    events, cursor = await to_thread.run_sync(since, cursor)
+                    events, cursor = await to_thread.run_sync(poll, cursor)
             except HansaError:  # the session has ended, or the run was removed
                 return
 
-    return StreamingResponse(changes(), media_type="text/event-stream")
+    return StreamingResponse(stream(), media_type="text/event-stream")
+
+
+def _read_run(context: Context, name: str) -> SavedRun:
+    """Return a run's current state, from the feed that all its viewers share."""
+    return context.view.feed(name).refresh().run
 
 
 def _get_curves(context: Context) -> Response:
-    return JSONResponse(curves(context.view.feed(context.path["name"]).refresh().run))
+    return JSONResponse(curves(_read_run(context, context.path["name"])))
 
 
 def _show_detail(context: Context) -> str:
@@ -105,7 +119,7 @@ def _show_detail(context: Context) -> str:
 
 
 def _download_report(context: Context) -> Response:
-    run = context.view.feed(context.path["name"]).refresh().run
+    run = _read_run(context, context.path["name"])
     return HTMLResponse(
         report.render_report(run), headers={"content-disposition": 'attachment; filename="report.html"'}
     )
@@ -118,7 +132,7 @@ def _show_log(context: Context) -> str:
 
 
 def _download_answer(context: Context) -> Response:
-    csv = get_answer(context.view.feed(context.path["name"]).refresh().run.status, "csv")
+    csv = get_answer(_read_run(context, context.path["name"]).status, "csv")
     if not csv:
         return context.error("the run has no answer that you may fetch", 404)
     headers = {"content-disposition": f'attachment; filename="{answers.CSV}"'}
@@ -138,12 +152,12 @@ def _compare(context: Context) -> str | Response:
         return context.error("no runs to compare: select some in the list", 400)
     if len(names) > PAGE_SIZE:
         return context.error(f"at most {PAGE_SIZE} runs can be compared, but {len(names)} are selected", 400)
-    return comparison.render_comparison(context.top, [context.view.feed(name).refresh().run for name in names])
+    return comparison.render_comparison(context.top, [_read_run(context, name) for name in names])
 
 
 def _iter_chunks(file: BinaryIO) -> Iterator[bytes]:
     with file:
-        while chunk := file.read(1 << 20):
+        while chunk := file.read(_CHUNK_BYTES):
             yield chunk
 
 

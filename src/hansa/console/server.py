@@ -100,18 +100,20 @@ class Server:
         except ConfigError as error:
             raise ConfigError(f"the console cannot listen on {address}: {error}; choose another --listen") from None
 
+        # The console accepts only these Host headers. The first appears in login links.
         port = self._listening.getsockname()[1]
         if certificate is None:
+            scheme = "http"
             hosts = local_hosts(address.host, port)
         else:
+            scheme = "https"
             hosts = [certificate.name.lower().removesuffix(":443")]
 
-        scheme = "http" if certificate is None else "https"
-        self._sessions = Sessions(time.monotonic)
-
         def show_secret(secret: str) -> None:
+            """Show the login link with this secret, or the plain login page for an empty one."""
             show_link(f"{scheme}://{hosts[0]}/login#{secret}".removesuffix("#"))
 
+        self._sessions = Sessions(time.monotonic)
         self._show_link = show_secret
         self._exclusive = oidc is not None and oidc.settings.exclusive
         console = Console(

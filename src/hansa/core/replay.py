@@ -46,6 +46,9 @@ class Replay(Generic[S]):
     The program is recovering while results remain. It diverges if it requests a different kind of result than the log
     has, or sends a different message. That means its plan, data or code has changed, or it is not deterministic.
 
+    The runtime calls :meth:`step` before each effect that returns a result, :meth:`swallow` before it sends a message,
+    and :meth:`finish` when the program saves or ends. ``steps`` and ``sent`` count down as the log is consumed.
+
     Args:
         steps: the results of its effects since it started or last saved, in order.
         sent: the number of messages that it has sent since then.
@@ -142,8 +145,10 @@ class Computed(Message, frozen=True):
             return Computed(params=value)
         if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
             return Computed(array=Tensor(value))
-        if isinstance(value, dict) and all(isinstance(k, str) and isinstance(v, float) for k, v in value.items()):
-            return Computed(metrics=value)
+        if isinstance(value, dict):
+            are_metrics = all(isinstance(name, str) and isinstance(number, float) for name, number in value.items())
+            if are_metrics:
+                return Computed(metrics=value)
 
         return None
 

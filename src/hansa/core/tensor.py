@@ -3,6 +3,10 @@
 A simulator that trains a hundred clients at once holds their updates as one object: a matrix or its factors, possibly
 in another process. :class:`Rows` computes on that object without materializing individual rows. A :class:`Tensor` is
 either an array or one row of such a batch, materialized when its values are read.
+
+A tensor has two dtypes. Its *wire dtype* is the one that it is sent in, and may be a 16-bit float. Arithmetic always uses
+at least float32, so :attr:`Tensor.array` widens such values, and :attr:`Tensor.stored` narrows them again. In this module
+an update is called *finite* if its norm is at most :data:`MAX_NORM`, which also rules out NaN and infinity.
 """
 
 from __future__ import annotations
@@ -161,8 +165,9 @@ class Tensor:
         scale: float = 1.0,
         dtype: np.dtype[Any] | None = None,
     ) -> None:
+        # Reading ``array`` sets the first for a row, and sets both for a received 16-bit array, which it widens.
         self._array = array
-        self._dtype = dtype
+        self._dtype = dtype  # The wire dtype if it is a 16-bit float that the values are not stored in; else None.
         self.rows = rows
         self.index = index
         self.scale = scale
@@ -260,8 +265,8 @@ class Tensor:
         if not isinstance(other, Tensor):
             return NotImplemented
         # Byte order belongs to the machine, not to the value: a received message equals the sent one.
-        same = self.dtype.newbyteorder("=") == other.dtype.newbyteorder("=")
-        return same and np.array_equal(self.array, other.array)
+        has_same_dtype = self.dtype.newbyteorder("=") == other.dtype.newbyteorder("=")
+        return has_same_dtype and np.array_equal(self.array, other.array)
 
     def __hash__(self) -> int:
         return hash((self.dtype.newbyteorder("=").str, self.shape))
@@ -281,7 +286,7 @@ def is_half(dtype: np.dtype[Any]) -> bool:
     >>> is_half(BFLOAT16), is_half(np.dtype(np.float16)), is_half(np.dtype(np.int16))
     (True, True, False)
     """
-    return dtype.itemsize == 2 and dtype.kind in "fV"
+    return dtype.itemsize == 2 and dtype.kind in "fV"  # "V" is the kind of a structured dtype, such as BFLOAT16
 
 
 def upcast(array: Array) -> Array:
@@ -361,10 +366,12 @@ def _is_far_below_limit(matrix: Array) -> bool:
     """Return whether the Frobenius norm is so far below :data:`MAX_NORM` that, despite rounding, no row exceeds it."""
     flat = matrix.ravel()
     with np.errstate(over="ignore", invalid="ignore"):
+        # The squared norm is compared with the limit itself, so the norm is at most the limit's square root.
         return flat.dtype.kind == "f" and float(np.dot(flat, flat)) <= MAX_NORM
 
 
 def _is_finite(flat: Array) -> bool:
+    """Return whether a vector's L2 norm is at most :data:`MAX_NORM`."""
     # Fast path: a small sum of squares in the vector's own dtype is conclusive. Otherwise recompute in float64.
     with np.errstate(over="ignore", invalid="ignore"):
         return bool(np.dot(flat, flat) <= MAX_NORM**2) or math.sqrt(_sum_squares(flat)) <= MAX_NORM

@@ -1,8 +1,11 @@
 """Logins through an OpenID provider, and the view that each role gets.
 
-A login in progress takes no memory, so anonymous requests can neither exhaust nor evict anything. The ``state`` holds
-its start time and a MAC over that and a cookie of the browser; the nonce and the PKCE verifier are derived from it with
-the same key, which never leaves this process.
+This is the authorization code flow with PKCE (RFC 7636): :meth:`OidcLogins.begin` sends the browser to the provider,
+which sends it back to :meth:`OidcLogins.finish` with a code and the unchanged ``state``.
+
+A login in progress takes no memory, so anonymous requests can neither exhaust nor evict anything. The ``state`` is
+``START_TIME.RANDOM.MAC``, and its MAC also covers a cookie of the browser. The nonce and the PKCE verifier are derived
+from it with the same key, which never leaves this process.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ class OidcLogins:
         self._credentials = credentials
         self._clock = clock
         self._key = secrets.token_bytes(32)
-        self._used: dict[str, int] = {}
+        self._used: dict[str, int] = {}  # The state of each completed login, with the time at which it expires.
         self._lock = threading.Lock()
 
     def begin(self, browser: str, origin: str, *, reauthenticate: bool = False) -> str:
@@ -92,7 +95,8 @@ class OidcLogins:
         if not browser or not hmac.compare_digest(mac.encode(), self._derive("state", payload, browser).encode()):
             raise IdentityError("this login was not started in this browser, or the console has restarted since")
 
-        expiry = int(payload.partition(".")[0]) + LOGIN_TTL
+        start_time, _, _ = payload.partition(".")
+        expiry = int(start_time) + LOGIN_TTL
         if self._clock() > expiry:
             raise IdentityError(f"the login took more than {LOGIN_TTL // 60} minutes")
         if query.get("iss", self.settings.issuer) != self.settings.issuer:  # RFC 9207
@@ -101,18 +105,27 @@ class OidcLogins:
             raise IdentityError(f"the provider refused the login: {describe_oauth_error(query)}")
 
         user = self._provider.redeem(query["code"], self._make_request(origin, state))
-        with self._lock:
-            if state in self._used:
-                raise IdentityError("this login has already been completed")
-            now = self._clock()
-            self._used = {used: until for used, until in self._used.items() if now < until + LOGIN_TTL}
-            self._used[state] = expiry
+        self._mark_used(state, expiry)
 
         # The hub's greeting fails now, and not on the first page, if the hub does not accept this user.
         if user.role in HUB_ROLES:
             client.ask(self._credentials_for(user), api.Greet("", packets.PROTOCOL), api.Greeting)
 
         return user
+
+    def _mark_used(self, state: str, expiry: int) -> None:
+        """Record that a login is complete, so that it cannot be replayed, and forget those that expired long ago.
+
+        Raises:
+            IdentityError: it was already completed.
+        """
+        with self._lock:
+            if state in self._used:
+                raise IdentityError("this login has already been completed")
+
+            now = self._clock()
+            self._used = {used: until for used, until in self._used.items() if now < until + LOGIN_TTL}
+            self._used[state] = expiry
 
     def open_view(self, user: OidcUser) -> tuple[HubRuns, Member]:
         """Return the runs that a user may see, and their pages. A node's users see the node's runs, but no models."""
@@ -123,9 +136,11 @@ class OidcLogins:
         return HubRuns(credentials), Member(self._home, credentials, guest=lambda: user.role)
 
     def _credentials_for(self, user: OidcUser) -> Credentials:
+        """Return the owner's credentials, with the user on whose behalf the hub is asked."""
         return replace(self._credentials(), user=user)
 
     def _make_request(self, origin: str, state: str) -> AuthorizationRequest:
+        """Return the authorization request of a login. It depends only on the arguments, so both steps get the same."""
         from hansa.deployment.oidc.provider import AuthorizationRequest
 
         nonce = self._derive("nonce", state)
@@ -133,6 +148,7 @@ class OidcLogins:
         return AuthorizationRequest(origin + CALLBACK_PATH, state, nonce, verifier)
 
     def _derive(self, *parts: str) -> str:
+        """Return a MAC of the parts. The first names the purpose, so that values for different purposes are independent."""
         return hmac.digest(self._key, ascii(parts).encode(), "sha256").hex()
 
 

@@ -34,11 +34,14 @@ _KINDS: Final = {
     "observer": "observer: follows runs",
     "operator": "operator: all rights",
 }
+"""The kinds of member that can be invited, with their labels in the form."""
 _STATES: Final = {"connected": ("connected", "good"), "away": ("offline", "open"), "member": ("active", "")}
+"""The label and the badge's tone for each state that the hub reports."""
 _REMEDIES: Final = {
     "node": "renewal overdue: see the node's log",
     "operator": "renewal due: any command of this operator renews it",
 }
+"""The warning for an overdue renewal, for the kinds of member whose certificates are renewed automatically."""
 
 
 def _show_members(context: Context) -> str:
@@ -76,28 +79,36 @@ def render_member(member: MemberView, renew_at: float | None, now: float) -> lis
         renew_at: when its certificate is due for renewal; None if the hub does not say.
         now: the POSIX time.
     """
+    is_revoked = member.state == "revoked"
     label, tone = _STATES.get(member.state, (member.state, ""))
-    if member.state != "revoked" and now > member.expires:
+    if not is_revoked and now > member.expires:
         label = "expired"
         tone = "bad"
-
     backlog = f"<small>{count(member.waiting, 'queued message')}</small>" if member.waiting else ""
-    seen = "never connected" if member.kind == "node" else "no request recorded"
-    if member.state == "connected":
-        seen = "now"
-    elif member.seen:
-        seen = _format_time(member.seen)
 
-    is_revoked = member.state == "revoked"
+    expiry = ""
+    actions = ""
+    if not is_revoked:
+        expiry = _format_time(member.expires) + _render_expiry_warning(member, renew_at, now)
+        actions = _render_revoke_link(member.name)
+
     return [
         f"<strong>{text(member.name)}</strong><small>{text(member.fingerprint)}</small>",
         text(member.kind),
         pages.badge(label, tone) + backlog,
-        seen,
-        "" if is_revoked else _format_time(member.expires) + _render_expiry_warning(member, renew_at, now),
+        _render_last_seen(member),
+        expiry,
         text(member.software),
-        "" if is_revoked else _render_revoke_link(member.name),
+        actions,
     ]
+
+
+def _render_last_seen(member: MemberView) -> str:
+    if member.state == "connected":
+        return "now"
+    if member.seen:
+        return _format_time(member.seen)
+    return "never connected" if member.kind == "node" else "no request recorded"
 
 
 def _render_expiry_warning(member: MemberView, renew_at: float | None, now: float) -> str:
@@ -105,10 +116,13 @@ def _render_expiry_warning(member: MemberView, renew_at: float | None, now: floa
     if now > member.expires:
         return '<small class="wrong">expired: invite this member again</small>'
 
-    if renew_at is None:  # the threshold of the alert HansaCertificateEnds; users' certificates last longer
-        renew_at = member.expires - (_DAY if member.kind == "node" else 7 * _DAY)
+    if renew_at is None:
+        # A node's lead time is the threshold of the alert HansaCertificateEnds. Users' certificates last longer.
+        lead_time = _DAY if member.kind == "node" else 7 * _DAY
+        renew_at = member.expires - lead_time
 
-    if now < renew_at + _GRACE * (member.expires - renew_at):
+    overdue_at = renew_at + _GRACE * (member.expires - renew_at)
+    if now < overdue_at:
         return ""
 
     remedy = _REMEDIES.get(member.kind, "nothing renews it: revoke this member and invite it again")

@@ -29,6 +29,9 @@ _MARGIN: Final = 20
 class HubRows:
     """A member's rows.
 
+    A row combines two things from the hub. A run's *view* has its status and round, and is cheap to list. Its *summary*
+    has its settings and metrics, and is requested only when the view has changed.
+
     Args:
         credentials: returns the member's credentials.
 
@@ -38,6 +41,8 @@ class HubRows:
 
     def __init__(self, credentials: Callable[[], Credentials]) -> None:
         self._credentials = credentials
+
+        # The result of the last refresh, by run ID and newest first.
         self._views: dict[str, api.RunView] = {}
         self._rows: dict[str, RunRow] = {}
         self._lock = threading.Lock()
@@ -53,6 +58,8 @@ class HubRows:
             views = self._list_views()
             changed = [view for view in views if self._views.get(view.run) != view]
             summaries = self._summarize([view.run for view in changed])
+
+            # Runs that are no longer listed drop out here.
             rows = self._rows | {view.run: _make_row(view, summaries.get(view.run)) for view in changed}
             self._views = {view.run: view for view in views}
             self._rows = {view.run: rows[view.run] for view in views}
@@ -63,7 +70,8 @@ class HubRows:
         known = list(self._views.values())
 
         # Ask for the runs down to the oldest that had not ended, and for some more in case new ones came.
-        depth = max((index + 1 for index, view in enumerate(known) if view.status not in TERMINAL), default=0)
+        unfinished = [index for index, view in enumerate(known) if view.status not in TERMINAL]
+        depth = unfinished[-1] + 1 if unfinished else 0
         newest, n_older = client.list_runs(self._credentials(), depth + _MARGIN)
         if not n_older:
             return list(newest)
@@ -79,6 +87,10 @@ class HubRows:
         return all_views
 
     def _summarize(self, runs: Sequence[str]) -> dict[str, RunSummary]:
+        """Return the summaries of some runs, or none from a hub that is too old.
+
+        This also updates ``notice``, and the rows of the known runs that it has summarized.
+        """
         if not runs:
             return {}
 
@@ -96,13 +108,15 @@ class HubRows:
         while runs:
             answer = client.ask(self._credentials(), SummarizeRuns(tuple(runs[:MAX_RUNS])), RunSummaries)
             summaries |= {summary.run: summary for summary in answer.runs}
-            runs = runs[max(1, answer.covered) :]
+            runs = runs[max(1, answer.covered) :]  # An answer may cover only the first of the requested runs.
 
-        self._rows |= {run: _make_row(self._views[run], summaries[run]) for run in summaries.keys() & self._views}
+        for run in summaries.keys() & self._views:
+            self._rows[run] = _make_row(self._views[run], summaries[run])
         return summaries
 
 
 def _make_row(view: api.RunView, summary: RunSummary | None) -> RunRow:
+    """Return a run's row. Without a summary, it has no data, settings or metrics."""
     status = "waiting" if view.status == "joining" else view.status
     note = view.cause or describe_wait(view).removeprefix("waiting ")
     row = RunRow(
@@ -124,12 +138,12 @@ def _make_row(view: api.RunView, summary: RunSummary | None) -> RunRow:
         settings = {}
 
     settings.pop("data", None)  # the nodes read their own
-    final = {name: finite(last) for name, (last, _, _) in summary.metrics.items()}
-    best = {
-        name: low if smaller_is_better(name) else high
-        for name, (_, low, high) in summary.metrics.items()
-        if is_quality_metric(name) and math.isfinite(low)
-    }
+    final = {}
+    best = {}
+    for name, (last, lowest, highest) in summary.metrics.items():
+        final[name] = finite(last)
+        if is_quality_metric(name) and math.isfinite(lowest):
+            best[name] = lowest if smaller_is_better(name) else highest
 
     return replace(
         row,

@@ -121,6 +121,7 @@ def override_roles(specs: Iterable[TensorSpec], patterns: Mapping[str, TensorRol
 
 
 def _choose_role(spec: TensorSpec, patterns: Mapping[str, TensorRole]) -> TensorRole:
+    """Return one tensor's role after the overrides. A pattern that is its exact name is stricter than a wildcard."""
     role = match_role(spec.name, patterns)
     if role is None or role == "local":
         return spec.role
@@ -132,7 +133,7 @@ def _choose_role(spec: TensorSpec, patterns: Mapping[str, TensorRole]) -> Tensor
         return role
 
     # A wildcard passes over the tensors that cannot take its role.
-    cannot_train = role == "trainable" and spec.role != "frozen"
+    cannot_train = role == "trainable" and spec.role != "frozen"  # only a frozen parameter can become trainable
     if cannot_average or cannot_train or spec.role == "counter":
         return spec.role
     return role

@@ -1,4 +1,9 @@
-"""A run's initial model: a fresh one, or one that the plan's ``[inputs]`` take from a file or an earlier run."""
+"""A run's initial model: a fresh one, or one that the plan's ``[inputs]`` take from a file or an earlier run.
+
+The runtime passes each input to a party as a message, called ``earlier`` below: an :class:`InitialModel` for a file, and
+the party's own final state for an earlier run. The input ``model`` must match the learner's whole model, whereas
+``layers`` supplies only the tensors that match. :mod:`hansa.core.initial_model` explains frozen parts and bases.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +95,7 @@ def apply_inputs(party: str, inputs: Mapping[str, Message], learner: Learner, fr
     """Return the initial model as :func:`get_initial_model` does, given the party's inputs and a fresh model."""
     earlier = inputs.get("model")
 
+    # A learner without model code on the server initializes an empty model, so the input defines the layout.
     if not fresh.size and isinstance(learner, SupportsGivenLayout):
         return _adopt_given_model(learner, earlier)
 

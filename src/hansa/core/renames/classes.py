@@ -2,6 +2,14 @@
 
 Whichever name of a member a class defines, it gets the same definition under the other name when it is created. Nothing is
 forwarded at call time. Hansa therefore pays nothing for using the standard name, and ``super()`` works under both.
+
+A *standard* name is today's, and a *former* name one that an earlier release offered. :func:`keep_former_names` handles
+three cases:
+
+- A method or property is bound to its other name as well.
+- A class variable or a field gets an :class:`_OtherName` descriptor, because instances may have their own values.
+- A renamed parameter, or a field in a dataclass's constructor, is translated by a wrapper; see
+  :mod:`hansa.core.renames.keywords`. The wrapper has a ``__signature__``, which shows that a function is already wrapped.
 """
 
 from __future__ import annotations
@@ -53,12 +61,15 @@ def add_other_names(kind: type, names: FormerNames) -> None:
 
 
 def _add_other_name(kind: type, standard: str, former: str) -> None:
+    """Define whichever of a member's two names ``kind`` lacks, or inherits from further up than the other."""
     # The nearest definition counts. It may be in a mixin, which does not derive from the decorated class.
     for parent in kind.__mro__:
         namespace = vars(parent)
+
         # dataclass(slots=True) creates a class twice, and the first one's _OtherName does not know the slot.
         is_stale = parent is kind and any(isinstance(namespace.get(name), _OtherName) for name in (standard, former))
-        if standard in namespace and former in namespace and not is_stale:
+        has_both_names = standard in namespace and former in namespace
+        if has_both_names and not is_stale:
             return
 
         for name, other in ((standard, former), (former, standard)):
@@ -135,6 +146,7 @@ def _keep_former_fields(base: Any, former_names: Mapping[str, str]) -> None:
         for name, value in state.items():  # a pickle of an earlier release has the former names
             object.__setattr__(self, name, value)
 
+    # inspect.signature prefers a class's __new__ to its __init__, so it must show the constructor's parameters.
     vars(new)["__signature__"] = inspect.signature(base.__init__)
     base.__new__ = staticmethod(new)
     base.__setstate__ = set_state
@@ -149,5 +161,6 @@ def list_former_fields(kind: Any, former_names: Mapping[str, str]) -> None:
 
 
 def _accept_both_field_names(kind: Any, former_names: Mapping[str, str]) -> None:
+    """Wrap a dataclass's constructor, so that it takes each renamed field under either name."""
     fields = [field.name for field in dataclasses.fields(kind) if field.init]
     kind.__init__ = accept_former_keywords(kind.__init__, former_names, fields=fields)

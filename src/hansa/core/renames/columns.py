@@ -28,11 +28,11 @@ def to_standard_columns(names: Sequence[str]) -> list[str]:
     """
     present = set(names)
     standard_names = {}
-    for markers, renamed in _STANDARD_NAMES:
-        # An answer with one survival curve per group prefixes each column with its group.
-        prefixes = [name.removesuffix(markers[0]) for name in names if name.endswith(markers[0])]
+    for (first_marker, second_marker), renamed in _STANDARD_NAMES:
+        # An answer with one survival curve per group prefixes each column with its group. Otherwise the prefix is empty.
+        prefixes = [name.removesuffix(first_marker) for name in names if name.endswith(first_marker)]
         for prefix in prefixes:
-            if prefix + markers[1] not in present:
+            if prefix + second_marker not in present:
                 continue
             for former, standard in renamed.items():
                 if prefix + standard not in present:

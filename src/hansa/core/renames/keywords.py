@@ -1,4 +1,9 @@
-"""Functions and constructors that accept each renamed parameter under either name."""
+"""Functions and constructors that accept each renamed parameter under either name.
+
+Passing both names of a parameter is an error, with one exception. ``dataclasses.replace(x, standard_name=...)`` adds
+every field that it was not given, and knows the fields by their former names, so it passes both. The wrapper detects this
+case, and lets the caller's keyword win.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +41,7 @@ def accept_former_keywords(
     signature = inspect.signature(function)
     standard_names = {former: standard for standard, former in former_names.items()}
 
+    # This maps both names of a parameter to the one that the function declares.
     parameter_of = {}
     for standard, former in former_names.items():
         for name in {standard, former} & signature.parameters.keys():
@@ -49,6 +55,7 @@ def accept_former_keywords(
 
         arguments = {}
         for keyword, value in kwargs.items():
+            # A pair is detected at its former name. The standard name takes the first branch.
             is_given_twice = keyword in parameter_of and standard_names.get(keyword) in kwargs
             if not is_given_twice:
                 arguments[parameter_of.get(keyword, keyword)] = value
@@ -72,5 +79,6 @@ def _is_added_by_replace(keyword: str, keywords: Sequence[str], fields: Sequence
     if not any(frame.f_globals.get("__name__") == "dataclasses" for frame, _ in callers):
         return False
 
+    # The keyword was added if it and all later ones are in the order of the fields.
     tail = list(keywords[keywords.index(keyword) :])
     return tail == [name for name in fields if name in tail]

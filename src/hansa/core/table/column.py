@@ -50,9 +50,10 @@ class Column:
 
         valid = ~np.isnan(numbers)
         if kind is None:
-            present = np.where(valid, numbers, 0.0)
-            if (np.abs(present) <= _MAX_EXACT_INTEGER).all() and (present == np.floor(present)).all():
-                return Column("integer", present.astype(np.int64), valid)
+            filled = np.where(valid, numbers, 0.0)
+            are_integers = (np.abs(filled) <= _MAX_EXACT_INTEGER).all() and (filled == np.floor(filled)).all()
+            if are_integers:
+                return Column("integer", filled.astype(np.int64), valid)
 
         return Column(kind or "real", numbers.astype(np.float64, copy=False), valid)
 
