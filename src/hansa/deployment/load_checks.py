@@ -43,6 +43,7 @@ def try_load(table: Mapping[str, Any], is_node: bool, timeout: float | None) -> 
 
 
 def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None) -> LoadResult:
+    """Run one check in a subprocess. A timeout or a crash is a failed result, not an exception."""
     try:
         process = subprocess.run(
             [sys.executable, "-m", "hansa.deployment.load_checks"],
@@ -142,6 +143,7 @@ def _to_one_line(error: Exception) -> str:
 
 
 def _main() -> None:
+    """Answer the request of :func:`try_import` or :func:`try_load` on the standard input."""
     request = json.load(sys.stdin)
     if "code" in request:
         result = _import(request["code"], request["folder"])

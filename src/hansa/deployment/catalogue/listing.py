@@ -45,7 +45,10 @@ def compare_columns(datasets: dict[str, DatasetEntry]) -> tuple[tuple[str, ...],
 
     nodes = [node for node, dataset in datasets.items() if dataset.columns]
     heads = _escape(["column", *nodes])
-    rows = [_escape([name, *(by_node.get(node, "-") for node in nodes)]) for name, by_node in cells.items()]
+    rows = []
+    for name, by_node in cells.items():
+        types = [by_node.get(node, "-") for node in nodes]
+        rows.append(_escape([name, *types]))
     return heads, rows
 
 
@@ -63,6 +66,7 @@ def _describe_column(column: ColumnEntry, dataset: DatasetEntry) -> str:
 
 
 def _escape(labels: Sequence[str]) -> tuple[str, ...]:
+    """Return the labels shortened and without control characters, so that they are safe to print."""
     return tuple(printable(label, MAX_LABEL_CHARS) for label in labels)
 
 

@@ -1,4 +1,8 @@
-"""C2SP ``tlog-witness`` client: collects external witnesses' cosignatures on the hub's audit log checkpoints."""
+"""C2SP ``tlog-witness`` client: collects external witnesses' cosignatures on the hub's audit log checkpoints.
+
+A *checkpoint* is a signed note with the log's size and root hash. A witness cosigns it only with a proof that the log
+extends the last checkpoint that this witness has cosigned, so the hub cannot rewrite its log unnoticed.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +46,8 @@ class WitnessClient:
         self._settings = settings
         self._consistency = consistency
         self._log = log
-        self._last_sizes = dict.fromkeys(settings.keys, 0)
-        self._in_flight = set[str]()
+        self._last_sizes = dict.fromkeys(settings.keys, 0)  # the log size that each witness last cosigned, by address
+        self._in_flight = set[str]()  # the addresses with a running request, which removes its own when it ends
 
     async def countersigned(self, note: str) -> str:
         """Return the signed checkpoint ``note`` with the witnesses' cosignature lines appended.
@@ -81,9 +85,12 @@ class WitnessClient:
             self._in_flight.discard(address)
 
     def _request_cosignature(self, address: str, key: str, note: str) -> str:
+        """Return a witness's verified cosignature line, or raise ``AuditError``."""
         old_size = self._last_sizes[address]
         size = read_checkpoint(note).size
         response = self._ask(address, old_size, size, note)
+
+        # A conflict means that the witness last saw another size, which it returns. Ask again from that size.
         if response.status == HTTPStatus.CONFLICT:
             if response.content_type != SIZE_CONTENT_TYPE or not re.fullmatch(rb"\d{1,19}\n?", response.body):
                 raise AuditError(f"the witness returned {response.status_text} without a tree size")
@@ -110,6 +117,7 @@ class WitnessClient:
         raise AuditError("the response is not signed by the key configured for this witness")
 
     def _ask(self, address: str, old_size: int, size: int, note: str) -> Response:
+        """Send a witness the checkpoint, with the proof that the log of ``size`` records extends that of ``old_size``."""
         proof = self._consistency(old_size, size) if old_size else ()
         body = write_request(old_size, proof, note).encode()
         url = join_url(address, "add-checkpoint")

@@ -98,7 +98,7 @@ def open_spool(home: Path, settings: HubSettings, database: Database, keys: Seal
         StoreError: the spool is unusable.
         ConfigError: the object store's address is invalid.
     """
-    ((epoch,),) = database.read("SELECT epoch FROM epochs WHERE peer = ''")
+    ((epoch,),) = database.read("SELECT epoch FROM epochs WHERE peer = ''")  # the row without a peer is the hub's own
     replicas = open_replicas(settings.store.object_store_url, epoch, keys)
     return Spool(home / "spool", shared=bool(settings.store.url), copies=replicas)
 
@@ -118,6 +118,7 @@ def require_vacant(settings: HubSettings, authority_pem: bytes = b"") -> None:
 
 
 def _create_lease(settings: HubSettings, authority_pem: bytes) -> Lease:
+    """Return the lease on the PostgreSQL database, not yet taken. The CA's digest identifies the federation."""
     try:
         from hansa.deployment.store.backends.pg_connection import Server
         from hansa.deployment.store.backends.pg_lease import Lease
@@ -129,6 +130,7 @@ def _create_lease(settings: HubSettings, authority_pem: bytes) -> Lease:
 
 
 def _open_postgresql(lease: Lease, home: Path) -> Database:
+    """Open the database under a lease that this process has taken."""
     from hansa.deployment.store.backends.postgresql import PostgreSQL
 
     return Database(PostgreSQL(lease, before=home / DATABASE))

@@ -138,6 +138,7 @@ def adopt(members: MemberTable, audit: AuditLog, certificate: Certificate, autho
             f"the certificate of {identity.kind} '{identity.name}' was revoked; ask the operator for a new one"
         )
 
+    # The hub can have lost only a certificate that it issued between a backup and the restore of that backup.
     issued = certificate.not_before + BACKDATE
     lost_in_restore = any(
         backed_up - _TIMESTAMP_RESOLUTION <= issued <= restored + BACKDATE for backed_up, restored in restores

@@ -281,6 +281,7 @@ def date(time: float) -> str:
 
 
 def _parse(pem: bytes) -> x509.Certificate:
+    """Parse exactly one PEM certificate, and check its version, signature algorithm and encoding, but not its issuer."""
     if len(pem) > MAX_CERTIFICATE:
         raise IdentityError(f"certificate too large: {len(pem)} bytes, at most {MAX_CERTIFICATE} allowed")
 
@@ -321,6 +322,7 @@ def require_canonical_signature(der: bytes, signature: bytes) -> None:
 
 
 def _identity(parsed: x509.Certificate) -> Identity:
+    """Return the one identity that a certificate names."""
     uris = _uris(parsed)
     if len(uris) != 1:
         raise IdentityError(f"not a Hansa certificate: it names {len(uris)} identities, and must name one")
@@ -328,11 +330,13 @@ def _identity(parsed: x509.Certificate) -> Identity:
 
 
 def _uris(parsed: x509.Certificate) -> list[str]:
+    """Return the URIs among a certificate's subject alternative names."""
     names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return names.get_values_for_type(x509.UniformResourceIdentifier)
 
 
 def _sealing(parsed: x509.Certificate) -> SealingPublic | None:
+    """Return the sealing keys in a certificate, or None if it lacks that extension."""
     for extension in parsed.extensions:
         if extension.oid == SEALING_KEYS and isinstance(extension.value, x509.UnrecognizedExtension):
             return SealingPublic.from_raw(extension.value.value)
@@ -340,6 +344,7 @@ def _sealing(parsed: x509.Certificate) -> SealingPublic | None:
 
 
 def _require_extensions(parsed: x509.Certificate, expected: list[x509.Extension[x509.ExtensionType]]) -> None:
+    """Check that a certificate has exactly the expected extensions, in their order."""
     actual = list(parsed.extensions)
     if actual == expected:
         return
@@ -351,11 +356,13 @@ def _require_extensions(parsed: x509.Certificate, expected: list[x509.Extension[
 
 
 def _oid_name(oid: x509.ObjectIdentifier) -> str:
+    """Return an extension's name in words for an error message, or its dotted OID if it is not a standard one."""
     names = {value: name for name, value in vars(ExtensionOID).items() if isinstance(value, x509.ObjectIdentifier)}
     return names.get(oid, oid.dotted_string).replace("_", " ").lower()
 
 
 def _validity(parsed: x509.Certificate) -> tuple[float, float]:
+    """Return the start and the end of the validity period, in POSIX seconds."""
     return parsed.not_valid_before_utc.timestamp(), parsed.not_valid_after_utc.timestamp()
 
 
@@ -368,6 +375,7 @@ def _extension(value: x509.ExtensionType, *, critical: bool = False) -> x509.Ext
 
 
 def _key_usage(only: str) -> x509.KeyUsage:
+    """Return the key usage that allows only one use."""
     uses = (
         "digital_signature",
         "content_commitment",

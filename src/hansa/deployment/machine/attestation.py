@@ -80,6 +80,7 @@ class RequiredEvidence:
     gpu: Mapping[str, tuple[str, ...]] | None = None
 
     def __post_init__(self) -> None:
+        # The fields are stored under their former names, whereas the tables above and the errors use the standard ones.
         names = [renames_of(type(self)).standard(setting.name) for setting in fields(self)]
         settings = {name: getattr(self, name) for name in names if name != "platform"}
         provided = {name for name, value in settings.items() if value is not None}
@@ -95,7 +96,8 @@ class RequiredEvidence:
         if missing:
             raise ConfigError(f"platform {self.platform!r} also needs {' and '.join(missing)}")
 
-        unexpected = sorted(provided - {"gpu"} - required - _OPTIONAL.get(self.platform, set()))
+        allowed = required | _OPTIONAL.get(self.platform, set()) | {"gpu"}
+        unexpected = sorted(provided - allowed)
         if unexpected:
             raise ConfigError(f"platform {self.platform!r} does not support {' or '.join(unexpected)}")
 

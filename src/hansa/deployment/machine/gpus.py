@@ -52,6 +52,7 @@ def check_gpus(gpus: Sequence[int | str]) -> list[str]:
 
 
 def _is_device(gpu: int | str) -> bool:
+    """Return whether a value is a device index or a UUID."""
     return gpu >= 0 if isinstance(gpu, int) else gpu.startswith(("GPU-", "MIG-"))
 
 
@@ -63,6 +64,8 @@ def select_gpus(gpus: Sequence[int | str]) -> GpuSelection:
     """
     inherited = os.environ.get(_VARIABLE)
     allocation = [name.strip() for name in (inherited or "").split(",") if name.strip()]
+
+    # An empty setting gives the workers no GPU, which deserves a warning if the machine has some.
     if not gpus:
         hides_gpus = bool(allocation) or (inherited is None and has_nvidia_driver())
         if not hides_gpus:
@@ -80,6 +83,7 @@ def select_gpus(gpus: Sequence[int | str]) -> GpuSelection:
     if inherited is None or set(names) <= set(allocation):
         return GpuSelection(",".join(names))
 
+    # Some entry is not in the allocation, so try to read all as positions in it.
     positions = [gpu for gpu in gpus if isinstance(gpu, int) and gpu < len(allocation)]
     if len(positions) == len(gpus):
         return GpuSelection(",".join(allocation[position] for position in positions))

@@ -25,6 +25,7 @@ from hansa.errors import ConfigError, HansaError
 POLL_INTERVAL: Final = 0.25
 """Seconds between two checks of the file."""
 _MAX_SETTLE_POLLS: Final = 8
+"""The number of intervals for which :meth:`SettingsReloader.settle` waits at most."""
 RELOADED: Final = ("data", "policy", "programs", "bundles")
 """The tables that take effect without a restart."""
 
@@ -120,6 +121,8 @@ class SettingsReloader(Generic[S]):
 
         tables = {name: getattr(loaded, name) for name in names if name in RELOADED}
         deferred = [name for name in names if name not in tables and getattr(loaded, name) != getattr(start, name)]
+
+        # This is the one setting of the policy that needs a restart, so its current value stays in force.
         if isinstance(loaded, NodeSettings):
             attestation = self.settings.policy.require_attestation
             if loaded.policy.require_attestation != attestation:

@@ -30,6 +30,7 @@ _STEPS: Final[Mapping[str, str]] = {
     "computed": "compute",
     "woke": "sleep",
 }
+"""The activity that each kind of journal step ends."""
 
 
 class _Program(NamedTuple):
@@ -43,7 +44,14 @@ class _Program(NamedTuple):
 
 @dataclass
 class _Activity:
-    """What a program did between two reports, or several times in a row."""
+    """What a program did between two reports, or several times in a row.
+
+    Args:
+        name: such as ``"send"`` or ``"compute"``.
+        message: the tag of the message that was sent; empty for other activities.
+        start, end: POSIX nanoseconds.
+        count: the number of reports that were merged into it.
+    """
 
     name: str
     message: str
@@ -101,13 +109,7 @@ class ProgramSpans:
 
         # A program's own messages decide its round; a received one does so only for a program that answers it.
         if isinstance(message, Sent) or (part.round is None and activity_name == "receive"):
-            round = round_of(message)
-            if round is not None and part.round is not None and round > part.round:
-                self._end(program, part)
-                part = _Part(start=part.end, end=part.end)
-                self._parts[program] = part
-            if part.round is None:
-                part.round = round
+            part = self._enter_round(program, part, round_of(message))
 
         if activity_name:
             _extend(part.activities, _Activity(activity_name, sent_tag, start=part.end, end=now))
@@ -136,6 +138,17 @@ class ProgramSpans:
                 attributes=attributes,
             )
         )
+
+    def _enter_round(self, program: _Program, part: _Part, round: int | None) -> _Part:
+        """Return the program's part of ``round``. If that is later than the current part's, that part ends."""
+        if round is not None and part.round is not None and round > part.round:
+            self._end(program, part)
+            part = _Part(start=part.end, end=part.end)
+            self._parts[program] = part
+
+        if part.round is None:
+            part.round = round
+        return part
 
     def _end(self, program: _Program, part: _Part, failed: bool = False) -> None:
         """Add the spans of a program's part of a round: one for each activity, and one that contains them."""
@@ -203,4 +216,5 @@ def _extend(activities: list[_Activity], new: _Activity) -> None:
     if len(activities) < MAX_ACTIVITIES:
         activities.append(new)
     else:
+        # This last entry absorbs all further activities of the round.
         activities.append(_Activity("others", "", new.start, new.end))

@@ -1,4 +1,10 @@
-"""Lifecycle of a node's active runs: start, resume after a restart, and end."""
+"""Lifecycle of a node's active runs: start, resume after a restart, and end.
+
+The node stores three records of a run: the hub's ``offer``, its own worker's description of the offered plan
+(``described``), and the hub's ``start``, which lists the parties that take part after all. :meth:`ActiveRuns.begin` works
+from these records alone, so it serves both a new run and one that continues after a restart. An active run occupies one
+of the node's *slots*, which limit how many run at once.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +63,7 @@ class ActiveRuns:
         on_slot_freed: called when a run releases its slot without the hub having ended it.
         clock: returns the POSIX time.
         sign: signs deterministically with the node's key.
+        home: the node's home.
     """
 
     def __init__(
@@ -98,7 +105,9 @@ class ActiveRuns:
         self._drop = drop
         self._on_slot_freed = on_slot_freed
         self._clock = clock
-        self._timeouts: dict[str, asyncio.TimerHandle] = {}
+        self._timeouts: dict[str, asyncio.TimerHandle] = {}  # each active run's timer for ``max_run_time``
+
+        # The notifier replaces this callback, which is called when an active run ends.
         self.on_finish: Callable[[End], None] = lambda _: None
 
     def serialize_binding(self, offer: Offer, codebook: Mapping[str, Any]) -> dict[str, Any]:
@@ -164,7 +173,7 @@ class ActiveRuns:
         # The policy is checked again, because the run may start with fewer parties than were offered.
         self._check_policy(offer, start, described)
 
-        if offer.hosts.get(self._name) == self._name:
+        if offer.hosts.get(self._name) == self._name:  # a party that bears this node's name uses its data
             self._budgets.begin(offer, start, described.summary)
 
         self._sealed_channel.pin(offer.run, offer.certificates, self._runs.recalled(offer.run))
@@ -253,6 +262,7 @@ class ActiveRuns:
         else:
             # A failed or stopped run may be resumed, so its state stays until the node forgets the run.
             self._spawn(stopped)
+
         if self._active.pop(run, None) is not None:
             self.on_finish(end)
 
@@ -327,6 +337,7 @@ class ActiveRuns:
             timer.cancel()
 
     def _hosts_any(self, offer: Offer, names: Sequence[str]) -> bool:
+        """Return whether this node hosts any of these parties."""
         return any(offer.hosts.get(name) == self._name for name in names)
 
     def _decline(self, offer: Offer, error: HansaError) -> None:
@@ -336,17 +347,15 @@ class ActiveRuns:
 
         for party, host in offer.hosts.items():
             if host == self._name:
-                reason = packets.sentence(str(error))
-                self._egress.send_to_hub(
-                    Trouble(
-                        run=offer.run,
-                        attempt=offer.attempt,
-                        party=party,
-                        kind=type(error).__name__,
-                        cause=reason,
-                        fatal=True,
-                    )
+                trouble = Trouble(
+                    run=offer.run,
+                    attempt=offer.attempt,
+                    party=party,
+                    kind=type(error).__name__,
+                    cause=packets.sentence(str(error)),
+                    fatal=True,
                 )
+                self._egress.send_to_hub(trouble)
 
     def _time_out(self, spec: RunSpec) -> None:
         """End a run that exceeded the node's time limit. The hub might never end it, and other runs need its slot."""

@@ -2,6 +2,9 @@
 
 Messages are sealed exactly as if the hub relayed them, so a direct stream changes only who can observe the traffic.
 The node without an address dials; if both have one, the node whose name sorts first does.
+
+A :class:`~hansa.deployment.transport.link.Link` holds the message queues with one peer, and outlives the gRPC *streams*
+that carry it. A node's *epoch* identifies its database, and so reveals in the handshake that it was restored from a backup.
 """
 
 from __future__ import annotations
@@ -98,11 +101,18 @@ class DirectLinks:
         self._spool_capacity = spool_capacity
         self._log = log
         self._clock = clock
+
         self._links: dict[str, Link] = {}
         self._send_slots = SendSlots()
+
+        # For each peer that this node dials, the task that keeps a stream open, and the peer's latest address.
         self._dial_tasks: dict[str, asyncio.Task[None]] = {}
         self._addresses: dict[str, str] = {}
+
+        # For each peer that has dialled this node, the task that serves its stream.
         self._streams: dict[str, asyncio.Task[str]] = {}
+
+        # listen() sets these.
         self._server: grpc.aio.Server | None = None
         self._idle_connections: IdleConnections | None = None
         self._idle_watcher: asyncio.Future[None] | None = None
@@ -213,10 +223,13 @@ class DirectLinks:
                 # Log and retry even unexpected errors: without this stream the run would hang.
                 self._log.failed("no direct link", error, peer=peer_name, address=address)
 
-            await asyncio.sleep(backoff * (0.5 + secrets.randbelow(1000) / 1000))
+            jitter = 0.5 + secrets.randbelow(1000) / 1000
+            await asyncio.sleep(backoff * jitter)
             backoff = min(MAX_BACKOFF, backoff * 2)
 
     def _accept(self, peer_name: str) -> Callable[[Welcome], None]:
+        """Return the function that checks a dialled peer's ``Welcome``."""
+
         def accept(welcome: Welcome) -> None:
             if welcome.federation != self._credentials().identity.federation:
                 raise IdentityError(f"federation mismatch: peer '{peer_name}' belongs to '{welcome.federation}'")
@@ -226,7 +239,8 @@ class DirectLinks:
         return accept
 
     def _greet(self, link: Link, epoch: str) -> None:
-        # The hub reports which runs the peer lost; here we only reset the lanes' sequence numbers.
+        """Tell a link its peer's epoch, from either side of a handshake."""
+        # The hub reports which runs the peer lost; here we only reset the link's sequence numbers.
         if link.greet(epoch, self._runs_with(link.peer, epoch)):
             self._log.warning("peer was restored from a backup", peer=link.peer)
 
@@ -302,6 +316,7 @@ class DirectLinks:
         return certificate
 
     def _link(self, peer_name: str) -> Link:
+        """Return the link with a peer, which is created on first use."""
         link = self._links.get(peer_name)
         if link is None:
             link = Link(

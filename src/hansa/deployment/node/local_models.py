@@ -78,10 +78,12 @@ def tables(home: Path, run: str) -> dict[str, Message]:
 
 
 def _query_node(home: Path, run: str) -> owner_socket.KeptList:
+    """Ask the running node what it stores of a run: the accepted plan, the results and its party's state."""
     return owner_socket.ask(home, owner_socket.ShowKept(run), owner_socket.KeptList)
 
 
 def _results(home: Path, stored: owner_socket.KeptList) -> Iterator[tuple[str, Result]]:
+    """Yield each party with its decoded result."""
     spool = Spool(home / "spool")
     for entry in stored.results:
         result, _ = read(entry.body, (Result,), spool)
@@ -165,7 +167,7 @@ def write_signature(home: Path, run: str, folder: Path) -> Path | None:
         if is_self_contained(plan, model_file.read(path)):
             metadata |= model_file.serialize_learner(tables_of(stored.plan))
 
-    if stored.role and roles[stored.role].peers:
+    if stored.role and roles[stored.role].peers:  # each peer ends with a model of its own
         metadata[model_file.PARTY] = stored.party
 
     for model in (path, folder / model_file.BEST):
@@ -177,6 +179,7 @@ def write_signature(home: Path, run: str, folder: Path) -> Path | None:
 
 
 def _read_signature(stored: owner_socket.KeptList) -> Signature | None:
+    """Return the signature that the node recorded of the run's training data, if it has one."""
     if signatures.RECORD in stored.data:
         return signatures.read(Path(stored.data[signatures.RECORD]))
     return None
@@ -192,6 +195,7 @@ def _build_personal_model(stored: owner_socket.KeptList, folder: Path, spool: Sp
 
     global_model = _read_global_model(folder)
 
+    # Most protocols combine the global model with the party's saved state.
     personal_model = None
     if role.personal is not None and role.saves is not None and stored.state is not None:
         state, _ = read(stored.state.body, (role.saves,), spool)
@@ -204,6 +208,8 @@ def _build_personal_model(stored: owner_socket.KeptList, folder: Path, spool: Sp
 
     if personal_model is not None or global_model is None or role.tuned is None:
         return personal_model
+
+    # The others fine-tune the global model on the party's data.
     if not stored.data:
         raise ConfigError(
             f"{name} fine-tunes the global model on the party's data, but node.toml no longer binds that dataset"

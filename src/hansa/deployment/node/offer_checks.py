@@ -2,6 +2,9 @@
 
 The hub names the parties and their machines. A malicious hub could name itself as every party, change the parties
 after the owner's approval, or start with so few that the aggregate is one party's update. These checks reject each case.
+
+A message's ``roles`` lists the parties of each role, and an offer's ``hosts`` gives each party's machine. Data owners with
+which this node exchanges no message may stay unnamed; ``others`` only counts them by role.
 """
 
 from __future__ import annotations
@@ -177,6 +180,7 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
     placeholders = [f"({number})" for number in range(sum(roster.others.values()))]
     data_owners = (*_list_data_owners(plan, roster), *placeholders)
 
+    # The policy is checked for each machine that runs a server, or once without one if the plan has none.
     servers = {offer.hosts[role] for role, kind in plan.roles.items() if not kind.owns and not kind.many}
     for server in servers or {""}:
         request = RunRequest(offer.run, offer.digest, offer.submitter, offer.data, data_owners, server)

@@ -3,6 +3,10 @@
 A node is offline once it has announced its shutdown, or has been disconnected for ``[limits] offline_timeout``. A node that
 restarts within that grace period therefore misses no round. The list goes to the hub's own programs, and to the nodes
 that run a server, an edge or a peer. Each decides for itself whether a round has its quorum without these parties.
+
+An *offline* party may come back; a *gone* one has failed or left the run. A *seat* is the hub's record of one party in
+one run, with the machine that hosts it. A disconnection starts two timers: after the first, the run's events report the
+node, and after the second, the grace period is over and rounds stop waiting for it.
 """
 
 from __future__ import annotations
@@ -63,6 +67,8 @@ class Absentees:
         self._timers: dict[str, list[asyncio.TimerHandle]] = {}  # by disconnected node
         self._reported: set[str] = set()  # the nodes whose disconnection has become an event
         self._offline: set[str] = set()  # the nodes whose grace period is over
+
+        # Run supervision replaces this callback, which is called with each run whose rounds stop waiting for a node.
         self.on_offline: Callable[[str], None] = lambda _: None
 
     def begin(self, run: str) -> None:
@@ -129,6 +135,7 @@ class Absentees:
                 self._run_events.send(node, Absences(run, record.attempt, absent.offline, absent.gone, round))
 
     def _find_absent(self, plan: Described, seats: list[Seat]) -> _Absent:
+        """Return the parties of a run for which its rounds should not wait now."""
         gone = [seat.party for seat in seats if seat.finished in (FAILED, LEFT)]
         offline = [seat.party for seat in seats if seat.host in self._offline and not seat.finished]
 
@@ -142,6 +149,7 @@ class Absentees:
         return self._announced[run].offline
 
     def _mark_offline(self, node: str) -> None:
+        """End a node's grace period, and let its runs continue without it where they can."""
         self._offline.add(node)
         self._report(node)
 
@@ -167,6 +175,7 @@ class Absentees:
         return [run for run in runs if any(seat.host == node and not seat.finished for seat in self._list_seats(run))]
 
     def _list_seats(self, run: str) -> list[Seat]:
+        """Return the seats of the parties that have accepted a run."""
         return [seat for seat in self._run_events.table.seats(run) if seat.answer == "accepted"]
 
     def _cancel_timers(self, node: str) -> None:

@@ -41,6 +41,7 @@ class _Tally:
     metrics: dict[str, tuple[float, float, float]] = field(default_factory=dict)
 
     def add(self, event: Event) -> None:
+        """Count the run's next event. Only the record of a round has metrics."""
         record = self.timeline.add(event)
         self.after = event.number
         if record is None:
@@ -72,7 +73,11 @@ class Summaries:
         self._get_tally = lru_cache(_CACHED_RUNS)(lambda _run: _Tally())
 
     async def answer(self, request: SummarizeRuns, may_see: Callable[[Record], bool]) -> RunSummaries:
-        """Summarize those of the requested runs whose metrics the caller may see."""
+        """Summarize those of the requested runs whose metrics the caller may see.
+
+        The response is limited in size and in time. It says how many of the requested runs it covers, so that the caller
+        can ask again for the rest.
+        """
         summaries = list[RunSummary]()
         size = 0
         covered = 0
@@ -93,6 +98,7 @@ class Summaries:
         return RunSummaries(tuple(summaries), covered)
 
     async def _summarize(self, record: Record) -> RunSummary:
+        """Bring a run's tally up to date with its new events, and return its summary."""
         tally = self._get_tally(record.run)
         statement = record.described.statement
 
