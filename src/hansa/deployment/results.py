@@ -28,8 +28,9 @@ def describe_download(results: Sequence[RoleResult]) -> str:
     """Return what ``hansa fetch`` downloads from the hub for the caller, such as ``"the model and the report"``."""
     if not results:
         return "the run's files"
-    fetchable = [result.holds for result in results if result.fetchable]
-    return f"the {' and the '.join(fetchable or ['metrics'])} and the report"
+
+    downloads = [result.holds for result in results if result.fetchable] or ["metrics"]
+    return " and ".join(f"the {name}" for name in [*downloads, "report"])
 
 
 def describe_remainder(results: Sequence[RoleResult], run: str, here: str = "") -> list[str]:
@@ -49,9 +50,11 @@ def describe_remainder(results: Sequence[RoleResult], run: str, here: str = "") 
     sentences = list[str]()
     nodes_by_kind = dict[str, list[str]]()
     for result in results:
-        if result.holds and HUB not in result.hosts:
+        if not result.holds:  # This role keeps no result.
+            continue
+        if HUB not in result.hosts:
             nodes_by_kind.setdefault(result.holds, []).extend(result.hosts)
-        elif result.holds and not result.fetchable:
+        elif not result.fetchable:
             sentences.append(f"the {result.holds} stays on the hub: you are not authorized to fetch it")
 
     for kind, nodes in nodes_by_kind.items():

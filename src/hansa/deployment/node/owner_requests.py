@@ -31,7 +31,7 @@ class OwnerRequests:
         self._active = active
         self._supervisor = supervisor
         self._mailbox = mailbox
-        self._pending: dict[tuple[str, int], asyncio.Future[bytes]] = {}
+        self._pending: dict[tuple[str, int], asyncio.Future[bytes]] = {}  # by run and request number
         supervisor.on_answer = self._on_answer
 
     async def ask(self, run: str, tag: str, frame: bytes) -> bytes:
@@ -45,14 +45,14 @@ class OwnerRequests:
             ConfigError: no such run is active here, or it does not accept this request.
             MessageError: the frame is not a valid request.
         """
-        matching = [name for name in self._active if run and name.startswith(run)]
+        matching = [run_id for run_id in self._active if run and run_id.startswith(run)]
         if len(matching) != 1:
             raise ConfigError(f"{len(matching)} active runs on this node match the prefix {run!r}; see: hansa runs")
 
         (run,) = matching
         active_run = self._active[run]
         number = fields_of(frame).get("round")
-        if tag not in active_run.discloses:
+        if tag not in active_run.discloses:  # Its keys are the tags of the plan's message classes.
             raise ConfigError(f"run {run} does not accept this request; its protocol must be prediction_service")
         if type(number) is not int or len(frame) > INLINE or (run, number) in self._pending:
             raise MessageRefused(f"invalid request: it needs a unique request number and at most {INLINE:,} bytes")
@@ -69,8 +69,8 @@ class OwnerRequests:
 
     def forget(self, run: str) -> None:
         """Fail the pending requests of a finished run."""
-        for (name, _), future in self._pending.items():
-            if name == run and not future.done():
+        for (pending_run, _), future in self._pending.items():
+            if pending_run == run and not future.done():
                 future.set_exception(ConfigError(f"run {run} ended before it answered"))
 
     def _on_answer(self, run: str, body: Body) -> None:

@@ -4,6 +4,10 @@ A run reserves its full privacy cost when the node accepts it, except while it i
 the same transaction that releases it, so after a crash every released answer has been counted exactly once. The unused
 part of a reservation is refunded when the run ends, unless it started and its epsilon relies on secret cohorts. Runs
 without a budget are recorded too: no epsilon covers them, and every total says so.
+
+The node calls :class:`DataBudgets` in this order: ``require_budget`` when it examines an offer, ``reserve`` when it accepts,
+``begin`` when the run starts, and ``count`` before each *answer*, a message that its party releases in the run. Privacy
+loss is passed around as pairs of a run's ``Expense`` and the number of answers for which the run is charged.
 """
 
 from __future__ import annotations
@@ -61,6 +65,7 @@ def compute_balance(policy: Policy, spent: Sequence[tuple[Expense, int]], unbudg
     epsilon = lifetime(spent, policy.max_delta, relation=relation)
     delta = compose_deltas(spent, policy.max_delta, relation)
 
+    # Client-level DP, which has an RDP curve, may rely on others' noise. Release 0.2.0 did not store whose.
     noise_sources = {loss.noise for loss, _ in list_charges(spent) if loss.divergences}
     assumptions = []
     if noise_sources & {"central", "unknown"}:
@@ -98,13 +103,13 @@ class DataBudgets:
         self._policy = policy
         self._audit = audit
         self._clock = clock
-        self._daily_row_limits: dict[str, tuple[str, int]] = {}
+        self._daily_row_limits: dict[str, tuple[str, int]] = {}  # by run: its dataset and its limit; set by `begin`
 
     def record_earlier_runs(self, runs: NodeRunTable, name: str) -> None:
         """Complete a ledger of 0.2.0 from the runs that the node ``name`` still holds: unbudgeted runs, and adjacencies."""
         for run in self._table.list_unrecorded():
             offer = runs.offer(run)
-            if offer.hosts.get(name) == name:
+            if offer.hosts.get(name) == name:  # The node hosted a client, which is named after it.
                 self._table.add_unbudgeted(run, offer.data)
 
         for run in self._table.list_budgeted():
@@ -143,6 +148,7 @@ class DataBudgets:
             self._daily_row_limits[offer.run] = offer.data, plan.terms.rows_a_day
 
     def _require_query_allowed(self, offer: Offer, roster: Offer | Start, plan: PlanSummary) -> None:
+        """Check a query against the earlier ones on its dataset, given the parties that ``roster`` lists."""
         answered = self._questions.about(offer.data)
         check_question(
             policy=self._policy().select(offer.data, offer.submitter, plan.protocol),
@@ -184,11 +190,14 @@ class DataBudgets:
         return ""
 
     def _count_privacy(self, spec: RunSpec, round: int) -> str:
+        """Charge an answer to the run's reservation and audit it, or return why it must be withheld."""
         data = self._table.data(spec.run)
         previous_answers = self._table.answers(spec.run)
-        if not self._table.answer(spec.run, spec.attempt, round):
+        is_allowed = self._table.answer(spec.run, spec.attempt, round)  # This also counts it.
+        if not is_allowed:
             return f"privacy budget exhausted: the plan allows {previous_answers} answers"
 
+        # A further message of a round that is already counted costs nothing, and gets no audit record.
         answers = self._table.answers(spec.run)
         if answers > previous_answers:
             balance = self.balance(data)

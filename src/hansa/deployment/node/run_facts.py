@@ -143,6 +143,7 @@ def collect_facts(
     if owns_data and offer.data in settings.data:
         data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse())
         budget = _describe_budget(budgets, offer, summary, settings.policy.limit_of(offer.data))
+
     reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
     return RunFacts(
         node=node,
@@ -185,6 +186,7 @@ def find_related(offer: Offer, plan: Described, runs: NodeRunTable) -> RelatedRu
 
 
 def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, limit: float | None) -> BudgetFacts:
+    """Return the state of the dataset's privacy budget without the offered run, and with it."""
     before, after, cost = budgets.forecast(offer, summary)
     # A frame that holds an int for a float is not canonical, and would be rejected.
     return BudgetFacts(
@@ -202,6 +204,7 @@ def _to_float(number: float | None) -> float | None:
 
 
 def _locate_role(node: str, role: str, offer: Offer, plan: Described) -> RoleFacts:
+    """Return where a role runs. Parties that the offer only counts, and machines beyond the limit, are unnamed."""
     hosts = {offer.hosts[party] for party in offer.roles[role]}
     others = sorted(hosts - {node})
     unnamed = offer.others.get(role, 0) + len(others[MAX_NAMES:])
@@ -211,6 +214,7 @@ def _locate_role(node: str, role: str, offer: Offer, plan: Described) -> RoleFac
 
 
 def _describe_binding(binding: Binding, use: DataUse) -> DataFacts:
+    """Describe a dataset from its settings in ``node.toml``, and from what a worker found that the run reads of it."""
     _, _, query = split_source(binding.source)
     options: dict[str, Any] = dict(parse_qsl(query))
     options.update(binding.options)

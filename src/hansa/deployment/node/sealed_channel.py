@@ -1,4 +1,12 @@
-"""End-to-end encryption between nodes: the pinned keys of each run's machines, and envelope sequence numbers."""
+"""End-to-end encryption between nodes: the pinned keys of each run's machines, and envelope sequence numbers.
+
+To *seal* a message is to encrypt and authenticate it for the receiver's machine, so that the hub can only relay it. Its
+*envelope* binds it to the federation, the run and attempt, both machines and parties, its tag and a sequence number. The
+receiver builds the envelope that it expects, so a replayed, reordered or redirected message does not open.
+
+A machine's keys are *pinned* when they are first seen, and other keys for that name are rejected afterwards. Its *epoch*
+identifies its database. Before a run's first message, call :meth:`SealedChannel.pin` and :meth:`SealedChannel.bind`.
+"""
 
 from __future__ import annotations
 
@@ -87,6 +95,7 @@ class SealedChannel:
     def _verify_and_pin(
         self, certificates: Mapping[str, str], recalled: Collection[str], check_expiry: bool
     ) -> dict[str, SealingPublic]:
+        """Verify each machine's certificate, pin its keys or compare them with the pinned ones, and return them."""
         keys: dict[str, SealingPublic] = {}
         for name, pem in certificates.items():
             if name in recalled:
@@ -157,7 +166,9 @@ class SealedChannel:
         me = self._credentials().identity.name
         context = self._context(spec, sender_epoch=self._mailbox.epoch, receiver_epoch=self._epoch(spec, host))
         number = self._mailbox.next_number(_sequence_scope(spec), sender, receiver)
-        envelope = self._envelope(context, me, host, sender, receiver, body.tag, number)
+        envelope = self._envelope(
+            context, sender_host=me, receiver_host=host, sender=sender, receiver=receiver, tag=body.tag, number=number
+        )
 
         if body.inline is not None:
             ciphertext = seal(envelope, body.inline, local_keys, peer_keys)
@@ -181,11 +192,19 @@ class SealedChannel:
         scope = _sequence_scope(spec)
         number = self._mailbox.last_number(scope, parcel.sender, parcel.receiver) + 1
         source = body.inline if body.inline is not None else self._spool.path(body.blob)
-        Sequence(number).accept(read_header(source).envelope.sequence)
+        Sequence(number).accept(read_header(source).envelope.sequence)  # raises unless it has the expected number
 
         me = self._credentials().identity.name
         context = self._context(spec, sender_epoch=self._epoch(spec, host), receiver_epoch=self._mailbox.epoch)
-        expected = self._envelope(context, host, me, parcel.sender, parcel.receiver, body.tag, number)
+        expected = self._envelope(
+            context,
+            sender_host=host,
+            receiver_host=me,
+            sender=parcel.sender,
+            receiver=parcel.receiver,
+            tag=body.tag,
+            number=number,
+        )
 
         if isinstance(source, bytes):
             frame = open_sealed(source, expected, local_keys, peer_keys)
@@ -212,7 +231,7 @@ class SealedChannel:
         return epoch
 
     def _context(self, spec: RunSpec, sender_epoch: str, receiver_epoch: str) -> str:
-        """Return an envelope's ``run`` field."""
+        """Return an envelope's ``run`` field: the run and attempt, both machines' epochs, and the plan's digest if bound."""
         context = f"{_sequence_scope(spec)}/{sender_epoch}/{receiver_epoch}"
         return f"{context}/{self._plans[spec.run]}" if spec.run in self._plans else context
 

@@ -24,11 +24,9 @@ from hansa.deployment.wire.packets import End, Offer
 CHECK_INTERVAL: Final = 600.0
 """Maximum seconds between two checks of the certificates."""
 MEMBER_NOTICE = 14 * 86400.0
+"""Seconds before its expiry at which a member's certificate is reported; see ``_compute_notice``."""
 AUTHORITY_NOTICE = 90 * 86400.0
-"""Seconds before its expiry at which a certificate is reported, capped at a sixth of its lifetime.
-
-Daemons renew theirs when a third is left, so a report about one means that its renewal is overdue.
-"""
+"""The same for the CA's certificate."""
 _ADVICE: Final = {
     "authority": "a new federation must be created before then",
     "hub": "it was not renewed; see the hub's log",
@@ -103,13 +101,14 @@ class Notifier:
         """Report each certificate that is about to expire, once. Return the seconds until the next check."""
         now = self._machine.clock()
         certificates = list(self._list_certificates())
-        expiring = [item for item in certificates if item.not_after - _compute_notice(item) <= now <= item.not_after]
+        expiring = [certificate for certificate in certificates if _is_expiring(certificate, now)]
         for kind in CERTIFICATE_KINDS:
             self._machine.metrics.certificates_expiring.set(sum(item.kind == kind for item in expiring), kind)
 
         for certificate in expiring:
             self._report_expiry(certificate)
 
+        # Check several times within the shortest period of notice, so that no certificate expires unreported.
         shortest_notice = min(_compute_notice(certificate) for certificate in certificates)
         return max(1.0, min(CHECK_INTERVAL, shortest_notice / 4))
 
@@ -129,6 +128,7 @@ class Notifier:
             await asyncio.sleep(delay)
 
     def _list_certificates(self) -> Iterator[_Validity]:
+        """Yield the CA's certificate, this machine's own and, on a hub, those of all members that are not revoked."""
         machine = self._machine
         machine_certificate = machine.credentials.certificate
         authority_pem = machine.credentials.authority_pem
@@ -216,9 +216,19 @@ def sample_gauges(machine: Hub | Node) -> None:
     machine.metrics.notifications_queued.set(count_queued(machine.database))
 
 
+def _is_expiring(validity: _Validity, now: float) -> bool:
+    """Return whether a certificate is still valid, but within its period of notice."""
+    return validity.not_after - _compute_notice(validity) <= now <= validity.not_after
+
+
 def _compute_notice(validity: _Validity) -> float:
+    """Return the seconds before its expiry at which a certificate is reported, which are at most a sixth of its lifetime.
+
+    Daemons renew theirs when a third is left, so a report about one means that its renewal is overdue.
+    """
     notice = AUTHORITY_NOTICE if validity.kind == "authority" else MEMBER_NOTICE
-    return min(notice, (validity.not_after - validity.not_before - BACKDATE) / 6)
+    lifetime = validity.not_after - validity.not_before - BACKDATE
+    return min(notice, lifetime / 6)
 
 
 def _get_submitter(offer: Offer) -> str:
@@ -232,4 +242,5 @@ def _make_safe(name: str) -> str:
     >>> _make_safe("<!channel> hearts v2.1 https://x.example")
     '??channel? hearts v2.1 https???x?example'
     """
+    # A dot before a letter is replaced too, because it could form a domain name.
     return re.sub(r"[^\w .-]|\.(?=[^\W\d])", "?", name[:80])

@@ -73,6 +73,7 @@ def authorize_user(settings: OidcSettings, id_token: Mapping[str, Any], userinfo
             f" a role at this console ({detail})"
         )
 
+    # A user who is mapped to a submitter acts as that member, unless they are an operator.
     claims = id_token if settings.submitter_claim in id_token else userinfo
     submitter = _find_submitter(settings, claims)
     if submitter and "submitter" in roles and "operator" not in roles:

@@ -1,5 +1,8 @@
 """An OpenID Connect relying party: discovery, the authorization code flow with PKCE, and ID token validation.
 
+A login has two halves. :meth:`Provider.make_authorization_url` sends the browser to the provider, and
+:meth:`Provider.redeem` turns the code with which it returns into a user.
+
 Authlib builds the requests and validates the claims, and joserfc verifies the signature. The requests themselves go
 through :mod:`~hansa.deployment.process.http_client`, for its proxies, CAs and limits.
 
@@ -38,7 +41,10 @@ ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES25
 CLOCK_SKEW: Final = 60
 """Tolerance for the times in an ID token, in seconds."""
 TIMEOUT: Final = 15.0
+"""Timeout for a request to the provider, in seconds."""
 METADATA_TTL: Final = 3600.0
+"""Seconds for which the provider's metadata is cached."""
+_MAX_CONCURRENT_DISCOVERIES: Final = 4
 _ENDPOINTS: Final = ("authorization_endpoint", "token_endpoint", "jwks_uri")
 _INVALID: Final = (JoseError, ValueError, TypeError, KeyError, AttributeError, RecursionError)
 """What the libraries raise for malformed tokens and keys."""
@@ -71,7 +77,7 @@ class Provider:
         self._route = replace(route, ca_file=str(home / settings.ca_file)) if settings.ca_file else route
         self._metadata: Mapping[str, Any] = {}
         self._metadata_expiry = 0.0
-        self._discovering = threading.BoundedSemaphore(4)
+        self._discovering = threading.BoundedSemaphore(_MAX_CONCURRENT_DISCOVERIES)
 
     def discover(self) -> Mapping[str, Any]:
         """Return the provider's metadata.
@@ -92,18 +98,7 @@ class Provider:
         finally:
             self._discovering.release()
 
-        if metadata.get("issuer") != issuer:
-            stated = printable(str(metadata.get("issuer")))
-            raise ConfigError(f"the provider's issuer is {stated}, not {issuer}; [oidc] issuer must match it exactly")
-
-        endpoints = list(_ENDPOINTS)
-        if "userinfo_endpoint" in metadata:
-            endpoints.append("userinfo_endpoint")
-        for name in endpoints:
-            url = metadata.get(name)
-            if not isinstance(url, str) or not is_secure_url(url, allow_loopback=not issuer.startswith("https:")):
-                raise ConfigError(f"the provider's {name} is missing, or is not an https URL")
-
+        _validate_metadata(metadata, issuer)
         self._metadata = metadata
         self._metadata_expiry = time.monotonic() + METADATA_TTL
         return metadata
@@ -139,12 +134,13 @@ class Provider:
 
         access_token = str(tokens.get("access_token", ""))
         claims = self._verify(tokens["id_token"], request.nonce, access_token)
-        return authorize_user(self.settings, claims, self._complete_claims(claims, access_token))
+        return authorize_user(self.settings, claims, self._fetch_userinfo(claims, access_token))
 
     def fetch_keys(self) -> KeySet:
         """Return the provider's current signing keys. They are not cached, so a rotation takes effect at once."""
         document = self._get_json("JWKS", self.discover()["jwks_uri"])
         try:
+            # Symmetric ("oct") keys and encryption keys are left out.
             keys = [key for key in document["keys"] if key.get("kty") != "oct" and key.get("use", "sig") == "sig"]
             return KeySet.import_key_set({"keys": keys})
         except _INVALID:
@@ -210,8 +206,8 @@ class Provider:
             raise IdentityError("the provider's ID token is invalid: its 'sub' is not a subject identifier")
         return dict(claims)
 
-    def _complete_claims(self, claims: Mapping[str, Any], access_token: str) -> Mapping[str, Any]:
-        """Return the UserInfo response if the ID token lacks a claim that the console uses."""
+    def _fetch_userinfo(self, claims: Mapping[str, Any], access_token: str) -> Mapping[str, Any]:
+        """Return the UserInfo response if the ID token lacks a claim that the console uses; otherwise nothing."""
         settings = self.settings
         url = self.discover().get("userinfo_endpoint")
 
@@ -238,6 +234,24 @@ class Provider:
         return _parse_json(what, http_client.request("GET", url, headers=headers, timeout=TIMEOUT, route=self._route))
 
 
+def _validate_metadata(metadata: Mapping[str, Any], issuer: str) -> None:
+    """Check that a discovery document is the configured issuer's, and that its endpoints are safe to call."""
+    if metadata.get("issuer") != issuer:
+        stated = printable(str(metadata.get("issuer")))
+        raise ConfigError(f"the provider's issuer is {stated}, not {issuer}; [oidc] issuer must match it exactly")
+
+    endpoints = list(_ENDPOINTS)
+    if "userinfo_endpoint" in metadata:
+        endpoints.append("userinfo_endpoint")
+
+    # Plain HTTP on loopback is allowed only if the issuer itself uses it.
+    allow_loopback = not issuer.startswith("https:")
+    for name in endpoints:
+        url = metadata.get(name)
+        if not isinstance(url, str) or not is_secure_url(url, allow_loopback=allow_loopback):
+            raise ConfigError(f"the provider's {name} is missing, or is not an https URL")
+
+
 def describe_oauth_error(answer: Mapping[str, Any]) -> str:
     """Return the printable code and description of an OAuth error response."""
     parts = [str(answer[name]) for name in ("error", "error_description") if answer.get(name)]
@@ -245,6 +259,7 @@ def describe_oauth_error(answer: Mapping[str, Any]) -> str:
 
 
 def _parse_json(what: str, response: http_client.Response, *, accept_errors: bool = False) -> dict[str, Any]:
+    """Return a successful response's JSON object, or with ``accept_errors`` an OAuth error. ``what`` names it in errors."""
     try:
         value = json.loads(response.body)
     except (ValueError, RecursionError):

@@ -18,8 +18,9 @@ from hansa.deployment.process.http_client import check_url
 from hansa.errors import ConfigError, IdentityError
 
 HUB_ROLES: Final = ("operator", "observer", "submitter")
+"""The roles at a hub's console, in order of precedence for a user who is in several groups."""
 NODE_ROLES: Final = ("approver", "auditor")
-"""Like :data:`HUB_ROLES`, in order of precedence for a user who is in several groups."""
+"""The roles at a node's console, in the same kind of order."""
 CALLBACK_PATH: Final = "/login/oidc/callback"
 """The path of the redirect URI."""
 MIN_SESSION: Final = 60.0
@@ -73,7 +74,8 @@ class OidcSettings:
                 yield "exclusive needs an issuer, or nobody could log in"
             return
 
-        if not is_secure_url(self.issuer) or set("?#") & set(self.issuer):
+        has_query_or_fragment = "?" in self.issuer or "#" in self.issuer
+        if not is_secure_url(self.issuer) or has_query_or_fragment:
             yield 'issuer must be an https URL without a query, such as "https://id.example.org"; http only on loopback'
         if not self.client_id:
             yield "client_id is required: register the console as a client at the provider"

@@ -43,14 +43,7 @@ class Address:
         if not 0 <= self.port <= 65535:
             raise ConfigError(f"port must be between 0 and 65535, not {self.port}")
         if self.ip is None:
-            labels = self.host.removesuffix(".").split(".")
-            if len(self.host) > 253 or not all(_LABEL.fullmatch(label) for label in labels):
-                raise ConfigError(f"{self.host!r} is neither an IP address nor a valid hostname")
-            # Resolvers read 127.1, 0x7f000001 and 0 as addresses, the last as the wildcard.
-            if re.fullmatch(r"[0-9]+|0[xX][0-9A-Fa-f]*", labels[-1]):
-                raise ConfigError(
-                    f"{self.host!r} is an incomplete IP address; write all four octets, such as 127.0.0.1"
-                )
+            _check_hostname(self.host)
 
     @staticmethod
     def of(text: str) -> Address:
@@ -66,7 +59,8 @@ class Address:
             raise ConfigError(f"{text!r} has no host; to listen everywhere write 0.0.0.0:{port} or [::]:{port}")
 
         bracketed = host.startswith("[") and host.endswith("]")
-        if bracketed != (":" in host):
+        is_ipv6 = ":" in host
+        if bracketed != is_ipv6:
             raise ConfigError(f"invalid address {text!r}; put an IPv6 address in brackets, such as [::1]:{port}")
         return Address(host[1:-1] if bracketed else host, int(port))
 
@@ -105,6 +99,17 @@ class Address:
         if self.wildcard:
             return Address("::1" if ":" in self.host else "127.0.0.1", self.port)
         return self
+
+
+def _check_hostname(host: str) -> None:
+    """Check that a host that is no IP address is a DNS name, which no resolver would read as an address."""
+    labels = host.removesuffix(".").split(".")
+    if len(host) > 253 or not all(_LABEL.fullmatch(label) for label in labels):
+        raise ConfigError(f"{host!r} is neither an IP address nor a valid hostname")
+
+    # Resolvers read 127.1, 0x7f000001 and 0 as addresses, the last as the wildcard.
+    if re.fullmatch(r"[0-9]+|0[xX][0-9A-Fa-f]*", labels[-1]):
+        raise ConfigError(f"{host!r} is an incomplete IP address; write all four octets, such as 127.0.0.1")
 
 
 @final

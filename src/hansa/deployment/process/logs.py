@@ -1,7 +1,8 @@
 """Structured logging for hubs, nodes and workers: one line per record on standard error, as text or JSON.
 
-A :class:`Log` is an immutable name with bound fields, on top of the standard library's ``logging``. Network input never
-controls levels, formats or destinations.
+A :class:`Log` is an immutable name with bound fields, on top of the standard library's ``logging``. It converts the fields
+to safe scalars, and attaches them to the record as its attribute ``fields``. :func:`write_logs` installs the handler that
+rate-limits and formats the records. Network input never controls levels, formats or destinations.
 
 *Guarantees*, whatever a peer sends: a record is one line, and a field has at most :data:`LONGEST` characters.
 Non-printable characters are escaped, including line breaks, terminal escape sequences and bidirectional controls. A
@@ -67,6 +68,7 @@ _SECRET: Final = frozenset(
 )
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,39}", re.ASCII)
 _BARE: Final = re.compile(r"[^\s\"=\\]+")
+"""Matches a value that needs no quotes in the text format."""
 _ROOT: Final = "hansa"
 
 
@@ -119,6 +121,7 @@ class Log:
         self._write("error", event, {**fields, "error": error}, _safe_tail(text))
 
     def _write(self, level: Level, event: str, fields: Mapping[str, Value], trace: str = "") -> None:
+        """Emit a record with the bound and the given fields, without those that are None, and the usual ones first."""
         _check(fields)
         logger = logging.getLogger(f"{_ROOT}.{self.name}")
         if not logger.isEnabledFor(_LEVELS[level]):
@@ -193,6 +196,7 @@ def _rate_limit_filter(clock: Callable[[], float]) -> Callable[[logging.LogRecor
         if source is None:
             return True
 
+        # This is None if the record is over the limit, and otherwise the number that were suppressed before it.
         suppressed = rates.take(f"{record.name} {record.getMessage()} {source}")
         if suppressed:
             record.__dict__["fields"] = {**fields, "left_out": suppressed}
@@ -215,6 +219,7 @@ def _redact(text: str) -> str:
 
 
 def _check(fields: Mapping[str, Value]) -> None:
+    """Raise ``ValueError`` for a field name that is malformed or reserved, or that has a word such as "token"."""
     for name in fields:
         if not _NAME.fullmatch(name) or name in _RESERVED_FIELDS or name == "traceback":
             raise ValueError(
@@ -269,12 +274,14 @@ def _fields_of(record: logging.LogRecord) -> tuple[str, str, dict[str, str | int
 
 
 def _time(record: logging.LogRecord) -> str:
+    """Return a record's time in ISO 8601, in UTC and with milliseconds."""
     millis = int(record.created * 1000)
     seconds = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(millis // 1000))
     return f"{seconds}.{millis % 1000:03d}Z"
 
 
 def _format_value(value: str | int | float | bool, max_length: int) -> str:
+    """Return a value for the text format, quoted and escaped if it could otherwise be mistaken for further fields."""
     if isinstance(value, bool):
         return "yes" if value else "no"
 

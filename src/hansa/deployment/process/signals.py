@@ -56,12 +56,13 @@ def _catch_signals() -> Iterator[asyncio.Queue[str]]:
     loop = asyncio.get_running_loop()
     received: asyncio.Queue[str] = asyncio.Queue()
     old_handlers = {signum: signal.getsignal(signum) for signum in SHUTDOWN_SIGNALS}
-    names: list[str] = []
+    num_signals = 0
 
     def take(name: str) -> None:
-        names.append(name)
+        nonlocal num_signals
+        num_signals += 1
         received.put_nowait(name)
-        if len(names) == 2:
+        if num_signals == 2:
             for signum in SHUTDOWN_SIGNALS:
                 loop.remove_signal_handler(signum)
 
@@ -112,6 +113,7 @@ async def run_until_signal(
 async def _await_drain(
     drain: Awaitable[None], working: asyncio.Future[None], received: asyncio.Queue[str], grace_period: float, log: Log
 ) -> Literal["drained", "stopped"]:
+    """Run the drain until it ends, a second signal arrives or the grace period is over, and return which it was."""
     draining = asyncio.ensure_future(drain)
     second = asyncio.ensure_future(received.get())
     pending: tuple[asyncio.Future[None] | asyncio.Future[str], ...] = (draining, second)
@@ -129,6 +131,7 @@ async def _await_drain(
             log.warning("stopping immediately", signal=second.result())
             return "stopped"
 
+        # An error of the drain, or of the work that ended meanwhile, is raised here.
         draining.result()
         if working.done():
             working.result()
@@ -169,6 +172,7 @@ def die_with(parent: int) -> None:
 
 
 def _poll_parent(parent: int) -> None:
+    """Kill this process once it has another parent, which means that the original one has died."""
     while os.getppid() == parent:
         time.sleep(0.2)
     os.kill(os.getpid(), signal.SIGKILL)

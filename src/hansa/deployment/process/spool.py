@@ -1,4 +1,7 @@
-"""The spool: a folder of large frames, each written once and read through ``mmap``.
+"""The spool: a folder of large frames (encoded messages), each written once and read through ``mmap``.
+
+A file is named ``NAME.part`` while a :class:`Draft` writes it, ``NAME`` once it is complete, and ``NAME.free`` if it has
+been removed and awaits recycling.
 
 A frame's writer and reader are different processes on one machine. The reader maps the file, so tensors are zero-copy
 views of the page cache. Creating a file costs far more than overwriting one, so removed files are recycled. A reader
@@ -96,6 +99,8 @@ class Spool:
     ) -> None:
         self.folder = Path(folder)
         self.copies = copies
+
+        # What is known of the replica store. A background thread deletes replicas; the lock guards it and `_removed`.
         self._replicated: set[str] = set()
         self._removed: Counter[str] = Counter()  # pending deletions; an upload in flight adds a second one
         self._lost: set[str] = set()  # neither here nor in the replica store, which is not asked again
@@ -168,12 +173,13 @@ class Spool:
         """
         if self.copies is not None and name not in self._replicated:
             try:
-                await asyncio.to_thread(self._copy, name, self.copies)
+                await asyncio.to_thread(self._upload, name, self.copies)
             except BaseException:
                 self.remove(name)
                 raise
 
-    def _copy(self, name: str, copies: Copies) -> None:
+    def _upload(self, name: str, copies: Copies) -> None:
+        """Upload a frame. This runs on a thread, which continues even if :meth:`share` is cancelled."""
         copies.put(name, self.path(name))
         self._replicated.add(name)
         if not self.path(name).exists():  # removed meanwhile, perhaps before the copy was there
@@ -198,6 +204,7 @@ class Spool:
                 self.copies.put(name, self.path(name))
                 self._replicated.add(name)
 
+        # Verifying or mapping a frame downloads it if it is missing or damaged here.
         for name in needed:
             try:
                 self.verify(name)
@@ -375,6 +382,7 @@ class Spool:
                 self._removed -= names
 
     def _checksum_matches(self, name: str) -> bool:
+        """Return whether a frame has the CRC-32 with which its name ends. A missing file is downloaded first, if possible."""
         if self.path(name).is_file() and not self.path(name).stat().st_size:  # an empty file cannot be mapped
             return False
 
@@ -398,8 +406,12 @@ class Spool:
         return files
 
     def _reuse_file(self, part: Path, size: int) -> int | None:
-        """Open the unmapped recycled file that is closest to ``size``, and rename it to ``part``."""
-        for _, path in sorted(self._recyclable_files(), key=lambda entry: abs(entry[0] - size)):
+        """Open the unmapped recycled file that is closest to ``size``, rename it to ``part``, and return its descriptor.
+
+        A file that a reader still maps has a shared lock, so the exclusive one fails. The result is None if no file is free.
+        """
+        closest_first = sorted(self._recyclable_files(), key=lambda entry: abs(entry[0] - size))
+        for _, path in closest_first:
             try:
                 descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
             except FileNotFoundError:
@@ -418,7 +430,7 @@ class Spool:
 
 @final
 class Draft:
-    """A frame that is being written; see :meth:`Spool.draft`."""
+    """A frame that is being written; see :meth:`Spool.draft`. If it is ``checked``, its final name ends with its CRC-32."""
 
     __slots__ = ("_checksum", "_descriptor", "_folder", "name", "size")
 
@@ -454,7 +466,7 @@ class Draft:
             StoreError: it cannot be kept.
         """
         try:
-            os.ftruncate(self._descriptor, self.size)
+            os.ftruncate(self._descriptor, self.size)  # A recycled file may be longer than this frame.
             if durable:
                 fsync(self._descriptor)
 

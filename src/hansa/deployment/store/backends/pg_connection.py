@@ -180,6 +180,9 @@ def _parse_url(url: str) -> dict[str, Any] | None:
         return None
 
     # After an unescaped @ or /, the rest of a password is parsed as host, port or name and would leak into errors.
+    has_stray_at = "@" in f"{settings.get('host')}{settings.get('dbname')}"
     ports = str(settings.get("port") or "").replace(",", "")
-    misparsed = "@" in f"{settings.get('host')}{settings.get('dbname')}" or (ports and not ports.isdecimal())
-    return None if misparsed else settings
+    has_invalid_port = bool(ports) and not ports.isdecimal()
+    if has_stray_at or has_invalid_port:
+        return None
+    return settings

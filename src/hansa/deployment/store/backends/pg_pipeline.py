@@ -29,7 +29,7 @@ class Batch:
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         self._raw = connection.pgconn
-        self._names: dict[str, bytes] = {}
+        self._names: dict[str, bytes] = {}  # the name under which the server has prepared each statement
 
     def run(self, statements: Iterable[tuple[str, Sequence[Any]]]) -> None:
         """Run statements, each with its values, and discard their rows. After one that fails, none has an effect.
@@ -59,10 +59,13 @@ class Batch:
                 raw.exit_pipeline_mode()
 
     def _wait(self) -> None:
-        """Read each statement's result and its terminating None, up to the pipeline's sync point."""
+        """Read each statement's result and its terminating None, up to the pipeline's sync point; raise the first error.
+
+        A lost connection never reaches that point. It yields only None or repeats its error, so either ends the loop.
+        """
         failure = None
         consecutive_nones = 0
-        while consecutive_nones < 2:  # a lost connection yields only None, or repeats the same error
+        while consecutive_nones < 2:
             result = self._raw.get_result()
             if result is None:
                 consecutive_nones += 1
@@ -100,6 +103,7 @@ def encode_parameter(value: Any) -> bytes | None:
 
 
 def _make_error(result: Any) -> psycopg.Error:
+    """Return psycopg's exception for a failed libpq result, by its SQLSTATE."""
     state = result.error_field(pq.DiagnosticField.SQLSTATE)
     kind: type[psycopg.Error] = psycopg.OperationalError
     if state:

@@ -5,10 +5,13 @@ in-memory SQLite database. Reads use the cache and writes update it immediately.
 the commit are pipelined to PostgreSQL in one round trip.
 
 The cache cannot go stale: only the lease holder writes (:mod:`hansa.deployment.store.backends.pg_lease`), and it loads
-the cache after it takes the lease.
+the cache after it takes the lease. Each holder has a higher *fencing token*, and the *fencing check* before each commit
+fails if another hub has taken the lease since.
 
-Reading an uncached table sends the writes so far, which opens the transaction on the server. If the turn then outlasts
-the idle-in-transaction timeout, the server rolls it back, and it is replayed on a new connection.
+Reading an uncached table sends the writes so far, which opens the transaction on the server. If the event loop's turn then
+outlasts the idle-in-transaction timeout, the server rolls it back, and it is replayed on a new connection.
+
+Callers write SQL in SQLite's dialect, which is translated here.
 """
 
 from __future__ import annotations
@@ -216,6 +219,7 @@ class PostgreSQL:
         self._sent = 0
 
     def _translate_cached(self, statement: str) -> _Statement:
+        """Return a statement's translation, which is computed once."""
         translated = self._statements.get(statement)
         if translated is None:
             translated = self._translate(statement)
@@ -223,7 +227,10 @@ class PostgreSQL:
         return translated
 
     def _translate(self, statement: str) -> _Statement:
+        """Translate a statement from SQLite's dialect, and determine whether the cache can execute it too."""
         tables = self._tables.intersection(re.findall(r"\w+", statement))
+
+        # This class generates row IDs, so that both databases have the same. The insert gets a first column for it.
         insert = re.match(r"INSERT INTO (\w+) \(", statement)
         numbered = insert is not None and insert[1] in self._numbered_tables
         if numbered:
@@ -265,16 +272,17 @@ class PostgreSQL:
             if not is_imported:
                 if self._connection.execute("SELECT 1 FROM members").fetchone():
                     raise StoreError(f"{file} and {self.name} both have members; remove the outdated one")
-                self._batch.run([("BEGIN", ()), *self._rows(source), (CHECK, (self._lease.fence,)), ("COMMIT", ())])
+                copying = self._list_import_statements(source)
+                self._batch.run([("BEGIN", ()), *copying, (CHECK, (self._lease.fence,)), ("COMMIT", ())])
         finally:
             source.close()
 
         file.rename(file.with_name(f"{file.name}.moved"))
 
-    def _rows(self, source: SQLite) -> Iterator[tuple[str, Sequence[Any]]]:
+    def _list_import_statements(self, source: SQLite) -> Iterator[tuple[str, Sequence[Any]]]:
         """Yield the statements that replace all rows here by those of another database."""
         for table in sorted(self._tables):
-            columns = [str(row[1]) for row in source.read(f"PRAGMA table_info({table})", ())]
+            columns = [str(name) for _, name, *_ in source.read(f"PRAGMA table_info({table})", ())]
             names = ", ".join(columns)
             placeholders = ", ".join(f"${index}" for index, _ in enumerate(columns, 1))
             yield f"DELETE FROM {table}", ()  # noqa: S608 - our own names
@@ -326,7 +334,7 @@ def fill(copy: sqlite3.Connection, source: psycopg.Connection[tuple[Any, ...]], 
     """Copy tables from PostgreSQL into SQLite in insertion order, replacing their rows."""
     copy.execute("BEGIN")
     for table in sorted(tables):
-        columns = [str(row[1]) for row in copy.execute(f"PRAGMA table_info({table})")]
+        columns = [str(name) for _, name, *_ in copy.execute(f"PRAGMA table_info({table})")]
         order = "number" if columns[0] == "number" else "rowid"
         names = ", ".join(columns)
         placeholders = ", ".join("?" for _ in columns)
