@@ -1,5 +1,9 @@
 """The client's side of federated distillation: distil from the last average, train, send logits on the public dataset.
 
+The server starts the client's program with a :class:`Lesson`, the task of one round. After the last round, one more task
+asks only for the metrics of the final model. Throughout the module, ``x`` is the features of the public dataset, and
+``saved`` is the client's checkpoint from the last round in which it took part.
+
 :mod:`hansa.distillation.server` has the server's side and the threat model.
 """
 
@@ -65,7 +69,7 @@ class Examined(Numbered, frozen=True):
 
 
 class OwnModel(Message, frozen=True):
-    """A client's checkpoint: its local model after a round."""
+    """A client's checkpoint: its local model after a round. ``agreement`` identifies the run that it belongs to."""
 
     tag = "hansa.own-model/1"
     discloses = "nothing: it stays with the party"
@@ -159,6 +163,7 @@ async def _evaluate_final_model(
     method: Method, learner: Learner, me: Party, saved: OwnModel | None, task: Lesson, x: Array
 ) -> Examined:
     """Learn from the last average, save the final model, and return its metrics on the local test set."""
+    # Start from the global model if there is one, or else from the client's own; a client that never trained has none.
     params = task.params if saved is None or method.has_global_model else saved.params
     if saved is not None and method.clients_distil and uses_dp_sgd(learner):
         # The accountant charges one local training per round; the metrics would reveal an extra one.

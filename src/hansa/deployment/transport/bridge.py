@@ -31,6 +31,7 @@ async def bridge(dialer: Dialer) -> AsyncIterator[str]:
     failure: HansaError | None = None  # why the dialer's last attempt failed
 
     async def forward(connection: socket.socket) -> None:
+        """Dial the peer for one of gRPC's connections, and copy the bytes until either side closes."""
         nonlocal failure
         reader, writer = await asyncio.open_unix_connection(sock=connection, limit=READ_BYTES)
         local = SocketStream(reader, writer)

@@ -1,4 +1,9 @@
-"""The handshake of a long-lived stream: the client sends Hello, the server replies Welcome, then both serve the link."""
+"""The handshake of a long-lived stream: the client sends Hello, the server replies Welcome, then both serve the link.
+
+Besides the protocol versions, each side states how far it has received on each *lane*, the ordered channel of one run, so
+that delivery resumes there; see :mod:`hansa.deployment.transport.link`. These positions hold only for one *epoch* of the
+sender's database, so the Hello also names the epoch to which they refer.
+"""
 
 from __future__ import annotations
 
@@ -105,19 +110,10 @@ async def open_stream(
 async def _serve(
     call: rpc.Stream, address: str, instance: str, link: Link, accept: Callable[[Welcome], Awaitable[None] | None]
 ) -> str:
+    """Do the client's side of the handshake, and serve the link; gRPC's errors are converted to Hansa's."""
     read = rpc.reader(call.read)
     try:
-        try:
-            async with asyncio.timeout(WELCOME_TIMEOUT):
-                await call.write(encode(hello(instance, link)))
-                first = await read()
-        except TimeoutError:
-            raise Unreachable(f"handshake timed out: {address} sent nothing within {WELCOME_TIMEOUT:g} s") from None
-
-        if first is None:
-            raise rpc.from_grpc(await _status(call), address)
-
-        reply = decode(first, Welcome, packets.MAX_PACKET)
+        reply = await _exchange_greetings(call, read, hello(instance, link), address)
         accepting = accept(reply)
         if accepting is not None:
             await accepting
@@ -134,6 +130,22 @@ async def _serve(
         raise Unreachable(f"{address} cannot be reached: {error}") from None
     finally:
         call.cancel()
+
+
+async def _exchange_greetings(
+    call: rpc.Stream, read: Callable[[], Awaitable[bytes | None]], greeting: Hello, address: str
+) -> Welcome:
+    """Send the Hello, and return the Welcome. If the stream ends instead, raise the error that its status gives."""
+    try:
+        async with asyncio.timeout(WELCOME_TIMEOUT):
+            await call.write(encode(greeting))
+            first_packet = await read()
+    except TimeoutError:
+        raise Unreachable(f"handshake timed out: {address} sent nothing within {WELCOME_TIMEOUT:g} s") from None
+
+    if first_packet is None:
+        raise rpc.from_grpc(await _status(call), address)
+    return decode(first_packet, Welcome, packets.MAX_PACKET)
 
 
 async def _status(call: rpc.Stream) -> grpc.aio.AioRpcError:

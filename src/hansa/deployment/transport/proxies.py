@@ -66,7 +66,8 @@ def parse_proxy(url: str, source: str) -> Proxy:
         raise ConfigError(f"{source} names a SOCKS proxy, which is not supported; use an HTTP proxy with CONNECT")
 
     has_extras = parts.path.strip("/") or parts.query or parts.fragment
-    if parts.scheme not in ("http", "https") or has_extras or port == 0 or not re.fullmatch(r"[\w.:-]{1,253}", host):
+    has_valid_host = re.fullmatch(r"[\w.:-]{1,253}", host)
+    if parts.scheme not in ("http", "https") or has_extras or port == 0 or not has_valid_host:
         raise invalid
 
     tls = parts.scheme == "https"
@@ -115,11 +116,12 @@ def _matches(target: Address, pattern: str) -> bool:
     if pattern == "*":
         return True
 
+    # A port follows a name, an IPv4 address, or an IPv6 address in brackets.
     with_port = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]{1,5})", pattern)
     if with_port:
-        if int(with_port[2]) != target.port:
+        pattern, port = with_port.groups()
+        if int(port) != target.port:
             return False
-        pattern = with_port[1]
 
     if target.ip is not None:
         try:

@@ -133,6 +133,7 @@ it would time out if intermediaries buffer megabytes, or with the short timeout 
 
 
 Opening: TypeAlias = "contextlib.AbstractAsyncContextManager[grpc.aio.Channel]"
+"""A context manager that opens a channel, and closes it on exit."""
 
 
 def channel(
@@ -236,6 +237,7 @@ PART: Final = 1 << 20
 
 async def file_parts(name: str, file: BinaryIO) -> AsyncIterator[bytes]:
     """Yield a file as one encoded frame per chunk."""
+    # Reading one chunk ahead shows which is the last. An empty file still gives one frame.
     data = file.read(PART)
     while True:
         next_chunk = file.read(PART)
@@ -313,23 +315,24 @@ class DeadlineExceeded(LinkError):
 
 def from_grpc(error: grpc.aio.AioRpcError, address: str) -> HansaError:
     """Convert a failed gRPC call into a HansaError."""
+    # The status ABORTED carries one of Hansa's own errors, as error_text wrote it.
     code = error.code()
-    details = error.details() or ""
-    if code is not grpc.StatusCode.ABORTED:
-        details = printable(details)
+    if code is grpc.StatusCode.ABORTED:
+        return parse_error(error.details() or "")
 
+    details = printable(error.details() or "")
     if code is grpc.StatusCode.UNAVAILABLE:
         return Unreachable(f"{address} cannot be reached: {_explain_unavailable(details)}")
-    if code is grpc.StatusCode.ABORTED:
-        return parse_error(details)
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
         return LinkError(f"{address} is out of resources: {details}")
 
     kind = DeadlineExceeded if code is grpc.StatusCode.DEADLINE_EXCEEDED else LinkError
-    return kind(f"RPC to {address} failed: {code.name.lower().replace('_', ' ')}: {details}")
+    status = code.name.lower().replace("_", " ")
+    return kind(f"RPC to {address} failed: {status}: {details}")
 
 
 def _explain_unavailable(details: str) -> str:
+    """Return gRPC's reason for an unreachable peer, shortened, with a hint if it points to a rejected certificate."""
     lower = details.lower()
     if "certificate" in lower or "handshake" in lower or "ssl" in lower:
         return (

@@ -63,6 +63,8 @@ class Tunnel:
 @final
 @dataclass(frozen=True)
 class _NodeNetwork:
+    """The keys of ``node.toml`` that say how to reach the hub."""
+
     hubs: tuple[HubAddress, ...] = ()
     proxy: str = ""
     no_proxy: tuple[str, ...] = ()
@@ -92,8 +94,12 @@ def read_node_network(home: Path) -> tuple[tuple[str, ...], Route]:
         raise ConfigError(f"{file}: {describe_error(text, error)}") from None
 
     errors: list[str] = []
-    known = {name: table[name] for name in _NodeNetwork.__dataclass_fields__ if name in table}
-    network = schema.build(_NodeNetwork, known, "", lambda place, message: errors.append(f"{file}: {place}: {message}"))
+
+    def record_error(place: str, message: str) -> None:
+        errors.append(f"{file}: {place}: {message}")
+
+    settings = {name: table[name] for name in _NodeNetwork.__dataclass_fields__ if name in table}
+    network = schema.build(_NodeNetwork, settings, "", record_error)
     if errors:
         raise ConfigError("\n".join(errors))
 

@@ -106,7 +106,11 @@ class SocketStream:
 
 @final
 class TlsStream:
-    """The client's side of a TLS session over another stream. Call :meth:`handshake` first."""
+    """The client's side of a TLS session over another stream. Call :meth:`handshake` first.
+
+    The session does no I/O itself. It takes ciphertext from the buffer ``_incoming``, and raises ``SSLWantReadError``
+    when that runs empty. It puts ciphertext into ``_outgoing``, which each method then writes to the inner stream.
+    """
 
     def __init__(self, inner: Stream, context: ssl.SSLContext, server_name: str) -> None:
         self._inner = inner
@@ -145,14 +149,19 @@ class TlsStream:
         """Return the next bytes; empty at the end of the stream."""
         records: list[bytes] = []
         while True:
+            # Decrypt all complete records. An empty one means that the peer has sent close_notify.
             try:
                 while record := self._session.read(_TLS_RECORD_BYTES):
                     records.append(record)
-                return b"".join(records)  # close_notify
+                return b"".join(records)
             except ssl.SSLWantReadError:
                 self._inner.write(self._outgoing.read())  # such as the answer to a key update
-            if records or not await self._receive():
+
+            # Wait for more ciphertext only if there is nothing to return yet.
+            if records:
                 return b"".join(records)
+            if not await self._receive():
+                return b""
 
     def write(self, data: bytes) -> None:
         """Queue bytes for sending."""
@@ -161,6 +170,7 @@ class TlsStream:
             self._inner.write(self._outgoing.read())
 
     async def _receive(self) -> bool:
+        """Pass the inner stream's next bytes to the session; return False at the end of that stream."""
         data = await self._inner.read()
         self._incoming.write(data)
         return bool(data)
@@ -206,6 +216,7 @@ class WebSocketStream:
         return payload
 
     def _take_payload(self) -> bytes:
+        """Consume the received events, and return their binary payload. A flood of frames without any is an error."""
         events = self._events
         self._events = []
 
@@ -255,10 +266,12 @@ async def splice(first: Stream, second: Stream) -> None:
             task.cancel()
         outcomes = await asyncio.gather(*tasks, return_exceptions=True)
 
+    # A failed connection is an ordinary end. Any other exception is passed on.
     for outcome in outcomes:
         if isinstance(outcome, Exception) and not isinstance(outcome, OSError):
             raise outcome
 
+    # The last bytes of one side may still be queued for the other, and closing the connection would discard them.
     for stream in (first, second):
         with contextlib.suppress(OSError):
             async with asyncio.timeout(FLUSH_TIMEOUT):

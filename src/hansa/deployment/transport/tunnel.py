@@ -46,7 +46,7 @@ Origins: TypeAlias = dict[tuple[IpAddress, int], IpAddress]
 
 @final
 class _Endpoint:
-    """Takes WebSocket upgrades over from the HTTP server."""
+    """Takes WebSocket upgrades over from the HTTP server, which calls :meth:`takes` and then :meth:`join`."""
 
     def __init__(self, settings: Tunnel, hub: Address, origins: Origins, max_tunnels: int, log: Log) -> None:
         self._keepalive = settings.keepalive
@@ -62,7 +62,10 @@ class _Endpoint:
         return any(name == b"upgrade" and value.lower() == b"websocket" for name, value in headers)
 
     async def join(self, head: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-        """Serve one tunnel until it ends. Return False if the hub has no room for it."""
+        """Serve one tunnel until it ends, given the bytes of its HTTP request in ``head``.
+
+        Return False if the request is left unanswered, for example because the hub has no room for it.
+        """
         if not self._vacancies:
             return False
 
@@ -70,7 +73,7 @@ class _Endpoint:
         protocol.receive_data(head)
         events = protocol.events_received()
         request = next(iter(events), None)
-        early = events[1:]
+        early = events[1:]  # frames that the client sent without waiting for the response
         peer = writer.get_extra_info("peername")
         if not isinstance(request, Request) or not peer:
             return False
@@ -81,6 +84,8 @@ class _Endpoint:
             return True
 
         client = self._identify(parse_ip(peer[0]), request.headers.get_all("X-Forwarded-For"))
+
+        # Each step below registers its own undoing, which runs in reverse order however the tunnel ends.
         with contextlib.ExitStack() as stack:
             self._vacancies -= 1
             stack.callback(self._vacate)
@@ -112,6 +117,7 @@ class _Endpoint:
         self._vacancies += 1
 
     def _identify(self, peer: IpAddress, forwarded: Sequence[str]) -> IpAddress:
+        """Return the client's address. Warn once if it is the peer's own, which may be that of an unlisted ingress."""
         client = find_client(peer, forwarded, self._trusted)
         if client == peer and not peer.is_loopback and not self._warned:
             self._warned = True

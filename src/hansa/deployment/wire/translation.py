@@ -2,6 +2,9 @@
 
 Whatever an older peer sends, or an older release stored, is upgraded once, where it enters. The rest of Hansa sees only
 today's messages, and never parses a sentence. A message for an older peer is downgraded just before it is sent.
+
+A *code* states as typed data what a sentence says in words, such as that a node is busy; see :mod:`hansa.core.codes`. A
+message carries it, encoded, in its field ``detail``. The former class of a message usually has the suffix ``V1``.
 """
 
 from __future__ import annotations

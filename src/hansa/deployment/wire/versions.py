@@ -3,6 +3,9 @@
 Releases 0.1.0 and 0.2.0 both announce software "0.1.0" and protocol 1, although they encode several messages
 differently under the same tags. Later releases use 0.2.0's encodings, so they must recognise 0.1.0 by its behaviour:
 it rejects the tags that 0.2.0 added, and its requests lack the fields that 0.2.0 added.
+
+Peers that can talk to each other may still be unable to share a run, because some algorithms changed their rules with
+protocol 2. :func:`required_protocol` recognises those runs, mostly by the tags of the messages that they use.
 """
 
 from __future__ import annotations
@@ -161,12 +164,14 @@ def required_protocol(plan: Described) -> int:
     The aggregation declares it. The tags cover descriptions stored by 0.2.0, and third-party code that wraps a secure sum.
     """
     rules_changed = _uses_tags(plan, _SECURE_TAGS + _LABEL_PROTECTION_TAGS + _BINNING_TAGS)
-    if rules_changed or plan.summary.question:
+    is_analytics = bool(plan.summary.question)
+    if rules_changed or is_analytics:
         return max(plan.summary.min_protocol, 2)
     return max(plan.summary.min_protocol, 1)
 
 
 def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
+    """Return whether a role of the plan receives a message whose tag starts with one of ``prefixes``."""
     return any(tag.startswith(prefixes) for tag in plan.classes)
 
 
@@ -192,7 +197,8 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
 
 def began_under_old_rules(plan: Described) -> bool:
     """Return whether 0.2.0 admitted this attempt at a run whose rules have changed since."""
-    return plan.summary.min_protocol == 0 and required_protocol(plan) > 1
+    is_described_by_old_release = plan.summary.min_protocol == 0
+    return is_described_by_old_release and required_protocol(plan) > 1
 
 
 def explain_outdated(plan: Described, peer: Peer, old: str, new: str) -> str:

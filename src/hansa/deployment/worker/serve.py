@@ -1,8 +1,11 @@
 """The main loop of a worker process.
 
 The process starts before its party is known, so the libraries are already imported when the setup arrives. It never
-outlives its owner: the kernel kills it when the owner process dies, and it exits immediately on EOF. It has nothing to
-persist, because it reports every result.
+outlives its *owner process*, the hub or node that started it: the kernel kills it when that process dies, and it exits
+immediately on EOF. It has nothing to persist, because it reports every result.
+
+The event loop reads the owner's messages and runs the party's program. Loading data and computing happen in a second
+thread, :class:`_ComputeThread`. :mod:`hansa.deployment.wire.worker_messages` describes the messages.
 """
 
 from __future__ import annotations
@@ -36,8 +39,10 @@ from hansa.deployment.worker.party import Runtime
 from hansa.deployment.worker.setup import EMPTY, Load, describe, measure_binding, prepare, unusable
 from hansa.errors import ConfigError, MessageError
 
-_BAD_PIPE = 3
+# Exit statuses.
 _USAGE = 2
+_BAD_PIPE = 3
+
 _BUFFER: Final = 1 << 20
 
 
@@ -86,11 +91,11 @@ async def _serve(link: socket.socket, load: Load) -> None:
             compute_thread = _ComputeThread(setup.threads)
             prepared = await compute_thread.run(prepare, setup, load)
             if not prepared.role.owns_data:
-                os.environ[CPU_FALLBACK] = "1"
+                os.environ[CPU_FALLBACK] = "1"  # a server does not need the GPU that the plan's learner names
 
             add_report = pipe.ReportBuffer(writer).add if setup.buffered else report
             party = prepared.deploy(Runtime(report=add_report, drained=writer.drain, work=compute_thread.run))
-            release()
+            release()  # returns the memory that loading has freed to the operating system
         except Exception as error:
             report(unusable(setup, error))
             await writer.drain()
@@ -101,14 +106,21 @@ async def _serve(link: socket.socket, load: Load) -> None:
             task = asyncio.get_running_loop().create_task(party.run())
         task.add_done_callback(_exit_on_failure)
 
-        while True:
-            message = await _read_message(reader)
-            if isinstance(message, Signed):
-                party.signed(message.signature)
-            elif isinstance(message, Delivery):
-                party.deliver(message)
-            else:
-                raise MessageError("a second setup arrived")
+        await _forward_messages(reader, party.signed, party.deliver)
+
+
+async def _forward_messages(
+    reader: asyncio.StreamReader, on_signature: Callable[[bytes], None], on_delivery: Callable[[Delivery], None]
+) -> NoReturn:
+    """Pass the owner's messages to the running party. At the end of the pipe, :func:`_read_message` exits."""
+    while True:
+        message = await _read_message(reader)
+        if isinstance(message, Signed):
+            on_signature(message.signature)
+        elif isinstance(message, Delivery):
+            on_delivery(message)
+        else:
+            raise MessageError("a second setup arrived")
 
 
 async def _answer_requests(reader: asyncio.StreamReader, report: Callable[[Message], None]) -> Setup:
@@ -128,6 +140,7 @@ async def _answer_requests(reader: asyncio.StreamReader, report: Callable[[Messa
 
 
 async def _read_message(reader: asyncio.StreamReader) -> Message:
+    """Return the owner's next message, or end the process if the owner has closed the pipe."""
     frame = await pipe.read(reader)
     if frame is None:
         os._exit(0)  # the process has nothing to save, and a computation could take long
@@ -150,12 +163,14 @@ def _load_binding(plain: Mapping[str, Any], many: bool) -> Shard:
 
 
 def _apply_limits(setup: Setup) -> None:
+    """Limit this process's threads, CPU time and memory as the setup says, and disable core dumps."""
     # Libraries that are imported later read their number of threads here.
     for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
         os.environ[name] = str(setup.threads)
 
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would hold the party's data
     if setup.cpu:
+        # The limit counts from the start of the process, so the time that is already used is added.
         usage = resource.getrusage(resource.RUSAGE_SELF)
         seconds = math.ceil(usage.ru_utime + usage.ru_stime + setup.cpu)
         resource.setrlimit(resource.RLIMIT_CPU, (seconds, seconds + 10))

@@ -1,7 +1,10 @@
 """The signature of the data with which a node took part in a run, kept in ``HOME/signatures/RUN/features.json``.
 
+A *signature* describes a model's input: its columns, their preprocessing and its classes. It is no digital signature.
 It holds the party's own statistics, so it never leaves the node. ``hansa fetch`` adds it to the run's models, and a later
 run that resumes or starts from this one encodes its data in the same way.
+
+The worker learns the folders from two extra entries in its serialized data binding, which is called ``table`` below.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ def make_entries(home: Path, run: str, inputs: Mapping[str, str]) -> dict[str, s
     """Return the entries of a serialized binding for a run, given the IDs of the runs among its inputs."""
     entries = {RECORD: str(home / SIGNATURE_FOLDER / run)}
     earlier = inputs.get("model") or inputs.get("history") or ""
-    if earlier.isalnum():
+    if earlier.isalnum():  # anything else is no run ID, and must not become part of a path
         entries[EARLIER] = str(home / SIGNATURE_FOLDER / earlier)
     return entries
 
@@ -92,6 +95,7 @@ def record(data: FederatedData, party: str, table: Mapping[str, Any]) -> None:
 
 
 def _has_features(data: FederatedData) -> bool:
+    """Return whether the data has the features of one horizontal model, unlike vertical columns or a query's tables."""
     return not isinstance(data, Columns | Tables) and not data.origin.raw.error
 
 
@@ -104,6 +108,20 @@ def check_model_file(signature: Signature | None, shape: DataShape | None) -> No
     if signature is None or shape is None or shape.is_lazy or has_index_names(signature.features):
         return
 
+    _require_same_names(signature, shape)
+
+    parties_are_unscaled = shape.standardize == "none" and not shape.codes
+    has_exact_names = shape.names == digest_names(signature.features, signature.classes)
+    has_common_scaling = "parties" not in signature.recipe
+    if parties_are_unscaled and has_exact_names and has_common_scaling and Affine.of(signature.recipe).scales:
+        raise ConfigError(
+            "[inputs] model: the model was trained on scaled columns, but the parties do not scale theirs; put the"
+            " model's means and deviations into the plan's codebook"
+        )
+
+
+def _require_same_names(signature: Signature, shape: DataShape) -> None:
+    """Check that the parties have the model's features and classes, in its order."""
     features = signature.features
     classes = signature.classes
 
@@ -113,23 +131,18 @@ def check_model_file(signature: Signature | None, shape: DataShape | None) -> No
         for feature_names in (features, _number(features))
         for class_names in (classes, _number(classes))
     }
-    if shape.names not in digests and not shape.matches_ignoring_case(features, classes, signature.codes):
-        listed = "the features " + ", ".join(features[:_MAX_LISTED])
-        if len(features) > _MAX_LISTED:
-            listed += ", ..."
-        if classes:
-            listed += " and the classes " + ", ".join(classes[:_MAX_LISTED])
-        raise ConfigError(
-            "[inputs] model: the parties' columns or classes differ in name or order from those of the model, which has"
-            f" {listed}"
-        )
+    if shape.names in digests or shape.matches_ignoring_case(features, classes, signature.codes):
+        return
 
-    is_unscaled = shape.standardize == "none" and not shape.codes and shape.names == digest_names(features, classes)
-    if is_unscaled and "parties" not in signature.recipe and Affine.of(signature.recipe).scales:
-        raise ConfigError(
-            "[inputs] model: the model was trained on scaled columns, but the parties do not scale theirs; put the"
-            " model's means and deviations into the plan's codebook"
-        )
+    listed = "the features " + ", ".join(features[:_MAX_LISTED])
+    if len(features) > _MAX_LISTED:
+        listed += ", ..."
+    if classes:
+        listed += " and the classes " + ", ".join(classes[:_MAX_LISTED])
+    raise ConfigError(
+        "[inputs] model: the parties' columns or classes differ in name or order from those of the model, which has"
+        f" {listed}"
+    )
 
 
 def _number(names: Sequence[str]) -> list[str]:

@@ -1,4 +1,9 @@
-"""The hub's runs: their plans, their parties, and their events."""
+"""The hub's runs: their plans, their parties, and their events.
+
+:class:`RunTable` covers four tables. ``runs`` has a :class:`Record` for each run. ``seats`` has a :class:`Seat` for each
+of its participants, that is, for each party together with the machine that hosts it. ``events`` is the run's log, and
+``traffic`` counts its messages by tag.
+"""
 
 from __future__ import annotations
 
@@ -80,9 +85,13 @@ LEFT: Final = 3
 class Seat:
     """A run's participant, its host machine, and that machine's answer to the offer.
 
-    ``address`` is where other nodes can dial the machine, or empty. ``shape`` is its self-reported data shape.
-    ``finished`` is 1 if a self-starting program has ended, 2 if it failed permanently, and :data:`LEFT` if the party has
-    left the run. ``code`` is the code of ``reason``, if it has one.
+    Args:
+        party, host: the party's name in the run, and the name of its machine.
+        answer, reason: the machine's answer to the offer, and why; empty until it has answered.
+        address: where other nodes can dial the machine, or empty.
+        shape: the machine's self-reported data shape.
+        finished: :data:`SUCCEEDED`, :data:`FAILED` or :data:`LEFT`; 0 while none of these applies.
+        code: the code of ``reason``, if it has one.
     """
 
     party: str
@@ -195,6 +204,7 @@ class RunTable:
 
     def seats(self, run: str) -> list[Seat]:
         """Return a run's participants, in invitation order."""
+        # Removing and reinserting the run keeps the cache in the order of use.
         seats = self._seats.pop(run, None) or self._read_seats("run = ?", run)
         if len(self._seats) >= _CACHED_RUNS:
             del self._seats[next(iter(self._seats))]  # the least recently used
@@ -202,6 +212,7 @@ class RunTable:
         return list(seats.values())
 
     def _read_seats(self, condition: str, *values: str) -> dict[str, Seat]:
+        """Return the seats that match an SQL condition, by party, in invitation order."""
         columns = "party, host, answer, reason, address, shape, finished, detail"
         rows = self._db.read(f"SELECT {columns} FROM seats WHERE {condition} ORDER BY rowid", *values)  # noqa: S608 - constant SQL
         return {row[0]: _decode_seat(*row) for row in rows}
@@ -236,16 +247,17 @@ class RunTable:
         self._update_seats(run, "host", host, reason=reason, detail=encode_code(code))
 
     def set_finished(self, run: str, party: str, how: int) -> None:
-        """Record that a self-starting party ended (1) or failed (2), or that a party left (:data:`LEFT`)."""
+        """Record how a party finished: :data:`SUCCEEDED`, :data:`FAILED` or :data:`LEFT`."""
         self._update_seats(run, "party", party, finished=how)
 
     def count_message(self, run: str, tag: str, size: int) -> None:
-        """Count a message of a run that passes the hub."""
+        """Count a message of a run that passes the hub. The counts are added up in memory, and written at the commit."""
         self._db.before_commit(self._flush_traffic)
         messages, total = self._traffic.get((run, tag), (0, 0))
         self._traffic[run, tag] = messages + 1, total + size
 
     def _flush_traffic(self) -> None:
+        """Add the counts that are held in memory to the ``traffic`` table."""
         while self._traffic:
             key, counts = self._traffic.popitem()
             self._db.write(
@@ -298,18 +310,17 @@ class RunTable:
 
     def events(self, run: str, after: int = 0, limit: int = 1000, kind: str = "") -> list[Event]:
         """Return one page of a run's events numbered above ``after``, oldest first, capped at :data:`MAX_PAGE_BYTES` bytes."""
-        clause = "FROM events WHERE run = ? AND number > ? AND (? = '' OR kind = ?)"
+        clause = "FROM events WHERE run = ? AND number > ? AND (? = '' OR kind = ?)"  # an empty kind matches all
+        clause_values = (run, after, kind, kind)
+
+        # The sizes are read first, so that events beyond the page are never loaded.
         sizes = self._db.read(
             f"SELECT number, LENGTH(text) + COALESCE(LENGTH(data), 0) + COALESCE(LENGTH(detail), 0) {clause}"
             " ORDER BY number LIMIT ?",
-            run,
-            after,
-            kind,
-            kind,
+            *clause_values,
             limit,
         )
 
-        # The sizes are read first, so that events beyond the page are never loaded.
         last = after
         page_bytes = 0
         for number, size in sizes:
@@ -322,10 +333,7 @@ class RunTable:
         rows = self._db.read(
             f"SELECT number, time, run, kind, party, round, text, data, pace, detail {clause}"
             " AND number <= ? ORDER BY number",
-            run,
-            after,
-            kind,
-            kind,
+            *clause_values,
             last,
         )
         return [_decode_event(row) for row in rows]
@@ -351,6 +359,7 @@ class RunTable:
         return int(self._db.read(statement, *owner, *TERMINAL)[0][0])
 
     def _select(self, where: str, *values: Any) -> list[Record]:
+        """Return the runs that the SQL after ``FROM runs`` selects."""
         rows = self._db.read(f"SELECT {_COLUMNS} FROM runs {where}", *values)  # noqa: S608 - constant SQL
         return [_decode_record(*row) for row in rows]
 
@@ -392,7 +401,11 @@ def _decode_event(row: Sequence[Any]) -> Event:
 
 
 def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Record:
+    """Build a record from a row with the columns ``_COLUMNS``."""
     described, request, status, cause, party, remedy, round, created, started, ended, attempt, anew, *body = rest
+    tag, size, inline, blob = body
+    result = Body(tag=tag, size=size, inline=inline, blob=blob) if tag else None
+
     return Record(
         run=run,
         name=name,
@@ -409,5 +422,5 @@ def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Re
         ended=ended,
         attempt=attempt,
         anew=bool(anew),
-        result=Body(*body) if body[0] else None,
+        result=result,
     )
