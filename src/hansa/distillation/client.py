@@ -69,7 +69,7 @@ class Examined(Numbered, frozen=True):
 
 
 class OwnModel(Message, frozen=True):
-    """A client's checkpoint: its local model after a round. ``agreement`` identifies the run that it belongs to."""
+    """A client's checkpoint: its local model after a round. ``agreement`` identifies its run and attempt."""
 
     tag = "hansa.own-model/1"
     discloses = "nothing: it stays with the party"
