@@ -7,10 +7,14 @@ Each run records its RDP curve. Curves add under composition [1], and their sum 
 so a data owner can enforce a lifetime budget without an accounting library, even if later runs are chosen
 adaptively [3].
 
-A budget keeps one neighbouring relation. A curve is converted to neighbours that are two steps apart by the weak
-triangle inequality ([1], corollary 4):
+A budget keeps one neighbouring relation. A run's guarantee may be for another: to replace a record, for example, is two
+*steps* of add/remove. A curve is converted to neighbours that are two steps apart by the weak triangle inequality
+([1], corollary 4):
 
     rho'(alpha) = (alpha - 1/2) / (alpha - 1) rho(2 alpha) + rho(2 alpha - 1)
+
+:func:`expense` computes what a run costs, and :func:`lifetime` adds up the runs. Their argument ``spent`` pairs each
+run's :class:`Expense` with the number of rounds in which the party took part.
 
 References:
     [1] Mironov, "Renyi Differential Privacy", CSF 2017.
@@ -84,14 +88,16 @@ def expense(allowance: Allowance) -> Expense:
     (40, 2.59, 2.59, 6.25)
     """
     answers = allowance.answers(allowance.rounds)
-    if allowance.release is None:
-        return Expense(allowance.epsilon, allowance.delta, answers, (), whole=True)
+    if allowance.release is None:  # Under example-level DP there is no per-round event, and so no curve.
+        return Expense(epsilon=allowance.epsilon, delta=allowance.delta, answers=answers, divergences=(), whole=True)
 
-    event = allowance.after(allowance.rounds)
-    whole = allowance.drawn or isinstance(allowance.release, Correlated)
-    charged_event = event if whole else allowance.release
-    guarantee = account(event, allowance.delta)
+    run_event = allowance.after(allowance.rounds)
+    guarantee = account(run_event, allowance.delta)
     adjacency: Adjacency = "replace-one" if guarantee.relation == "replace" else "add/remove"
+
+    # Amplification by sampling and correlated noise account for all rounds jointly, so no round has its own cost.
+    whole = allowance.drawn or isinstance(allowance.release, Correlated)
+    charged_event = run_event if whole else allowance.release
     curve = divergences(charged_event, ORDERS)
 
     loss = Expense(
@@ -124,7 +130,12 @@ def find_relation(spent: Iterable[tuple[Expense, int]], allowed: Iterable[Relati
 
 def list_charges(spent: Iterable[tuple[Expense, int]]) -> list[tuple[Expense, int]]:
     """Return the runs that cost something, each with the number of times that its RDP curve is charged."""
-    return [(loss, 1 if loss.whole else answers) for loss, answers in spent if answers or loss.drawn]
+    charges = []
+    for loss, participations in spent:
+        if participations or loss.drawn:
+            times = 1 if loss.whole else participations
+            charges.append((loss, times))
+    return charges
 
 
 def _convert(loss: Expense, target: Relation) -> Expense:
@@ -135,7 +146,8 @@ def _convert(loss: Expense, target: Relation) -> Expense:
     if steps == 1:
         return loss
 
-    # A divergence grows with its order, so the next stored order bounds it.
+    # The relations are two steps apart. A divergence grows with its order, so the next stored order bounds it, and
+    # there is no bound beyond the last.
     stored = (*loss.divergences, math.inf)
 
     def rho(order: int) -> float:
@@ -173,11 +185,14 @@ def lifetime(spent: Iterable[tuple[Expense, int]], delta: float = 1e-5, *, relat
     charges = list_charges(spent)
     target = relation or find_relation(charges) or RELATIONS[-1]
     runs = [(_convert(loss, target), times) for loss, times in charges]
+
+    # Runs without an RDP curve add their epsilons, by basic composition.
     non_rdp_epsilon = sum(loss.epsilon for loss, _ in runs if not loss.divergences)
     rdp_runs = [(loss, times) for loss, times in runs if loss.divergences]
     if not rdp_runs:
         return non_rdp_epsilon
 
+    # Add the curves, and convert the sum by the formula of the module docstring.
     orders = np.array(ORDERS, np.float64)
     total = sum(times * np.array(loss.divergences) for loss, times in rdp_runs)
     composed = float((total + np.log1p(-1 / orders) - np.log(delta * orders) / (orders - 1)).min())

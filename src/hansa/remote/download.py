@@ -6,12 +6,12 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import final
+from typing import Any, final
 
 from msgspec import structs
 
 from hansa.artifacts import model_file, prediction
-from hansa.artifacts.saved_run import read_tail
+from hansa.artifacts.saved_run import SavedRun, read_tail
 from hansa.config.toml import tables_of
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -21,6 +21,7 @@ from hansa.data.signature.signature import Signature
 from hansa.deployment import client, fetching
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.node import local_models
+from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import HansaError, Unreachable
 
 
@@ -57,10 +58,11 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
     unshared: Mapping[str, Mapping[str, Array]] = {}
     here = ""
 
+    # A node's own results never reach the hub, so they are read from the node that runs on this machine.
     is_node = credentials.identity.kind == "node"
     if is_node:
         try:
-            local_params, tables = local_models.models(home, run), local_models.tables(home, run)
+            local_params, tables = _read_local_results(home, run)
             unshared = local_models.read_unshared(home, run)
             here = credentials.identity.name
         except Unreachable as error:
@@ -73,6 +75,11 @@ def download(home: Path, credentials: Credentials, run: str, folder: Path, notif
         files += _complete_signature(credentials, folder)
 
     return Download(files, tables, here)
+
+
+def _read_local_results(home: Path, run: str) -> tuple[Mapping[str, Params], Mapping[str, Message]]:
+    """Return the models and the other results of the local node's parties, by party."""
+    return local_models.models(home, run), local_models.tables(home, run)
 
 
 def _write_local_files(home: Path, run: str, folder: Path, notify: Callable[[str], None]) -> list[Path]:
@@ -93,7 +100,11 @@ def _write_local_files(home: Path, run: str, folder: Path, notify: Callable[[str
 
 
 def _complete_signature(credentials: Credentials, folder: Path) -> list[Path]:
-    """Take the model's columns from the data catalogue, if a published table has the digest that the parties reported."""
+    """Complete the model's signature from the data catalogue, and return the files that this writes.
+
+    The parties report only a digest of their columns and classes. If a table that one of them publishes has this
+    digest, the model gets its columns, so that a member without data can predict with it.
+    """
     if not (folder / model_file.FILE).is_file():
         return []
 
@@ -105,23 +116,32 @@ def _complete_signature(credentials: Credentials, folder: Path) -> list[Path]:
     except HansaError:  # an older hub, or a member who may not list the data
         return []
 
-    schemas = {
-        (tuple(column for column in dataset.columns if column.role == "feature"), dataset.classes)
-        for node in nodes
-        for dataset in node.datasets
-        if node.name in saved.table("members") and dataset.target
-    }
-    for columns, declared in schemas:
+    for columns, declared_classes in _list_published_schemas(nodes, saved):
         if any(column.type == "date" for column in columns):  # the catalogue lacks their format
             continue
 
-        found = reconstruct_from_columns(codebook, [column.name for column in columns], [declared], signature.digest)
-        if found is not None:
-            features, classes, recipe = found
+        names = [column.name for column in columns]
+        match = reconstruct_from_columns(codebook, names, [declared_classes], signature.digest)
+        if match is not None:
+            features, classes, recipe = match
             completed = structs.replace(signature, features=features, classes=classes, recipe=recipe, withheld="")
             return [_write_signature(completed, folder)]
 
     return []
+
+
+def _list_published_schemas(nodes: list[NodeEntry], run: SavedRun) -> set[tuple[tuple[Any, ...], tuple[str, ...]]]:
+    """Return the distinct feature columns and classes of the labelled datasets that the run's members publish."""
+    schemas = set()
+    for node in nodes:
+        if node.name not in run.table("members"):
+            continue
+
+        for dataset in node.datasets:
+            if dataset.target:
+                features = tuple(column for column in dataset.columns if column.role == "feature")
+                schemas.add((features, dataset.classes))
+    return schemas
 
 
 def _write_signature(signature: Signature, folder: Path) -> Path:

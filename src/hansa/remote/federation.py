@@ -74,8 +74,14 @@ class Jobs(list[Job]):
 
 
 def _format_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Return a plain-text table with left-aligned columns."""
     widths = [max(map(len, column)) for column in zip(heads, *rows, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in [heads, *rows])
+
+    lines = []
+    for row in [heads, *rows]:
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        lines.append("  ".join(cells).rstrip())
+    return "\n".join(lines)
 
 
 @final
@@ -136,7 +142,7 @@ class Federation:
         Raises:
             PlanError: the plan is invalid, or does not fit the data.
         """
-        source = _read(plan, options.pop("overrides", None), options.pop("code", None))
+        source = _read_plan(plan, options.pop("overrides", None), options.pop("code", None))
         return check_source(client.credentials_at(self.home), source.place(data=data, **options))
 
     def submit(
@@ -176,11 +182,12 @@ class Federation:
         """
         credentials = client.credentials_at(self.home)
         with TemporaryDirectory(prefix="hansa-") as scratch:
-            references = {
-                f"inputs.{name}": _to_reference(value, Path(scratch, f"{index}.safetensors"))
-                for index, (name, value) in enumerate((inputs or {}).items())
-            }
-            source = _read(plan, {**(overrides or {}), **references}, code).place(
+            # Inputs enter the plan as overrides. A simulated run's model becomes a file, which must outlive the upload.
+            all_overrides = dict(overrides or {})
+            for index, (name, value) in enumerate((inputs or {}).items()):
+                all_overrides[f"inputs.{name}"] = _to_reference(value, Path(scratch, f"{index}.safetensors"))
+
+            source = _read_plan(plan, all_overrides, code).place(
                 data=data,
                 parties=parties,
                 min_parties=min_parties,
@@ -234,6 +241,7 @@ class Federation:
         try:
             job = self.submit(plan, data, **options)
         except ConfigError as error:
+            # If no setting of the protocol asks for more parties, then the aggregation does.
             is_aggregation_minimum = isinstance(error.code, TooFewParties) and not error.code.setting
             if aggregation is None and is_aggregation_minimum:
                 raise ConfigError(
@@ -244,7 +252,8 @@ class Federation:
         return job.result(timeout=timeout, progress=progress).answer
 
 
-def _read(plan: Plan | str | Path, overrides: Mapping[str, Any] | None, code: str | Path | None) -> PlanSource:
+def _read_plan(plan: Plan | str | Path, overrides: Mapping[str, Any] | None, code: str | Path | None) -> PlanSource:
+    """Read a plan or its file, with the overrides in the command line's form ``KEY=TOML_VALUE``."""
     if not isinstance(plan, Plan | str | Path):
         hint = "; use ask" if isinstance(plan, Query) else ""
         raise ConfigError(f"expected a plan or its path, not {shown(plan)}{hint}")

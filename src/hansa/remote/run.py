@@ -33,17 +33,26 @@ from hansa.simulation.engine.message_log import Traffic, total
 from hansa.simulation.provenance import Provenance
 from hansa.simulation.run import Run
 
+_MAX_CAUSE_LENGTH = 4000
+"""The number of characters that are shown of a cause or remedy that the hub sent."""
+
+# Where to find what a networked run lacks.
 _STATES = "each party's state stays on its machine; to build on it there, submit a plan with inputs={'model': run}"
 _MESSAGES = "messages are recorded by their senders; see hansa audit on a node, or simulate the plan"
 
 
 def build_error(view: RunView) -> RunError:
     """Return the error for a run that has not completed, with the hub's cause and remedy."""
-    cause = printable(view.cause, 4000) or "no cause was recorded"
-    remedy = printable(view.remedy, 4000) or ("Job.resume() continues it" if view.status == "stopped" else "")
-    ending = "was stopped" if view.status == "stopped" else view.status
-    what = f"run {view.run} {ending}: {cause}"
-    return RunError(what, party=printable(view.party), round=view.round, remedy=remedy)
+    cause = printable(view.cause, _MAX_CAUSE_LENGTH) or "no cause was recorded"
+    remedy = printable(view.remedy, _MAX_CAUSE_LENGTH)
+
+    ending: str = view.status
+    if view.status == "stopped":
+        ending = "was stopped"
+        remedy = remedy or "Job.resume() continues it"
+
+    message = f"run {view.run} {ending}: {cause}"
+    return RunError(message, party=printable(view.party), round=view.round, remedy=remedy)
 
 
 class SimulationOnly(RunError, AttributeError):
@@ -100,6 +109,16 @@ class RemoteRun(Run):
         is_kept: bool,
         plan: Plan | None = None,
     ) -> None:
+        """Wrap a fetched run.
+
+        Args:
+            view: the run's status at the hub.
+            saved: the folder into which it was fetched.
+            fetched: the results of the local node, if there is one, and its name.
+            elsewhere: sentences that say where the results are that this member could not fetch.
+            is_kept: whether the folder is the user's, rather than a temporary one.
+            plan: the plan as submitted, if it is at hand. Otherwise it is parsed from the folder when first read.
+        """
         statement = saved.statement
         seconds = saved.number("seconds") or 0.0
 
@@ -130,8 +149,9 @@ class RemoteRun(Run):
             _tables=fetched.tables,
             _here=fetched.here,
             _elsewhere=elsewhere,
-            **({} if plan is None else {"plan": plan}),
         )
+        if plan is not None:
+            vars(self)["plan"] = plan  # This fills the cached property.
 
     @cached_property
     def plan(self) -> Plan:
@@ -162,8 +182,8 @@ class RemoteRun(Run):
 
         # Without a server, the fetched model is that of this node's own peer.
         owner = "server" if has_server else self._here
-        own = {} if result is None else {owner: result}
-        return _Results({**own, **self._tables}, self._location)
+        results = {} if result is None else {owner: result}
+        return _Results({**results, **self._tables}, self._location)
 
     @property
     def answer(self) -> Answer:
@@ -179,8 +199,12 @@ class RemoteRun(Run):
 
     @property
     def _location(self) -> str:
+        """The remedy for a result that is not here: why the run has none, or where it is."""
         if self.status != "completed":
-            return f"the run is {self.status}" + (f": {printable(self.cause, 4000)}" if self.cause else "")
+            location = f"the run is {self.status}"
+            if self.cause:
+                location += f": {printable(self.cause, _MAX_CAUSE_LENGTH)}"
+            return location
         tables = [f"{path.name} is among the files of save()" for path in self.saved.folder.glob(result_table.PATTERN)]
         return "; ".join([*self._elsewhere, *tables]) or "the run has no such result"
 
@@ -200,6 +224,7 @@ class RemoteRun(Run):
         return {name: Traffic(counts["messages"], counts["bytes"]) for name, counts in self.saved.traffic.items()}
 
     def _get_params(self, best: bool) -> Params:
+        """Return the final or the best model, or raise a ``RunError`` that says why it is not here."""
         if self.params is None:
             raise RunError(f"run {self.id} has no model here", remedy=self._location)
         if best and self.best is None and "best_round" in self.metrics:
@@ -208,10 +233,13 @@ class RemoteRun(Run):
 
     def artifact(self, *, party: str = "", best: bool = False) -> ModelArtifact:
         """Return a model with its signature and preprocessor; a personalized one only on its party's node."""
-        if not (party and personal_models.find_file(self.saved.folder, party)):
-            self._get_params(best)
+        has_personal_model = party and personal_models.find_file(self.saved.folder, party)
+        if not has_personal_model:
+            self._get_params(best)  # This raises if the global model is not here.
+
         # The submitter has the code bundle itself, and need not trust the hub's copy.
-        learner = self.plan.learner if "plan" in vars(self) and self.plan.bundle is not None else None
+        is_plan_loaded = "plan" in vars(self)
+        learner = self.plan.learner if is_plan_loaded and self.plan.bundle is not None else None
         return self.saved.artifact(learner, party=party, best=best)
 
     def predict(self, table: Any, *, party: str = "", best: bool = False) -> list[Prediction]:
@@ -298,5 +326,6 @@ class RemoteRun(Run):
 
 
 def _is_headline(metric: str) -> bool:
+    """Return whether the summary lists a metric. It omits the statistics of a metric's spread over the parties."""
     spreads = ("_mean", "_median", "_worst_decile", "_count")
     return metric.startswith(("test_", "train_", "party_", "epsilon")) and not metric.endswith(spreads)

@@ -21,7 +21,7 @@ def check_source(credentials: Credentials, source: PlanSource) -> list[str]:
         PlanError: nodes would refuse the plan, or fail on it.
     """
     nodes = _list_nodes(credentials)
-    request = _build_request(source, source.text, nodes)
+    request = _build_request(source, source.text, nodes=nodes)
     is_default_data = not source.deployment.data
     findings = check_plan(source.plan, request, nodes, is_default_data=is_default_data)
     if findings.errors:
@@ -45,11 +45,12 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
     """
     with TemporaryDirectory(prefix="hansa-") as scratch:
         text, files = pack(source, Path(scratch), build_model, notify)
-        return client.submit(credentials, _build_request(source, text, []), files)
+        return client.submit(credentials, _build_request(source, text, nodes=[]), files)
 
 
 def _list_nodes(credentials: Credentials) -> list[NodeEntry]:
-    if credentials.identity.kind not in ("submitter", "operator"):  # the submission reports that
+    """Return the data catalogue; empty if the hub is too old to have one, or this member may not read it."""
+    if credentials.identity.kind not in ("submitter", "operator"):  # Submitting reports that it may not.
         return []
     try:
         return client.list_nodes(credentials)
@@ -58,9 +59,17 @@ def _list_nodes(credentials: Credentials) -> list[NodeEntry]:
 
 
 def _build_request(source: PlanSource, text: str, nodes: list[NodeEntry]) -> api.Submit:
+    """Return the request that submits the plan ``text``. The ``nodes`` only serve to suggest datasets in the error.
+
+    Raises:
+        ConfigError: nothing names the dataset.
+    """
     deployment = source.deployment
     roles = {role: api.RolePlacement(placement.nodes, placement.data) for role, placement in deployment.roles.items()}
-    data = deployment.data or source.name or next((role.data for role in roles.values() if role.data), "")
+
+    # The dataset is the one that the deployment names, else the plan's name, else the first that a role names.
+    first_role_dataset = next((role.data for role in roles.values() if role.data), "")
+    data = deployment.data or source.name or first_role_dataset
     if not data:
         names = sorted({dataset.name for node in nodes for dataset in node.datasets})
         published = f"; published: {join_names(map(repr, names))}" if names else ""

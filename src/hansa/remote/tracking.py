@@ -51,7 +51,10 @@ def get_tracker_folder(view: RunView) -> Path:
 class TrackerFeed:
     """Passes a run's events to trackers, each round once.
 
-    The trackers begin with the first round, since only then are the parties known.
+    The trackers begin with the first round, since only then are the parties known. Each moves from ``_waiting`` to
+    ``_begun`` when it is begun, and leaves that list when it is ended, so that neither happens twice.
+
+    Call :meth:`event` for each of the run's events, and then :meth:`end` if the run has ended, or else :meth:`leave`.
 
     Args:
         credentials: the following member's credentials.
@@ -71,9 +74,14 @@ class TrackerFeed:
             for tracker in trackers
         ]
         self._begun: list[Tracker] = []
-        self._start_time = self._previous_time = 0.0
-        self._reported: set[str] = set()  # the metrics of the latest round
+
+        # The hub's times of the run's start and of the last event that was passed on.
+        self._start_time = 0.0
+        self._previous_time = 0.0
+
+        # The latest round that was passed on, and the names of its metrics so far.
         self._round = -1
+        self._reported: set[str] = set()
 
     def event(self, event: Event) -> None:
         """Pass on an event if it reports a new round. Peers report the same round, and a resumed run repeats some."""
@@ -81,13 +89,16 @@ class TrackerFeed:
             return
 
         if self._waiting:
-            self._begin(self._read_state())
-            self._start_time = self._previous_time = min(self._start_time or event.time, event.time)
+            self._begin(self._fetch_state())
+            # `_begin` took the start from the run's status, which may lack it.
+            self._start_time = min(self._start_time or event.time, event.time)
+            self._previous_time = self._start_time
 
         progress = decode_progress(event.progress)
         metrics = set(progress.metrics)
         is_same_round = progress.round == self._round
-        if progress.round < self._round or (is_same_round and metrics <= self._reported):
+        is_repeated = is_same_round and metrics <= self._reported
+        if progress.round < self._round or is_repeated:
             return
 
         self._reported = (self._reported | metrics) if is_same_round else metrics
@@ -103,7 +114,7 @@ class TrackerFeed:
         if not (self._waiting or self._begun):
             return
 
-        state = self._read_state()
+        state = self._fetch_state()
         self._begin(state)
         status = ENDINGS.get(view.status, "interrupted")
         self._finish(RunEnd(status, view.cause, state.number("seconds") or 0.0, state.traffic, remedy=view.remedy))
@@ -113,15 +124,18 @@ class TrackerFeed:
         self._finish(RunEnd("interrupted", "", self._previous_time - self._start_time, {}))
 
     def _finish(self, end: RunEnd) -> None:
+        """End the trackers that are open."""
         while self._begun:
             self._begun.pop(0).end(end)
 
-    def _read_state(self) -> SavedRun:
+    def _fetch_state(self) -> SavedRun:
+        """Download the run's current status and plan from the hub, without its model."""
         with TemporaryDirectory(prefix="hansa-") as scratch:
             fetching.fetch(self._credentials, self._run, Path(scratch, "run"), model=False)
             return read_tail(Path(scratch, "run"))
 
     def _begin(self, state: SavedRun) -> None:
+        """Begin the trackers that are still waiting, and take the run's start time from ``state``."""
         if not self._waiting:
             return
 

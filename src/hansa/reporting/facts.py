@@ -2,6 +2,8 @@
 
 A plan says what was asked for. Whether the run started, which data it read and who contributed is known only from the
 status and the round records, so nothing here infers an event from the plan.
+
+A run is *virtual* if it was simulated, and otherwise ran on a hub and nodes.
 """
 
 from __future__ import annotations
@@ -99,7 +101,7 @@ def get_kind(run: SavedRun) -> Kind:
     settings = read_settings(run)
     protocol = get_table(settings, "protocol")
     name, family, _ = look_up("protocols", protocol.get("name"))
-    if family:
+    if family:  # Only a built-in protocol has one.
         return _BY_PROTOCOL.get(name) or _BY_FAMILY.get(family, _TRAINING)
     if "learner" in settings or run.number("parameters"):
         return _TRAINING
@@ -143,11 +145,14 @@ def list_datasets(run: SavedRun) -> dict[str, list[str]]:
     Each has the machines or parties that hold it, unless it is the only one.
     """
     holders: dict[str, list[str]] = {}
+
+    # A networked run records the name of the dataset that each party was asked for.
     if not run.virtual:
         hosts = get_placement(run, "hosts")
         for party, dataset in get_placement(run, "datasets").items():
             holders.setdefault(dataset, []).append(hosts.get(party, party))
 
+    # A simulation names its sources in the plan's [data]: one per role or party, or one for all.
     data = get_table(read_settings(run), "data")
     for role, sources in get_table(data, "roles").items():
         sources_by_party = sources if isinstance(sources, Mapping) else {role: sources}
@@ -168,7 +173,9 @@ def describe_data(run: SavedRun) -> str:
     named = "; ".join(phrases)
 
     if run.virtual:
-        return named or ("passed in Python" if run.plan else "")
+        if not named and run.plan:
+            return "passed in Python"
+        return named
     if named:
         return f"{named} (as requested from the nodes)"
     return "the nodes' own; the hub did not record its name"
@@ -183,7 +190,8 @@ def list_contributors(run: SavedRun, recent: int | None = None) -> list[str] | N
     """
     records = run.records[-recent:] if recent else run.records
     rounds = [record for record in records if record.round]  # Round 0 only evaluates.
-    contributors: dict[str, None] = {}
+
+    contributors: dict[str, None] = {}  # an ordered set
     for record in rounds:
         if not record.invited:
             return None

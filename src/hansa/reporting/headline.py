@@ -1,4 +1,7 @@
-"""A run's headline result: its primary metric as a sentence and a chart, against baselines or over rounds."""
+"""A run's headline result: its primary metric as a sentence and a chart, against baselines or over rounds.
+
+A metric's name is a prefix for the *split* on which it was measured, followed by its *stem*: ``test_`` and ``accuracy``.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,12 @@ _SPLIT_LABELS: Final = {
     "train_": "on the training examples",
 }
 _NAMES: Final = dict.fromkeys(("roc_auc", "pooled_roc_auc"), "area under the ROC curve")
+# The display label of each baseline, by its name in the parties' metrics and in the run's baselines.
 _PARTY_BASELINES: Final = {"local": LOCAL_ONLY, "common": GLOBAL_MODEL}
 _BASELINES: Final = {"local only": LOCAL_ONLY, "guest alone": GUEST_ONLY, "central": CENTRALIZED}
+_BAR_ORDER: Final = (LOCAL_ONLY, GUEST_ONLY, GLOBAL_MODEL, FEDERATED, CENTRALIZED)
+_TIE_TOLERANCE: Final = 0.02
+"""The relative difference up to which two results count as equally good."""
 
 
 def strip_split(metric: str) -> str:
@@ -138,11 +145,7 @@ def render_result_chart(
         return svg_charts.lines(f"{name} by round{direction}", [Series(split, points)], "round", whole=True)
 
     values = {FEDERATED: final, **baselines}
-    bars: dict[str, float] = {
-        label: values[label]
-        for label in (LOCAL_ONLY, GUEST_ONLY, GLOBAL_MODEL, FEDERATED, CENTRALIZED)
-        if label in values
-    }
+    bars: dict[str, float] = {label: values[label] for label in _BAR_ORDER if label in values}
 
     return svg_charts.contrast(
         f"{name} {split}{direction}",
@@ -190,6 +193,10 @@ def describe_result(result: float, initial: float | None, baselines: Mapping[str
 
 
 def _describe_difference(value: float, baseline: float, minimize: bool) -> str:
-    if abs(value - baseline) <= 0.02 * max(abs(value), abs(baseline)):
+    """Return the words that compare a value with a baseline."""
+    if abs(value - baseline) <= _TIE_TOLERANCE * max(abs(value), abs(baseline)):
         return "about as good as"
-    return "better than" if (value < baseline) == minimize else "worse than"
+
+    is_lower = value < baseline
+    is_better = is_lower if minimize else not is_lower
+    return "better than" if is_better else "worse than"

@@ -21,11 +21,12 @@ from hansa.reporting.svg_charts import text
 
 _FILES: Final[Mapping[str, str]] = {model_file.FILE: "last round", model_file.BEST: "best round"}
 _MAX_NAMES: Final = 50
-_WHERE: Final = {
+_MODEL_LOCATIONS: Final = {
     "vertical": "The model is split: each party keeps the part for its own columns.",
     "decentralized": "Each peer keeps its own model. Run hansa fetch on its node to get it.",
     "horizontal": "No model is among these files: it is on the server's machine, or you may not fetch it.",
 }
+"""Where the model of a run without a model file is, by the run's layout."""
 
 
 def read_signature(run: SavedRun) -> Signature | None:
@@ -43,6 +44,7 @@ def read_signature(run: SavedRun) -> Signature | None:
 
 def describe_signature(signature: Signature) -> dict[str, str]:
     """Return a model's inputs, outputs and preprocessing as labelled plain text."""
+    # Features that are merely numbered are described by their shape instead.
     columns: Sequence[object] = []
     if not has_index_names(signature.features):
         columns = signature.recipe.get("columns") or signature.features
@@ -80,12 +82,13 @@ def render_models(run: SavedRun, at: str = "") -> str:
     return html
 
 
-def _render_links(run: SavedRun, at: str) -> str:
+def _render_links(run: SavedRun, folder_url: str) -> str:
+    """Return a list item with a download link for each of the run's model files."""
     links = ""
     for name, description in _FILES.items():
         if name in run.models:
             file_size = f", {size(run.models[name])}" if run.models[name] else ""
-            links += f'<li><a href="{text(at + name)}" download>{name}</a>, {description}{file_size}</li>'
+            links += f'<li><a href="{text(folder_url + name)}" download>{name}</a>, {description}{file_size}</li>'
     return links
 
 
@@ -95,14 +98,16 @@ def _explain_absence(run: SavedRun) -> str:
     if kind.output != "model" or facts.get_status(run) != "completed":
         return ""
     if kind.layout == "vertical" or not run.virtual:
-        return _WHERE[kind.layout]
+        return _MODEL_LOCATIONS[kind.layout]
     return ""
 
 
-def _describe_lineage(run: SavedRun, at: str, has_model: bool) -> dict[str, str]:
+def _describe_lineage(run: SavedRun, folder_url: str, has_model: bool) -> dict[str, str]:
     """Return the HTML of each fact by its label. A run without a model file has only its inputs."""
     inputs_label = "Initialized from" if facts.has_started(run) else "Planned inputs"
-    inputs = ", ".join(_describe_input(name, str(where), at) for name, where in run.table("inputs").items())
+    inputs = ", ".join(
+        _describe_input(name, str(reference), folder_url) for name, reference in run.table("inputs").items()
+    )
     if not has_model:
         return {inputs_label: inputs}
 
@@ -123,13 +128,13 @@ def _describe_lineage(run: SavedRun, at: str, has_model: bool) -> dict[str, str]
     return lineage
 
 
-def _describe_input(name: str, where: str, at: str) -> str:
+def _describe_input(name: str, reference: str, folder_url: str) -> str:
     """Describe a run input: an earlier run, linked when shown in the console, or a model file's digest."""
-    if where.startswith(SCHEME):
-        return f"the {text(name)} of a file, SHA-256 {text(where.removeprefix(SCHEME))}"
+    if reference.startswith(SCHEME):
+        return f"the {text(name)} of a file, SHA-256 {text(reference.removeprefix(SCHEME))}"
 
-    shown = text(where)
-    if at:
-        url = "/runs/" + quote(where, safe="", errors="replace")
-        shown = f'<a href="{url}">{shown}</a>'
-    return f"the {text(name)} of {shown}"
+    html = text(reference)
+    if folder_url:
+        url = "/runs/" + quote(reference, safe="", errors="replace")
+        html = f'<a href="{url}">{html}</a>'
+    return f"the {text(name)} of {html}"

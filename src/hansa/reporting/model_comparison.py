@@ -28,28 +28,35 @@ def render_model_comparison(metrics: Mapping[str, float]) -> str:
     >>> render_model_comparison({"party_accuracy_mean": 0.9, "party_accuracy_worst_decile": 0.5})
     ''
     """
-    models = {f"{group}{model}": name + where for model, name in _MODELS.items() for group, where in _GROUPS.items()}
-    metric = _select_metric(metrics, models)
+    # The label of each combination of group and model, by its part of the metrics' names.
+    labels = {}
+    for model, model_label in _MODELS.items():
+        for group, group_label in _GROUPS.items():
+            labels[f"{group}{model}"] = model_label + group_label
+
+    metric = _select_metric(metrics, labels)
     if metric is None:
         return ""
+
     rows = []
     ranges = dict[str, tuple[float, float]]()
-    for model, name in models.items():
-        if f"party_{model}{metric}_mean" not in metrics:
+    for prefix, name in labels.items():
+        if f"party_{prefix}{metric}_mean" not in metrics:
             continue
-        mean = metrics[f"party_{model}{metric}_mean"]
-        worst = metrics[f"party_{model}{metric}_worst_decile"]
+
+        mean = metrics[f"party_{prefix}{metric}_mean"]
+        worst = metrics[f"party_{prefix}{metric}_worst_decile"]
         ranges[name] = (worst, mean)
 
-        improved = metrics.get(f"party_{model}helped")
-        is_global_model = model.endswith("common_")
+        # The fraction of the parties for which this model beats the global one.
+        improved = metrics.get(f"party_{prefix}helped")
+        is_global_model = prefix.endswith("common_")
         percentage = "" if improved is None or is_global_model else f"{improved:.0%}"
         rows.append([name, format_metric(metric, mean), format_metric(metric, worst), percentage])
 
+    unseen = ""
     if any(name.endswith(_GROUPS["unseen_"]) for name in ranges):
         unseen = "; unseen parties were held out of training"
-    else:
-        unseen = ""
 
     label = metric.replace("_", " ")
     title = f"{label[:1].upper()}{label[1:]}: worst decile to mean over parties"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
@@ -28,13 +28,7 @@ def render_participation(records: Sequence[RoundRecord]) -> str:
     if not with_cohort:
         return ""
 
-    # A record gives each invited party's reason for dropping out, which is empty if it contributed.
-    reasons: dict[str, Counter[str]] = defaultdict(Counter)
-    for record in with_cohort:
-        for party, reason in record.invited.items():
-            party_reasons = reasons[party]
-            if reason:
-                party_reasons[reason] += 1
+    reasons = _count_dropout_reasons(with_cohort)
     missed = Counter({party: party_reasons.total() for party, party_reasons in reasons.items()})
 
     shown_rounds = with_cohort[-MAX_ROUNDS:]
@@ -56,6 +50,18 @@ def render_participation(records: Sequence[RoundRecord]) -> str:
     )
 
 
+def _count_dropout_reasons(records: Sequence[RoundRecord]) -> dict[str, Counter[str]]:
+    """Count each invited party's reasons for dropping out. A party that always contributed has an empty counter."""
+    reasons: dict[str, Counter[str]] = {}
+    for record in records:
+        for party, reason in record.invited.items():
+            if party not in reasons:
+                reasons[party] = Counter()
+            if reason:  # It is empty if the party contributed.
+                reasons[party][reason] += 1
+    return reasons
+
+
 def _has_contributed(record: RoundRecord, party: str) -> bool | None:
     """Return whether a party's update is in a round's aggregate; None if the party was not sampled."""
     if party not in record.invited:
@@ -64,4 +70,5 @@ def _has_contributed(record: RoundRecord, party: str) -> bool | None:
 
 
 def _summarize(reasons: Counter[str]) -> str:
+    """Return a party's three most frequent reasons, with their counts."""
     return "; ".join(f"{reason}, {count(times, 'time')}" for reason, times in reasons.most_common(3))

@@ -31,15 +31,17 @@ def plot_search(trials: Sequence[Trial], metric: str, space: Mapping[str, Range 
         space: the search space, by setting.
     """
     completed = [(trial, trial.value) for trial in trials if trial.state == "complete" and trial.value is not None]
-    charts = [_plot_progress(completed, metric)]
+    progress_chart = _plot_progress(completed, metric)
 
+    setting_charts: list[str] = []
     for setting, values in space.items():
         samples = [(trial.settings[setting], value) for trial, value in completed]
         is_numeric = bool(samples) and all(type(x) in (int, float) for x, _ in samples)  # a bool is no number here
-        if is_numeric and len(charts) <= MAX_CHARTED_SETTINGS:
-            charts.append(_plot_setting(setting, samples, metric, log=isinstance(values, Range) and values.log))
+        if is_numeric and len(setting_charts) < MAX_CHARTED_SETTINGS:
+            is_log_scale = isinstance(values, Range) and values.log
+            setting_charts.append(_plot_setting(setting, samples, metric, log=is_log_scale))
 
-    return svg_charts.standalone(*charts)
+    return svg_charts.standalone(progress_chart, *setting_charts)
 
 
 def _plot_progress(completed: Sequence[tuple[Trial, float]], metric: str) -> str:

@@ -47,10 +47,11 @@ def read(settings: Mapping[str, Any]) -> dict[str, Range | tuple[Any, ...]]:
     Raises:
         ConfigError: a setting has neither.
     """
-    return {name: _values(name, spec) for name, spec in settings.items()}
+    return {name: _parse_values(name, spec) for name, spec in settings.items()}
 
 
-def _values(name: str, spec: Any) -> Range | tuple[Any, ...]:
+def _parse_values(name: str, spec: Any) -> Range | tuple[Any, ...]:
+    """Return the range or the choices of one setting."""
     if isinstance(spec, Range):
         return spec
     if isinstance(spec, Mapping) and {"low", "high"} <= spec.keys() <= {"low", "high", "log"}:

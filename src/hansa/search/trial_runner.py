@@ -1,4 +1,9 @@
-"""Run one hyperparameter trial: build its plan, account for its privacy budget and simulate it."""
+"""Run one hyperparameter trial: build its plan, account for its privacy budget and simulate it.
+
+A trial has two records. :meth:`TrialRunner.prepare` returns a *provisional* one, which says that the trial failed and
+spent its whole privacy budget. The search saves it before a DP trial starts, so that it stands if the process is killed.
+:meth:`TrialRunner.run` then returns the final record.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ from hansa.privacy.claims import list_claims
 from hansa.search.pruner import MedianPruner
 from hansa.search.settings import Search
 from hansa.search.trial import Trial
+from hansa.simulation.run import Run
 from hansa.simulation.settings import TABLES, build_settings
 from hansa.simulation.simulate import simulate
 
@@ -110,18 +116,28 @@ class TrialRunner:
                 raise
             return structs.replace(provisional, note=str(error))
 
-        spent = min(provisional.epsilon, run.metrics.get("epsilon", provisional.epsilon))
-        if pruner.pruned:
-            return structs.replace(provisional, state="pruned", value=pruner.last, epsilon=spent, note="")
-        if run.status == "interrupted":  # by the user, since the pruner did not stop it
-            raise KeyboardInterrupt
-        if run.status != "completed":
-            return structs.replace(provisional, note=run.cause)
+        return _record_outcome(provisional, run, pruner, search.metric)
 
-        value = run.metrics[search.metric]
-        if not math.isfinite(value):
-            return structs.replace(provisional, epsilon=spent, note=f"{search.metric} is not finite: training diverged")
-        return structs.replace(provisional, state="complete", value=value, epsilon=spent, note="")
+
+def _record_outcome(provisional: Trial, run: Run, pruner: MedianPruner, metric: str) -> Trial:
+    """Return a trial's final record from its simulated run. A failed run keeps the provisional state and charge.
+
+    Raises:
+        KeyboardInterrupt: the user interrupted the run.
+    """
+    # A run that ended early may report a smaller epsilon than it was charged.
+    spent = min(provisional.epsilon, run.metrics.get("epsilon", provisional.epsilon))
+    if pruner.pruned:
+        return structs.replace(provisional, state="pruned", value=pruner.last, epsilon=spent, note="")
+    if run.status == "interrupted":  # by the user, since the pruner did not stop it
+        raise KeyboardInterrupt
+    if run.status != "completed":
+        return structs.replace(provisional, note=run.cause)
+
+    value = run.metrics[metric]
+    if not math.isfinite(value):
+        return structs.replace(provisional, epsilon=spent, note=f"{metric} is not finite: training diverged")
+    return structs.replace(provisional, state="complete", value=value, epsilon=spent, note="")
 
 
 INTERRUPTED_NOTE = "interrupted before it finished"
@@ -135,8 +151,8 @@ def get_trial_budget(plan: Plan, search: Search) -> tuple[float, float]:
         ConfigError: the search's privacy loss would be unaccounted or unbounded, or its budget is below one trial's.
     """
     claim = _find_charged_claim(plan)
-    budgeted = plan.protocol.allowance is not None
-    if not budgeted and any(claim.unit != "label" for claim in list_claims(plan)):
+    has_privacy_table = plan.protocol.allowance is not None
+    if not has_privacy_table and any(claim.unit != "label" for claim in list_claims(plan)):
         raise ConfigError(
             "this plan adds noise without a [privacy] table; add one so that each trial's privacy loss is accounted"
         )
@@ -144,7 +160,7 @@ def get_trial_budget(plan: Plan, search: Search) -> tuple[float, float]:
         return 0.0, 0.0
 
     epsilon = claim.budget or claim.epsilon or 0.0
-    if search.epsilon is None and budgeted:
+    if search.epsilon is None and has_privacy_table:
         raise ConfigError(
             f"each trial may spend {claim.format(epsilon)}, on the same data; set [search] epsilon to limit their sum"
         )

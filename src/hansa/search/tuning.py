@@ -6,6 +6,12 @@ Every trial is evaluated on the same parties, because client subsampling noise w
 composition: every trial trains on the same data, so the epsilons and the deltas add up. An interrupted DP trial is not
 rerun, because it has already spent budget.
 
+The search folder holds one run folder per trial, and:
+
+    search.json    the settings that identify the search, so that no other one resumes from the folder
+    trials.jsonl   one record per trial, saved after each batch of concurrent trials
+    best.toml      the plan with the best trial's settings
+    search.svg     the charts
 Source: Kuo et al., "On Noisy Evaluation in Federated Hyperparameter Tuning", MLSys 2023, for the evaluation; Akiba et
 al., "Optuna", KDD 2019, for the sampler.
 """
@@ -140,8 +146,13 @@ def _run_trials(trials: list[Trial], runner: TrialRunner, watch: Callable[[Trial
     with ExitStack() as stack:
         stack.callback(_link_trials, folder, trials)  # also after an interruption
         parallel_map = stack.enter_context(process_pool_map(runner.search.parallel))
-        while batch := _sample_batch(trials, sampler, runner):
-            if any(pending.epsilon for pending in batch):  # record the privacy spend first, in case of a crash
+        while True:
+            batch = _sample_batch(trials, sampler, runner)
+            if not batch:
+                break
+
+            # Save the provisional records of DP trials first, so that their privacy loss counts even after a crash.
+            if any(pending.epsilon for pending in batch):
                 _save_trials(folder, [*trials, *batch])
 
             run_trial = partial(runner.run, curves=tuple(sampler.curves))
@@ -187,12 +198,13 @@ def _link_trials(folder: Path, trials: Sequence[Trial]) -> None:
         return
 
     ancestors = trace_trials(folder)
-    for trial in filter(holds_run, folder.glob("trial-*")):
-        own_key = trace_run(trial)[-1].key
-        add_ancestors(trial, [ancestor for ancestor in ancestors if ancestor.key != own_key])
+    for trial_folder in filter(holds_run, folder.glob("trial-*")):
+        trial_key = trace_run(trial_folder)[-1].key  # A run's lineage ends with the run itself.
+        add_ancestors(trial_folder, [ancestor for ancestor in ancestors if ancestor.key != trial_key])
 
 
 def _apply_overrides(search: Search, change: Mapping[str, Any]) -> Search:
+    """Return the search with some settings changed. Its space cannot be overridden."""
     unknown = change.keys() - {"metric", "trials", "seed", "prune", "parallel", "epsilon"}
     if unknown:
         raise ConfigError(f"a search has no setting {min(unknown)!r}")
@@ -205,9 +217,11 @@ def _sample_batch(trials: Sequence[Trial], sampler: Sampler, runner: TrialRunner
     first = len(trials) + 1
 
     # Run the first trial alone, so that an invalid search space fails fast.
-    count = min(search.parallel if trials else 1, search.trials - len(trials))
+    batch_size = search.parallel if trials else 1
+    count = min(batch_size, search.trials - len(trials))
     batch = [runner.prepare(number, sampler.next(number)) for number in range(first, first + count)]
 
+    # Keep the trials up to the first that would exceed the search's budget.
     limit = math.inf if search.epsilon is None else search.epsilon
     spent = sum(trial.epsilon for trial in trials)
     affordable = []
@@ -220,6 +234,8 @@ def _sample_batch(trials: Sequence[Trial], sampler: Sampler, runner: TrialRunner
 
 def _load_trials(folder: Path, key: str) -> list[Trial]:
     """Load the finished trials from a folder, checking that they belong to the search identified by ``key``.
+
+    If there are none yet, this claims the folder for the search by writing its key.
 
     Raises:
         ConfigError: they belong to a different search, or the file is corrupt.
@@ -260,6 +276,7 @@ def _save_trials(folder: Path, trials: Sequence[Trial]) -> None:
 
 
 def _select_best(trials: Sequence[Trial], metric: str) -> Trial | None:
+    """Return the completed trial with the best value; None if none completed."""
     completed = [trial for trial in trials if trial.state == "complete" and trial.value is not None]
     pick = min if smaller_is_better(metric) else max
     return pick(completed, key=lambda trial: trial.value or 0.0) if completed else None

@@ -75,7 +75,8 @@ class Simulation:
             raise ConfigError(f"simulation: workers must be 0 (one per core) or more, not {self.workers}")
 
         kind, _, address = self.backend.partition(":")
-        if self.backend not in ("", "ray") and (kind != "ray" or not address):
+        is_ray_cluster = kind == "ray" and address != ""
+        if self.backend not in ("", "ray") and not is_ray_cluster:
             raise ConfigError(f"simulation: backend must be 'ray' or 'ray:ADDRESS', not {self.backend!r}")
         if not 0 <= self.gpus < float("inf"):
             raise ConfigError(f"simulation: gpus must be 0 or more, not {self.gpus}")
@@ -83,12 +84,14 @@ class Simulation:
             raise ConfigError("simulation: gpus is for workers on Ray; add backend = 'ray', or remove gpus")
         if self.threads < 1:
             raise ConfigError(f"simulation: threads must be at least 1, not {self.threads}")
+
         if self.checkpoint_every < 0:
             raise ConfigError(f"simulation: checkpoint_every must not be negative, not {self.checkpoint_every}")
         if self.keep_checkpoints < 0:
             raise ConfigError(f"simulation: keep_checkpoints must not be negative, not {self.keep_checkpoints}")
         if self.keep_checkpoints and (not self.checkpoint_every or self.keep_checkpoints % self.checkpoint_every):
             raise ConfigError("simulation: keep_checkpoints must be a multiple of checkpoint_every")
+
         if self.on_failure not in ("continue", "stop"):
             raise ConfigError(f"simulation: on_failure must be 'continue' or 'stop', not {self.on_failure!r}")
 

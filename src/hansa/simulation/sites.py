@@ -1,4 +1,11 @@
-"""The sites of a simulated run's parties: where their learner keeps state between rounds."""
+"""The sites of a simulated run's parties: where their learner keeps state between rounds.
+
+Some learners run the user's own code, such as a training script, which keeps files and may be launched as a separate
+program. A :class:`~hansa.core.site.Site` gives it a party's folder and the run's programs. It reaches the learner
+attached to that party's examples, which :class:`SitedData` arranges.
+
+A plan may also carry its code as a *bundle*. The *launcher* is the program that runs the bundle.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +58,7 @@ class SitedData(FederatedData):
         self.features = data.features
 
     def shard(self, party: int) -> Shard:
+        """Return a party's data with its site, which also tells a script its partition's index and their number."""
         site = replace(self._sites.make_site(self.names[party]), partition=(int(party), len(self.names)))
         return attach_site(self._data.shard(party), site)
 
@@ -91,16 +99,24 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
 
         stack.callback(learner.close)
 
-        base = Path()
-        if plan.data is not None and plan.data.folder is not None:
-            base = plan.data.folder
-        programs = {name: read_program(name, table).resolve_paths(base) for name, table in settings.programs.items()}
-        if plan.code:
-            programs[LAUNCHER] = _choose_launcher(plan, settings).resolve_paths(base)
-
+        programs = _resolve_programs(plan, settings)
         bundle = b"" if plan.bundle is None else plan.bundle.encoded
         run = RunContext(programs=programs, logs=logs, keeps_logs=run_folder is not None, bundle=bundle)
-        yield Sites(root, max(1, settings.checkpoint_every), plan.protocol.terms().rounds, run)
+        yield Sites(
+            root=root, checkpoint_every=max(1, settings.checkpoint_every), rounds=plan.protocol.terms().rounds, run=run
+        )
+
+
+def _resolve_programs(plan: Plan, settings: Simulation) -> dict[str, Program]:
+    """Return the programs that the learner may launch, by name, with paths relative to the folder of the plan's data."""
+    base = Path()
+    if plan.data is not None and plan.data.folder is not None:
+        base = plan.data.folder
+
+    programs = {name: read_program(name, table).resolve_paths(base) for name, table in settings.programs.items()}
+    if plan.code:
+        programs[LAUNCHER] = _choose_launcher(plan, settings).resolve_paths(base)
+    return programs
 
 
 def check_programs(plan: Plan, settings: Simulation) -> None:
@@ -110,7 +126,7 @@ def check_programs(plan: Plan, settings: Simulation) -> None:
         ConfigError: one is missing.
     """
     if plan.code:
-        _choose_launcher(plan, settings)
+        _choose_launcher(plan, settings)  # This raises if the bundle cannot be launched.
         return
     for name in list_programs(plan.learner):
         if name not in settings.programs:
@@ -134,6 +150,7 @@ def _choose_launcher(plan: Plan, settings: Simulation) -> Program:
     program = read_program(name, table)
 
     # 'hansa import flower --python' writes a command that ends in: -m hansa.client.flower APP
+    # The bundle's entry point replaces these three words.
     if program.command[-3:-1] == ("-m", "hansa.client.flower"):
         return replace(program, command=(*program.command[:-3], ENTRY))
     if not any(ENTRY in argument for argument in program.command):

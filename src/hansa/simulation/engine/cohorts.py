@@ -4,6 +4,9 @@ It applies if nothing else can happen before the last reply: the network is idea
 every receiver is idle, and the sender waits for all replies. Batches, log, saved states and counters are then the same
 as with coroutines, and no checkpoint falls inside. If a party of a batch fails, the parties of that batch run their
 coroutines on the results already computed, so errors have one implementation.
+
+The scheduler asks :func:`plan_round` whether a delivery begins such a round. If so, it trains the cohort in batches, and
+calls :func:`send_replies` for each. A *seat* is a party's name, role and index within that role.
 """
 
 from __future__ import annotations
@@ -44,11 +47,21 @@ def plan_round(
     first: Seat,
     invitation: Incoming,
 ) -> CohortRound | None:
-    """Return the vectorized round that the delivery of ``invitation`` to ``first`` begins, or None. Changes nothing."""
+    """Return the vectorized round that the delivery of ``invitation`` to ``first`` begins, or None. Changes nothing.
+
+    Args:
+        runtime: the run's state.
+        running: the parties whose programs are running, by name.
+        load_train: returns the training examples of some parties, given their role and their indices.
+        first: the first receiver. The deliveries to the others are still in ``runtime.ready``.
+        invitation: the broadcast's sender and message.
+    """
     sender, message = invitation
     _, role, _ = first
     inviter = running.get(sender)
     program = runtime.roles[role].program
+
+    # The receivers must run a vectorizable program when invited, and no computed result may be waiting for delivery.
     if not isinstance(program, CohortProgram) or runtime.roles[role].starts or runtime.results:
         return None
 
@@ -77,6 +90,7 @@ def plan_round(
     except Exception:  # the coroutines raise it again, at the party that causes it
         return None
 
+    # The step must use the learner that the simulator trains in batches.
     if step is None or step.learner is not runtime.batching.batched:
         return None
     return CohortRound(inviter, inviter.receiver, seats, cohort, step)
@@ -84,6 +98,7 @@ def plan_round(
 
 def send_replies(runtime: Runtime, round: CohortRound, names: Sequence[str], outcomes: list[Any]) -> Sequence[Message]:
     """Save the states and log the replies of one batch; return the replies, or nothing if coroutines must send them."""
+    # An outcome is a party's result or its exception. Testing each distinct type is faster than testing each outcome.
     if any(issubclass(kind, Exception) for kind in set(map(type, outcomes))):
         return ()
 
@@ -96,6 +111,7 @@ def send_replies(runtime: Runtime, round: CohortRound, names: Sequence[str], out
     except Exception:  # as in plan_round
         return ()
 
+    # The coroutines also handle a reply that the inviter's role does not accept.
     _, cohort_role, _ = round.seats[0]
     if inviter_role not in runtime.accepting(cohort_role, type(replies[0])):
         return ()

@@ -56,7 +56,8 @@ class MessageLog:
         self.before: dict[str, Traffic] = {}
         self._hash = blake2b(digest_size=32) if digest else None
 
-        # Whether the next message needs more than counting.
+        # Whether the next message needs more than counting: an entry, or hashing. `_write` clears this once the entries
+        # are full and there is no digest, which keeps the remaining messages of a long run cheap.
         self._writes = keep > 0 or digest
 
     def note(self, time: float, sender: str, to: str, message: Message, nbytes: int) -> None:
@@ -64,7 +65,8 @@ class MessageLog:
         kind = type(message)
         count = self.counts.get(kind)
         if count is None:
-            count = self.counts[kind] = [0, 0]
+            count = [0, 0]
+            self.counts[kind] = count
 
         count[0] += 1
         count[1] += nbytes
@@ -90,10 +92,12 @@ class MessageLog:
         count[1] += sum(sizes)
 
     def _write(self, entry: Entry, message: Message) -> None:
+        """Store a message's entry while there is room, and add the message to the digest if there is one."""
         if len(self.entries) < self.keep:
             self.entries.append(entry)
         elif self._hash is None:
             self._writes = False
+
         if self._hash is not None:
             self._hash.update(f"{entry.time!r} {entry.sender} {entry.to} ".encode())
             self._hash.update(encode(message))
@@ -136,7 +140,7 @@ def mermaid(entries: Iterable[Entry], parties: int = 4, lines: int = 60) -> str:
     sequenceDiagram
         server->>client-0: TrainTask (2.7 kB)
     """
-    participants: dict[str, None] = {}
+    participants: dict[str, None] = {}  # an ordered set
     arrows: list[str] = []
     for entry in entries:
         if OBSERVER in (entry.sender, entry.to):

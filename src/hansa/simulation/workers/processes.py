@@ -1,7 +1,10 @@
 """The local backend: forked worker processes, which inherit the learner and the data.
 
-Requests are small frames in Hansa's codec, sent over a pipe; nothing received is unpickled or executed. Models and
-sums are exchanged through shared memory.
+Requests are small frames in Hansa's codec, sent over a pipe; nothing received is unpickled or executed. Large vectors
+are exchanged through shared memory, which is allocated before the fork:
+
+- A model goes into one of a few *slots* that all workers share, and a request names its slot.
+- A worker writes a sum of updates into the next buffer of its own ring, and answers with an empty frame.
 """
 
 from __future__ import annotations
@@ -63,20 +66,26 @@ class Processes(Workers):
             self._children.append(_Child(process, parent_end, cycle(sums)))
 
     def share(self, slot: int, model: Array) -> None:
+        """Copy a model into a shared slot, where all workers can read it."""
         self._models[slot][:] = model
 
     def send(self, worker: int, request: bytes, slot: int | None = None, answer: Form = "frame") -> None:
+        """Send a request. It names its slot itself, and the answer shows its own form, so both hints are unused."""
         # A dead worker is detected on receive.
         with suppress(OSError):
             self._children[worker].pipe.send_bytes(request)
 
     def receive(self, workers: Collection[int]) -> list[tuple[int, Answer | None]]:
+        """Wait until at least one of the workers has answered, and return the answers that are ready, by worker."""
         if len(workers) == 1:
             return [(worker, self._receive(worker)) for worker in workers]
-        pipes = {self._children[worker].pipe: worker for worker in workers}
-        return [(pipes[pipe], self._receive(pipes[pipe])) for pipe in wait(list(pipes))]  # type: ignore[index]
+
+        worker_by_pipe: dict[Any, int] = {self._children[worker].pipe: worker for worker in workers}
+        ready = [worker_by_pipe[pipe] for pipe in wait(list(worker_by_pipe))]
+        return [(worker, self._receive(worker)) for worker in ready]
 
     def _receive(self, worker: int) -> Answer | None:
+        """Wait for a worker's next answer; return None if the worker has died."""
         child = self._children[worker]
         try:
             frame = child.pipe.recv_bytes()
@@ -99,6 +108,7 @@ class Processes(Workers):
         )
 
     def close(self) -> None:
+        """Stop the workers. Each exits when its pipe closes, and is killed if it has not after five seconds."""
         for child in self._children:
             child.pipe.close()
         for child in self._children:
@@ -130,11 +140,20 @@ def _serve(
     sums: Sequence[Array],
     threads: int,
 ) -> None:
-    """Serve requests until the pipe closes, so that a worker never outlives its parent. An empty frame signals a sum."""
+    """Run a worker process: serve requests until the pipe closes, so that it never outlives its parent.
+
+    Args:
+        pipe: the connection to the parent.
+        inherited: the parent's ends of the pipes, which the fork copied and this process must close.
+        worker: computes the answers.
+        models, sums: the shared model slots, and this worker's ring of buffers.
+        threads: the limit on this process's threads.
+    """
     # Never finalize the parent's garbage: closing a connection would block on threads that fork did not copy.
     gc.freeze()
     gc.enable()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles an interrupt.
     multiprocessing.current_process().daemon = False  # only in this process, so that a DataLoader may start workers
     for connection in inherited:
         connection.close()
@@ -181,5 +200,6 @@ def _pause_gc() -> Iterator[None]:
 
 
 def _allocate_shared(like: Array) -> Array:
+    """Return a vector with the size and dtype of ``like``, in memory that later forks share with this process."""
     memory = mmap.mmap(-1, max(1, like.nbytes))
     return np.frombuffer(memory, dtype=like.dtype, count=like.size)

@@ -32,6 +32,7 @@ def pack(value: Any) -> Any:
     Raises:
         Unpackable: it contains an unsupported type.
     """
+    # The exact type is tested where a subclass, such as a NumPy float or a named tuple, would not come back as itself.
     if value is None or isinstance(value, bool | str | bytes) or type(value) is float:
         return value
     if type(value) is int:
@@ -49,12 +50,14 @@ def pack(value: Any) -> Any:
     if isinstance(value, Params):
         return ["params", _to_tensor(value.flat), pack(value.layout)]
 
+    # Anything else must be a record, which is rebuilt from its class and its fields.
     module, name = get_import_name(type(value))
     values = [pack(getattr(value, field)) for field in _list_fields(type(value))]
     return ["record", module, name, *values]
 
 
 def _to_tensor(array: Any) -> Tensor:
+    """Wrap an array for the codec, or raise :class:`Unpackable` if it would not come back the same."""
     # A different memory layout could change the rounding of a sum.
     if array.dtype.kind not in "biuf" or not array.flags.c_contiguous:
         raise Unpackable(f"cannot serialize an array of {array.dtype} that is non-numeric or not C-contiguous")
@@ -97,9 +100,11 @@ def unpack(packed: Any) -> Any:
             flat, layout = rest
             return Params(flat.array.copy(), unpack(layout))
 
+    # The remaining kind is "record".
     module, name, *values = rest
-    cls = import_by_name(module, name)
-    return cls(**dict(zip(_list_fields(cls), map(unpack, values), strict=True)))
+    record_class = import_by_name(module, name)
+    arguments = dict(zip(_list_fields(record_class), map(unpack, values), strict=True))
+    return record_class(**arguments)
 
 
 def _to_array(tensor: Tensor) -> Array:
