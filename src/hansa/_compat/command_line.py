@@ -10,6 +10,7 @@
 
 :meth:`FormerCommandLines.get_command` attaches these spellings to a command when it is loaded. A line in the flat form
 is not parsed as such: :func:`_to_subcommand_line` first rewrites it to a line for today's subcommand.
+
 The functions with former signatures import the standard commands when they run, so that ``hansa --help`` stays fast.
 """
 

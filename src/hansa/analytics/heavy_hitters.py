@@ -14,6 +14,7 @@ is empty if the plan lists the values. Otherwise it has one of two forms:
                suppressed    whether any count so far was a small cell
     spelling   kinds, keys   the frequent values, with their ``counts``
                flags         the number of omitted values, ``suppressed``, and whether the rows have weights
+
 Reference: Zhu, Kairouz, McMahan, Sun and Li, "Federated Heavy Hitters Discovery with Differential Privacy", AISTATS
 2020.
 """

@@ -8,6 +8,7 @@ round, every party assigns its rows to the nearest centroid and sends:
     distance   the sum of the squared distances to the centroids, relative to the squared diagonal of the range
 
 The server moves each centroid to the mean of its cluster. The rescaling bounds the sensitivity for DP noise.
+
 Reference: Lloyd, "Least Squares Quantization in PCM", IEEE Transactions on Information Theory 28(2), 1982.
 """
 

@@ -3,6 +3,7 @@
 The *signature* describes the model's input columns and output classes. Its *recipe* is the preprocessor as plain data:
 how a table's columns are encoded and standardized. If each party standardized its own data, the recipe has an entry
 ``parties``, and a party must be chosen.
+
 Prediction and every export read a :class:`ModelArtifact`, which comes from a run folder, simulated or fetched
 (:meth:`hansa.artifacts.saved_run.SavedRun.artifact`), or from a single model file (:func:`read_model`).
 """

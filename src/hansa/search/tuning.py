@@ -12,6 +12,7 @@ The search folder holds one run folder per trial, and:
     trials.jsonl   one record per trial, saved after each batch of concurrent trials
     best.toml      the plan with the best trial's settings
     search.svg     the charts
+
 Source: Kuo et al., "On Noisy Evaluation in Federated Hyperparameter Tuning", MLSys 2023, for the evaluation; Akiba et
 al., "Optuna", KDD 2019, for the sampler.
 """

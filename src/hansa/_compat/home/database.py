@@ -2,6 +2,7 @@
 
 A *frame* is an encoded message. A row holds it either inline, or as the name of a file (a *blob*) in the spool folder.
 The conversion first copies the old tables into today's schema, and then upgrades each frame.
+
 Messages in transit are not converted. A program of today does not replay the effects that one of 0.1.0 recorded, and
 a sealed envelope cannot be rewritten. Each active run instead continues from its saved states as a new attempt, as it
 does after a power loss.

@@ -11,6 +11,7 @@ The server learns the sum of the clients' updates x_u, but no individual one. A 
 
 A *dealer* is a client that completed phase 2, and a *survivor* one that also completed phase 3. The sum is over the
 survivors. :meth:`SecureSum.join` is the client's side of these phases, and :meth:`_Server.run` the server's.
+
 Sources: Bonawitz et al., "Practical Secure Aggregation for Privacy-Preserving Machine Learning", CCS 2017, in the
 variant for a malicious server; :mod:`hansa.crypto.secagg.pairwise_masks` cites the sources of the masks.
 

@@ -11,6 +11,7 @@ X25519 key agreement with the second server, so only the first share is sent. Al
 
 The first server is the protocol's own aggregator (:class:`_FirstServer`). The second is an extra role, which
 :meth:`TwoServerSum.roles` adds and which runs :meth:`TwoServerSum.add_masks` once per round.
+
 Source: Corrigan-Gibbs and Boneh, "Prio: Private, Robust, and Scalable Computation of Aggregate Statistics", NSDI 2017
 (additive shares for non-colluding servers, with one share compressed to a PRG seed). Prio's proofs that an input is
 well formed (SNIPs) are not implemented.

@@ -11,6 +11,7 @@
 
 A commitment is an elliptic-curve point, so the code calls it ``point``. Unlike SecAgg, the protocol cannot recover from
 a dropout after step 1.
+
 :mod:`hansa.crypto.zk.committed_sum` and :mod:`hansa.crypto.zk.norm_proof` give the exact statements and their sources.
 The masks in step 3 depend on the digests, so they cancel only if the server sent the same digests to all clients.
 """

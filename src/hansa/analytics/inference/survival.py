@@ -17,6 +17,7 @@ Once the groups are settled, the query goes through these phases:
     times     without a grid, the parties find the times that have an event (see the module ``event_times``)
     counts    one round pools, per group and bin, the weight of the events (``died``) and of the censored rows
               (``left``), and per time the number of rows ``at risk``, which decides where a curve is suppressed
+
 References: Kaplan and Meier, "Nonparametric Estimation from Incomplete Observations", Journal of the American
 Statistical Association 53, 1958; Greenwood, "The Natural Duration of Cancer", 1926 (the variance); Mantel, "Evaluation
 of survival data and two new rank order statistics", Cancer Chemotherapy Reports 50, 1966 (the log-rank test).

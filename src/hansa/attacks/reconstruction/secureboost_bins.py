@@ -2,6 +2,7 @@
 
 The guest holds the labels, and a host holds features. For each leaf that it may split, the guest sends the leaf's rows
 to the host, and receives a histogram over the bins of each of the host's features.
+
 Let Z be the host's one-hot table of bins, and A the membership matrix of all leaves whose histograms the guest has
 requested. The row counts of the histograms are C = A Z. The attack minimizes |A^+ (A Z - C)|^2 over non-negative Z by
 accelerated projected gradient descent (FISTA). A bin holds few rows, so far fewer leaves than rows suffice.

@@ -10,6 +10,7 @@ version number (SVN). The TCB info lists *levels*, which are minimum SVNs with a
 level that a platform meets gives its status. The FMSPC and the PCE ID name the kind of platform that it is for.
 
 A caller runs :func:`verify_quote` for the signatures, and then :func:`require_statuses` for its own policy.
+
 References: Intel, SGX ECDSA Quote Library API and TDX DCAP Quoting Library API, appendices "Quote Format"; Intel
 Provisioning Certification Service, version 4, for the collateral.
 """

@@ -6,6 +6,7 @@ hours later can be upgraded to a Bitcoin attestation with a block height.
 
 A proof is serialized as a tree, since several calendars share the first operations. Here it is a flat list of
 :class:`Branch`, one for each leaf.
+
 **Not verified.** This module evaluates the operations, but does not check the result against the Bitcoin block. Use
 OpenTimestamps' ``ots verify`` for that.
 
@@ -36,6 +37,7 @@ _FORK = 0xFF
 _NOTARY_BYTES: Final = 8
 _PENDING: Final = bytes.fromhex("83dfe30d2ef90c8e")
 _BITCOIN: Final = bytes.fromhex("0588960d73d71901")
+
 MAX_STEPS: Final = 256
 """The maximum number of operations in a branch; a confirmed one has about 80."""
 _MAX_BRANCHES: Final = 64  # each holds its whole path, so their size is not bounded by the proof's
