@@ -256,7 +256,7 @@ class Survival(FactorQuery):
         # An exact event time is listed only if some group's count at risk is shown there.
         is_listed: Array = np.full(len(axis), True)
         if not self.grid:
-            is_listed = np.any(total["at risk"] > 0.5, axis=0)
+            is_listed = np.asarray((total["at risk"] > 0.5).any(axis=0))
         return self._tabulate(design, axis, is_listed, series, notes, remarks)
 
     def _tabulate(
