@@ -311,7 +311,7 @@ class SimulatedParty(Party):
             return []
 
         _, own_role, _ = self.seat
-        roles = {role for _, role, _ in seats}
+        roles = {seat[1] for seat in seats}  # each seat's role; unpacking would cost an allocation per client
         if len(roles) == 1 and roles <= runtime.accepting(own_role, type(message)):
             return seats
         return []
