@@ -25,7 +25,8 @@ SECTIONS = {
     ),
     "For extension authors": (
         "core.protocol", "core.party", "core.message", "core.patterns.phase", "core.terms", "core.pipeline", "core.update",
-        "core.privacy.events", "core.learner", "core.examples", "core.params", "core.tensor", "core.rng",
+        "core.privacy.events", "core.learner", "core.capabilities", "core.local_step",
+        "core.examples", "core.params", "core.tensor", "core.rng",
         "config.registry", "config.settings", "config.validation", "crypto", "crypto.attestation", "testing",
     ),
 }  # fmt: skip

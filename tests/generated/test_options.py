@@ -9,7 +9,9 @@ import pytest
 
 import hansa as hs
 from hansa.artifacts.saved_run import read_run
-from hansa.config import registry, support
+from hansa.config import registry
+from hansa.core.capabilities import OPTIONS, DataDescription, check_components, list_requirements
+from hansa.core.capabilities.data_options import Option
 from hansa.core.examples import Examples, Shard
 from hansa.core.pipeline_typing import compose
 from hansa.deployment.wire.worker_messages import Measured
@@ -46,22 +48,26 @@ APPLIED_BY_RUNTIME = {
     " digest attacks programs",
 }
 CHECKED_ELSEWHERE = {
-    hs.Plan: "learner aggregation inputs codebook",  # by Protocol.uses, check_input_names and unused_settings
+    hs.Plan: "learner aggregation inputs codebook",  # by Protocol.uses, check_options and unused_settings
     DataSpec: "partition parties test",  # by unused_settings
     Simulation: "",
 }
 
 
+def supports_option(protocol, name):
+    return any(name in record.data_options for record in list_requirements(protocol))
+
+
 @pytest.mark.parametrize("source", registry.BUILT_IN["sources"])
 def test_every_source_option_is_classified(source):
     options = inspect.signature(registry.find("sources", source)).parameters.keys() - APPLIED_BY_SOURCE.split()
-    unknown = {CHECKED_AS.get(option, option) for option in options} - support.OPTIONS.keys()
-    assert not unknown, "add them to hansa.config.support.OPTIONS, unless no component can ignore them"
+    unknown = {CHECKED_AS.get(option, option) for option in options} - OPTIONS.keys()
+    assert not unknown, "add them to hansa.core.capabilities.OPTIONS, unless no component can ignore them"
 
 
 @pytest.mark.parametrize("kind", APPLIED_BY_RUNTIME)
 def test_every_plan_setting_is_classified(kind):
-    known = {*APPLIED_BY_RUNTIME[kind].split(), *CHECKED_ELSEWHERE[kind].split(), *support.OPTIONS}
+    known = {*APPLIED_BY_RUNTIME[kind].split(), *CHECKED_ELSEWHERE[kind].split(), *OPTIONS}
     assert not {field.name for field in dataclasses.fields(kind)} - known
 
 
@@ -72,11 +78,14 @@ def test_new_option_is_rejected_by_built_in_components_only(monkeypatch):
     class Declared(hs.FedAvg):
         supported_options = ("weight",)
 
-    monkeypatch.setitem(support.OPTIONS, "strata", support.Option("strata=", "remove it"))
+    monkeypatch.setitem(OPTIONS, "strata", Option("strata=", "remove it"))
+    data = DataDescription(options=["strata"])
     for kind in (hs.FedAvg, Declared):
         with pytest.raises(ConfigError, match=f"{kind.__name__} does not support strata="):
-            support.check_options(kind(rounds=1, cohort=1), None, ["strata"])
-    assert support.check_options(Mine(rounds=1, cohort=1), None, ["strata"]) == []
+            check_components(kind(rounds=1, cohort=1), hs.learners.Softmax(), data=data)
+
+    [warning] = check_components(Mine(rounds=1, cohort=1), hs.learners.Softmax(), data=data)
+    assert "Mine does not declare whether it supports strata=" in warning
 
 
 def make_parties(repeats):
@@ -114,7 +123,7 @@ def test_weight_acts_like_repeated_rows(protocol, learner, tmp_path):
 
     plan = hs.Plan(shorten("protocols", protocol), shorten("learners", learner))
     public = f"csv:{write_table(tmp_path / 'public.csv', make_columns(16, 1))}?target=y&drop=site"
-    options = {"public": public} if support.supports_option(plan.protocol, "public") else {}
+    options = {"public": public} if supports_option(plan.protocol, "public") else {}
     weighted, repeated = (hs.simulate(plan, make_parties(repeats), **options).raise_if_failed() for repeats in (0, 1))
     if weighted.params is not None and learner != "boosted_trees":
         np.testing.assert_allclose(weighted.params.flat, repeated.params.flat, atol=1e-4)
@@ -209,7 +218,7 @@ def test_vertical_protocol_rejects_what_it_would_ignore(name, table):
     earlier = hs.simulate(make_plan("softmax"), hs.data.load(f"csv:{table}?target=y&drop=gap&party=site&ids=id"))
     with pytest.raises(ConfigError, match=rf"{rejects} \[inputs\] model"):
         hs.simulate(hs.Plan(protocol, inputs={"model": "run:a"}), load_vertical(table), inputs={"model": earlier})
-    assert support.supports_option(dataclasses.replace(protocol, test=0), "split_by")
+    assert supports_option(dataclasses.replace(protocol, test=0), "split_by")
 
 
 def test_weights_of_a_host_are_rejected(table):

@@ -224,11 +224,11 @@ def test_unsupported_configuration_is_rejected() -> None:
     adam: Any = hs.learners.Softmax(optimizer=hs.Adam())
     for kind in (hs.FedCM, hs.MimeLite):
         with pytest.raises(PlanError, match="needs a learner whose optimizer is SGD"):
-            kind(**settings()).algorithm(adam)
+            hs.Plan(kind(**settings()), adam)
     decayed: Any = hs.learners.MLP(optimizer=hs.SGD(0.1, weight_decay=0.01))
     for own_steps in (hs.FedSAM, hs.MOON, hs.PerFedAvg, hs.PFedMe):
         with pytest.raises(PlanError, match="needs SGD without weight decay"):
-            own_steps(**settings()).algorithm(decayed)
+            hs.Plan(own_steps(**settings()), decayed)
     with pytest.raises(ConfigError, match=r"FedExP\.max_server_learning_rate must be at least 1"):
         hs.FedExP(**settings(most=0.5))
 

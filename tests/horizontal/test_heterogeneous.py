@@ -109,8 +109,8 @@ def test_larger_q_lowers_worst_client_loss() -> None:
 
 
 def test_qfedavg_requires_sgd() -> None:
-    with pytest.raises(PlanError, match="q-FedAvg needs a learner whose optimizer is SGD"):
-        hs.QFedAvg(rounds=1, cohort=1).algorithm(hs.learners.Softmax(optimizer=hs.Adam()))
+    with pytest.raises(PlanError, match="QFedAvg needs a learner whose optimizer is SGD"):
+        hs.Plan(hs.QFedAvg(rounds=1, cohort=1), hs.learners.Softmax(optimizer=hs.Adam()))
 
 
 def batch_gradient(index: int, rows: Any, at: Vector) -> Vector:
@@ -180,4 +180,4 @@ def test_pfedme_matches_closed_form() -> None:
     global_losses = [learner.evaluate(outcome.params, DATA.shard(index).test)["loss"] for index in range(len(DATA))]
     assert outcome.metrics["party_loss_mean"] < np.mean(global_losses), "parties evaluate their personal models"
     with pytest.raises(PlanError, match=r"diverges with lam 15 and learning rate 0\.2"):
-        hs.PFedMe(rounds=1, cohort=1).algorithm(learner)
+        hs.Plan(hs.PFedMe(rounds=1, cohort=1), learner)

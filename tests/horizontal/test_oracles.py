@@ -290,7 +290,7 @@ def test_learner_without_optimizer_is_rejected() -> None:
     class NoOptimizer:
         init = evaluate = fit = None
 
-    with pytest.raises(PlanError, match="no attribute 'optimizer'"):
+    with pytest.raises(PlanError, match="this one has an unknown one"):
         Scaffold(**settings()).roles(NoOptimizer(), mean())  # type: ignore[arg-type]
 
 

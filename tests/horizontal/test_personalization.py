@@ -144,16 +144,16 @@ def test_personalized_models_stay_local_and_lower_loss(protocol: Any) -> None:
 def test_unsupported_configuration_is_rejected() -> None:
     with pytest.raises(RunError, match="'p0' has no personalized model"):
         run(hs.Scaffold(**SETTINGS), hs.learners.Softmax()).personal("p0")
-    with pytest.raises(PlanError, match="Ditto trains personal models, which Softmax does not support"):
-        hs.Ditto(**SETTINGS).algorithm(hs.learners.Softmax(private=hs.learners.DPSGDConfig(1.0, bound=1.0)))
+    with pytest.raises(PlanError, match=r"Ditto needs a custom starting point .* Softmax does not support with dp_sgd"):
+        hs.Plan(hs.Ditto(**SETTINGS), hs.learners.Softmax(private=hs.learners.DPSGDConfig(1.0, bound=1.0)))
     for diverging, pattern in [
         (hs.Ditto(**SETTINGS, pull=30), r"Ditto diverges with lam 30 and learning rate 0\.1"),
         (hs.FedProx(**SETTINGS, mu=30), r"FedProx diverges with mu 30 and learning rate 0\.1"),
     ]:
         with pytest.raises(PlanError, match=pattern):
-            diverging.algorithm(MLP)
+            hs.Plan(diverging, MLP)
     with pytest.raises(PlanError, match="APFL with adaptive needs a learner whose optimizer is SGD"):
-        hs.APFL(**SETTINGS, adaptive=True).algorithm(replace(MLP, optimizer=hs.learners.Adam()))
+        hs.Plan(hs.APFL(**SETTINGS, adaptive=True), replace(MLP, optimizer=hs.learners.Adam()))
     for protocol, pattern in [
         (hs.FedPer(**SETTINGS), "the model has one layer"),
         (hs.FedBN(**SETTINGS), "no batch normalization"),

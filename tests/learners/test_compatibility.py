@@ -208,5 +208,5 @@ def test_comparison_on_lazy_data():
 
     metrics = run("common", "tuned", "local").raise_if_failed().metrics
     assert "party_local_loss" in metrics and not any("examples" in name for name in metrics)
-    with pytest.raises(ConfigError, match=r"FedAvg needs arrays.*'prior'.*TorchLoop"):
+    with pytest.raises(ConfigError, match=r"PersonalizationBaselines needs arrays.*'prior'.*TorchLoop"):
         run("prior")

@@ -79,7 +79,7 @@ def evaluate(model: Any, batches: Any) -> dict[str, float]:
 
 def test_full_batch_is_rejected() -> None:
     learner = TorchLoop(model=net, train=train)
-    with pytest.raises(ConfigError, match=r"full batches.*custom training loop"):
+    with pytest.raises(ConfigError, match=r"full-batch gradients.*TorchLoop"):
         learner.fit(learner.init(KEY, DATA), DATA, LocalWork(full_batch=True), KEY)
 
 

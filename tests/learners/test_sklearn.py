@@ -249,10 +249,10 @@ def test_empty_party_returns_zero_update() -> None:
     ("work", "message"),
     [
         (LocalWork(proximal=0.1), "proximal term.*Softmax"),
-        (LocalWork(gradient_correction=np.ones(5)), "linear term"),
-        (LocalWork(steps=3), "number of steps"),
-        (LocalWork(full_batch=True), "full batches"),
-        (LocalWork(lr_scale=0.5, proximal=1.0), "proximal term and a learning-rate factor"),
+        (LocalWork(gradient_correction=np.ones(5)), "linear correction"),
+        (LocalWork(steps=3), "number of local steps"),
+        (LocalWork(full_batch=True), "full-batch gradients"),
+        (LocalWork(lr_scale=0.5, proximal=1.0), "proximal term and a factor on the learning rate"),
     ],
 )
 def test_unsupported_local_work_is_rejected(work: LocalWork, message: str) -> None:

@@ -145,7 +145,7 @@ PRIOR_BASELINE = hs.Evaluation(compare=hs.horizontal.PersonalizationBaselines(("
 @pytest.mark.parametrize(
     ("protocol", "reason"),
     [
-        (hs.QFedAvg(rounds=1, cohort=2), "uses the loss"),
+        (hs.QFedAvg(rounds=1, cohort=2), "reveals each client's loss"),
         (hs.FedAvg(rounds=1, cohort=2, evaluation=PRIOR_BASELINE), "counts the parties' labels"),
         (hs.FedBuff(rounds=1, concurrency=2, buffer=1, evaluation=PRIOR_BASELINE), "counts the parties' labels"),
     ],

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from types import ModuleType
 
-from hansa._compat import names, v0_1
+from hansa._compat import former_attributes, names, v0_1
 from hansa._compat.importer import Finder
 
 
@@ -19,6 +19,10 @@ def install() -> None:
 
     for package in names.PARENTS:
         patches[package].append(names.attach_submodules)
+
+    for module in former_attributes.ATTRIBUTES:
+        patches[module].append(former_attributes.attach_attributes)
+    patches["hansa.core.learner"].append(former_attributes.attach_former_checks)
 
     for module in v0_1.MODULES:
         patches[module].append(v0_1.patch)

@@ -279,7 +279,7 @@ INTERNAL: Final = {
     "hansa.horizontal.rolora": "hansa.horizontal.lora.rolora",
     "hansa.horizontal.sampling": "hansa.horizontal.engine.sampling",
     "hansa.horizontal.scaffold": "hansa.horizontal.optimization.scaffold",
-    "hansa.horizontal.sgd": "hansa.horizontal.engine.sgd_settings",
+    "hansa.horizontal.sgd": "hansa.core.capabilities.optimizer",
     "hansa.horizontal.stopping": "hansa.horizontal.engine.early_stopping",
     "hansa.horizontal.term": "hansa.horizontal.fairness.term",
     "hansa.horizontal.tilting": "hansa.horizontal.fairness.tilted_average",

@@ -68,7 +68,6 @@ RENAMED: Final = {
         "Represents": "SupportsRepresentations",
         "Scales": "SupportsOutputScale",
         "Adapts": "SupportsAdapters",
-        "TrainsParts": "SupportsPartialTraining",
         "Completes": "SupportsUnsharedTensors",
         "Restores": "SupportsNativeModel",
         "FitsMany": "SupportsBatchFit",

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, final
+from typing import Any, Final, final
 
 import numpy as np
 from msgspec import UNSET, UnsetType, field
@@ -31,6 +31,7 @@ from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements
 from hansa.core.examples import Shard
 from hansa.core.learner import Learner
 from hansa.core.message import Message
@@ -175,7 +176,6 @@ class Analysis(Protocol):
     sums = True
 
     # A query reads whole tables, and declares sample weights in Query.supports_weights.
-    supported_options: ClassVar[tuple[str, ...]] = ("weight", "missing", "event", "split_by", "test")
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -183,6 +183,9 @@ class Analysis(Protocol):
         validation.positive("Analysis.deadline", self.deadline)
         validation.positive("Analysis.max_abs_sum", self.max_abs_sum)
         validation.in_unit("Analysis.quorum", self.quorum, zero=False)
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=("weight", "missing", "event", "split_by", "test"))
 
     def terms(self) -> Terms:
         rounds = self.query.rounds if self.record_level_dp is None else self.query.noisy_rounds

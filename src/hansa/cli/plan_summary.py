@@ -10,9 +10,12 @@ import msgspec
 
 from hansa.artifacts.ancestors import trace_plan
 from hansa.artifacts.model_file import load_initial_model
+from hansa.cli.training_summary import EffectiveSetting, list_effective_settings
 from hansa.config import registry, schema, spellings
 from hansa.config.respell import to_standard
+from hansa.core.capabilities import check_components
 from hansa.core.initial_model import SupportsGivenLayout
+from hansa.core.pipeline import stages
 from hansa.core.site import list_programs
 from hansa.core.terms import Terms, share_of
 from hansa.data import FederatedData
@@ -41,6 +44,7 @@ class Explanation:
         remark: warnings and notes, one per line.
         display_protocol, display_settings: ``protocol`` and ``settings`` in the standard spelling.
         privacy: the whole privacy statement.
+        training: the settings with which the parties train.
     """
 
     name: str
@@ -57,6 +61,7 @@ class Explanation:
     display_protocol: str
     display_settings: dict[str, Any]
     privacy: Statement
+    training: list[EffectiveSetting]
 
     def data(self) -> dict[str, Any]:
         """Return JSON-compatible data, with the canonical names that scripts rely on."""
@@ -69,6 +74,7 @@ class Explanation:
             "constructions": [msgspec.structs.asdict(used) for used in self.privacy.constructions],
             "ancestors": [ancestor.describe() for ancestor in self.privacy.ancestors],
             "model_guarantees": msgspec.to_builtins(self.privacy.model_guarantees),
+            "training": [setting._asdict() for setting in self.training],
             "warnings": list(self.privacy.warnings),
         }
 
@@ -77,6 +83,8 @@ class Explanation:
         lines = [f"plan {self.name or '(unnamed)'}", f"digest {self.digest}", "", *self.privacy.lines()]
         lines += ["", f"protocol: {self.display_protocol}"]
         lines += [f"  {key} = {value}" for key, value in self.display_settings.items() if key != "name"]
+        if self.training:
+            lines += ["", "local training", *(f"  {setting.describe()}" for setting in self.training)]
         if self.waits:
             lines += ["", "each round", *(f"  {sentence}" for sentence in self.waits)]
 
@@ -143,7 +151,7 @@ def _measure(plan: Plan) -> _Measurements:
         measured.model_bytes = params.flat.nbytes or _measure_model_file(plan)
         measured.remarks = [*check_support(plan, data), *list_size_warnings(plan, params.layout.size)]
     except ConfigError as error:
-        measured.remarks = [f"sizes are not known: {error}"]
+        measured.remarks = [*_list_plan_warnings(plan), f"sizes are not known: {error}"]
 
     return measured
 
@@ -191,7 +199,13 @@ def explanation(plan: Plan) -> Explanation:
         display_protocol=kind.__name__,
         display_settings=standard_tables["protocol"],
         privacy=privacy,
+        training=list_effective_settings(plan),
     )
+
+
+def _list_plan_warnings(plan: Plan) -> list[str]:
+    """Return the warnings that need no data."""
+    return check_components(plan.protocol, plan.learner, stages=stages(plan.aggregation))
 
 
 def _measure_model_file(plan: Plan) -> int | None:

@@ -20,6 +20,7 @@ import numpy as np
 
 from hansa.config.schema import list_setting_fields
 from hansa.config.spellings import renames_of
+from hansa.core.capabilities import TrainingSetting
 from hansa.errors import ConfigError
 
 REQUIRED: Final = dataclasses.MISSING
@@ -326,3 +327,24 @@ def plain_value(place: str, value: Any) -> Any:
     if value is None or isinstance(value, bool | int | float | str):
         return value
     raise ConfigError(f"{place} is a {type(value).__name__}, which a plan cannot hold; use numbers, strings or lists")
+
+
+def read_settings(learner: Any, *names: str) -> dict[str, TrainingSetting]:
+    """Return the named fields of a dataclass, for the ``settings`` of a learner's capabilities.
+
+    >>> @dataclass
+    ... class Solver:
+    ...     epochs: int = 1
+    >>> read_settings(Solver(epochs=5), "epochs")
+    {'epochs': TrainingSetting(value=5, is_default=False)}
+    """
+    renames = renames_of(type(learner))
+    settings = {}
+    for name in names:
+        definition = learner.__dataclass_fields__[renames.former(name)]
+        has_factory = definition.default_factory is not dataclasses.MISSING
+        default = definition.default_factory() if has_factory else definition.default
+        value = getattr(learner, name)
+        settings[name] = TrainingSetting(value, value == default)
+
+    return settings

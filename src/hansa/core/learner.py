@@ -1,7 +1,8 @@
 """The :class:`Learner` interface: training and evaluation as pure functions of parameters and examples.
 
-A learner adapts one ML library. It is stateless: the same arguments give the same result in any process. Each optional
-capability is a separate ``typing.Protocol``, which an algorithm checks with ``isinstance``.
+A learner adapts one ML library. It is stateless: the same arguments give the same result in any process. Its method
+``capabilities`` declares which parts of :class:`LocalWork` it carries out; see :mod:`hansa.core.capabilities`. Optional methods, such as
+``predict``, are typed by the ``Supports*`` interfaces.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.examples import Examples, LocalData
+from hansa.core.examples import Examples
+from hansa.core.local_step import LossTerm, StepRule
 from hansa.core.params import Layout, Params
 from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.renames.interfaces import RenamedInterface, with_standard_names
@@ -35,6 +37,8 @@ class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK
     the received model. FedProx sets the first term, SCAFFOLD and FedDyn the second. Each step's gradient is therefore
     ``g + proximal * (w - w0) + linear``. See ``hansa.learners.objectives`` for the named terms.
 
+    A learner carries out only the requests that it declares; :class:`~hansa.core.capabilities.Feature` lists them.
+
     Args:
         round: the round, from 1, for learning-rate schedules and gradual unfreezing. 0 means outside any round, and
             disables both.
@@ -46,16 +50,20 @@ class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK
         lr_scale: a multiplier on the learner's learning rate.
         statistics: whether the update includes the change in running statistics, even if they stay local.
         initial_params: the initial values, shape (size,); None for the received model. Both terms still refer to the received
-            model, and the update is relative to ``initial_params``. Requires :class:`SupportsPartialTraining`.
+            model, and the update is relative to ``initial_params``.
         trainable: the names of the tensors to train; None for all. The others are frozen: neither gradients, weight decay
-            nor momentum move them. Requires :class:`SupportsPartialTraining`.
+            nor momentum move them.
         traces_sgd: whether a learner that runs the user's own optimizer must verify that it is SGD, and report the
             scalars ``base_rate`` (the learning rate before any schedule) and ``displacement`` (how far its steps move a
             parameter under a constant gradient of 1).
-        returns_model: whether ``Update.delta`` must hold the trained model instead of its change. Set only for a
-            learner whose own class declares ``can_return_model = True``.
+        returns_model: whether ``Update.delta`` must hold the trained model instead of its change.
         reports_gradient: whether a learner that runs the user's own optimizer must append to its delta the mean gradient
             of its steps, without the two terms. The delta then has shape (2 * size,).
+        batch_size: overrides the learner's batch size.
+        step_rule: computes each step's gradient in place of the loss's own; see :mod:`hansa.core.local_step`.
+        loss_term: a term in PyTorch that is added to each batch's loss.
+        logit_offsets: added to the model's outputs inside the training loss, shape (outputs,). An offset of minus infinity
+            removes that class from the softmax.
     """
 
     round: int = 0
@@ -71,11 +79,15 @@ class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK
     traces_sgd: bool = False
     returns_model: bool = False
     reports_gradient: bool = False
+    batch_size: int | None = None
+    step_rule: StepRule | None = None
+    loss_term: LossTerm | None = None
+    logit_offsets: Array | None = None
 
     @property
     def plain(self) -> bool:
         """Whether no field is an array, so that the value can be compared and hashed."""
-        return self.gradient_correction is None and self.initial_params is None
+        return self.gradient_correction is None and self.initial_params is None and self.logit_offsets is None
 
 
 @runtime_checkable
@@ -166,10 +178,10 @@ class SupportsSampleWeights(Protocol):
 
 
 def check_weights(learner: Learner, example: Examples) -> None:
-    """Check before a run that the learner supports sample weights, if ``example`` has them.
+    """Check before a run that the learner's settings are compatible with sample weights, if ``example`` has them.
 
     Raises:
-        ConfigError: the learner does not support them.
+        ConfigError: they are not.
     """
     if example.weights is None:
         return
@@ -180,20 +192,6 @@ def check_weights(learner: Learner, example: Examples) -> None:
         )
 
     learner.check_weights()
-
-
-def check_local_data(learner: Learner, example: Examples) -> None:
-    """Check before a run that the learner can open lazy data, which it declares with ``reads_local_data = True``.
-
-    Raises:
-        ConfigError: ``example`` is lazy, and the learner needs arrays.
-    """
-    if isinstance(example, LocalData) and not getattr(learner, "reads_local_data", False):
-        others = getattr(learner, "lazy_alternative", "Torch or TorchLoop")
-        raise ConfigError(
-            f"the learner {type(learner).__name__} needs arrays, but the data is read lazily; use {others}, or load"
-            " the data with hs.data.arrays or from an npz, csv or parquet source"
-        )
 
 
 def check_device(learner: Learner) -> None:
@@ -326,51 +324,6 @@ def make_frozen_mask(layout: Layout, trains: frozenset[str] | None) -> Array | N
         part[...] = name not in trains
 
     return mask[: layout.trained]
-
-
-def require_plain(work: LocalWork, trainer: str, others: str) -> None:
-    """Check that an algorithm requests only standard local training.
-
-    Args:
-        work: the algorithm's request.
-        trainer: a description of the trainer that supports nothing else, for the error.
-        others: the learners to suggest instead.
-
-    Raises:
-        ConfigError: the request needs an unsupported feature.
-    """
-    unsupported = [
-        feature
-        for feature, requested in (
-            ("a proximal term", work.proximal != 0),
-            ("a linear term", work.gradient_correction is not None and bool(np.any(work.gradient_correction))),
-            ("a number of steps", work.steps is not None),
-            ("full batches", work.full_batch),
-            ("a learning-rate factor", work.lr_scale != 1.0),
-            ("a custom starting point", work.initial_params is not None),
-            ("frozen tensors", work.trainable is not None),
-            ("the step sizes of local SGD", work.traces_sgd),
-            ("the mean gradient of local steps", work.reports_gradient),
-        )
-        if requested
-    ]
-    if unsupported:
-        raise ConfigError(
-            f"the algorithm asks for {' and '.join(unsupported)}, which {trainer} does not support; use {others}"
-        )
-
-
-@runtime_checkable
-class SupportsPartialTraining(Protocol):
-    """A learner that can start from values other than the received model, and can freeze tensors.
-
-    It honours :attr:`LocalWork.initial_params` and :attr:`LocalWork.trainable`. Personalization needs both.
-    """
-
-    @property
-    def trains_parts(self) -> bool:
-        """Whether the current settings support this."""
-        ...
 
 
 @runtime_checkable

@@ -75,7 +75,7 @@ class Dataset:
             to the largest label, and empty if they were declared or there are none.
         pooled_by: the option that fits a statistic on all rows of a table without a party column; empty if none.
         raw: the typed table and the unrounded features.
-        options: the entries of :data:`hansa.config.support.OPTIONS` that no other field shows.
+        options: the entries of :data:`hansa.core.capabilities.OPTIONS` that no other field shows.
     """
 
     x: Array

@@ -46,7 +46,7 @@ class Origin:
         identities: for lazy data and for arrays read from it, the descriptions of its sources, for the lineage.
         raw: the source data, aligned with the rows of ``x``.
         tables: maps a party's index to its typed table; None unless every party's source is a table.
-        options: the entries of :data:`hansa.config.support.OPTIONS` that the examples do not show.
+        options: the entries of :data:`hansa.core.capabilities.OPTIONS` that the examples do not show.
     """
 
     test: float = 0.0

@@ -16,7 +16,7 @@ raises the recorded error if that form needs features. Horizontal data is ``Pack
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from typing import Literal, TypeAlias, TypeVar, final
@@ -26,9 +26,10 @@ import numpy.typing as npt
 from msgspec import structs
 
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
-from hansa.config.support import OPTIONS, check_input_names, check_options
+from hansa.core.capabilities import OPTIONS, DataDescription, check_components, list_requirements
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner, SupportsGradients, SupportsPredict
+from hansa.core.pipeline import stages
 from hansa.core.rng import Key
 from hansa.core.table import Reading, Table
 from hansa.data.dataset import Dataset, Partitioner
@@ -36,7 +37,7 @@ from hansa.data.federated import FederatedData, Packed
 from hansa.data.partitioners import IID, ByColumn
 from hansa.data.raw import RawData, SeparateTables, skip_features
 from hansa.data.vertical import Columns
-from hansa.errors import ConfigError, DataError
+from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import Plan
 
 Form: TypeAlias = Literal["features", "float64", "table", "source"]
@@ -59,22 +60,45 @@ def choose_form(plan: Plan) -> Form:
 
 
 def check_support(plan: Plan, data: FederatedData) -> list[str]:
-    """Check that the plan's components support its inputs and the options of ``data``; see :mod:`hansa.config.support`.
+    """Check that the plan's components support each other, its inputs and the options of ``data``.
 
     Returns:
-        A warning for each option that is unused but harmless.
+        A warning for each setting or option that is unused but harmless.
 
     Raises:
         ConfigError: a component would ignore an option that changes the result.
     """
-    learner = plan.learner if "learner" in plan.protocol.uses else None
     options = _list_options(data)
     if plan.dp_unit:
         options.discard("missing")  # it would reveal that a row has a gap
-    warnings = check_input_names(plan.protocol, plan.inputs) + check_options(plan.protocol, learner, options)
-    if "missing" in options and learner is not None:
-        _check_model_handles_nan(learner, data.example)
 
+    warnings = check_options(plan, options)
+    if "missing" in options and "learner" in plan.protocol.uses:
+        _check_model_handles_nan(plan.learner, data.example)
+
+    return warnings
+
+
+def check_options(plan: Plan, options: Collection[str] = ()) -> list[str]:
+    """Do as :func:`check_support` does, for these keys of :data:`~hansa.core.capabilities.OPTIONS` in place of data."""
+    inputs = {f"inputs.{name}" for name in plan.inputs}
+    data = DataDescription(options={*options, *(inputs & OPTIONS.keys())})
+    warnings = check_components(plan.protocol, plan.learner, stages=stages(plan.aggregation), data=data)
+    return warnings + _describe_unknown_inputs(plan)
+
+
+def _describe_unknown_inputs(plan: Plan) -> list[str]:
+    """Return a warning for each input that nothing reads. It is no error, because the input still counts as an ancestor."""
+    known = [name.removeprefix("inputs.") for name in OPTIONS if name.startswith("inputs.")]
+    records = list_requirements(plan.protocol)
+    if any(record.assumed for record in records):  # a protocol that declares nothing may read any input
+        return []
+
+    warnings = []
+    for name in plan.inputs:
+        is_read = name in known or any(f"inputs.{name}" in record.data_options for record in records)
+        if not is_read:
+            warnings.append(f"the protocol {records[0].name} does not use [inputs] {name}; {nearest(name, known)}")
     return warnings
 
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
 import numpy as np
@@ -26,7 +26,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import TRAINING_OPTIONS
+from hansa.core.capabilities import TRAINING_OPTIONS, Feature, Requirements, check_components
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count, decode, encode
 from hansa.core.params import Params
@@ -40,9 +40,8 @@ from hansa.decentralized.latency import PeerLinks, PeerPlaces, PeerProbe, place_
 from hansa.decentralized.mixing import RoundGraph, describe_consensus_rate, get_meeting
 from hansa.decentralized.topology import Ring, Topology
 from hansa.errors import ConfigError, DeadlineExpired, MessageError, NonFinite
-from hansa.learners.capabilities import require_work, split_count
 from hansa.learners.metric_distribution import add_total_weight, distribution
-from hansa.learners.metrics import own_metrics, values
+from hansa.learners.metrics import own_metrics, split_count, values
 from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 RESUMED: Final = "resumed"
@@ -128,8 +127,6 @@ class Gossip(Protocol):
     init_seed: int = 0
     placement: Literal["order", "links"] = "order"
 
-    supported_options: ClassVar[tuple[str, ...]] = TRAINING_OPTIONS
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         name = type(self).__name__
@@ -144,14 +141,25 @@ class Gossip(Protocol):
 
         validation.choice(f"{name}.placement", self.placement, ("order", "links"))
 
+    def shared_requirements(self) -> Sequence[Requirements]:
+        if not isinstance(self.steps, int):
+            return [Requirements(data_options=TRAINING_OPTIONS)]
+
+        requirements = Requirements(
+            features={Feature.STEPS},
+            overrides={"steps": self.steps},
+            data_options=TRAINING_OPTIONS,
+            remedy="set steps = 'epochs', so that it trains for its own number of epochs",
+        )
+        return [requirements]
+
     def check_learner(self, learner: Learner) -> None:
         """Check that a learner can train for :attr:`steps`.
 
         Raises:
             PlanError: it cannot.
         """
-        remedy = "set steps = 'epochs', so that it trains for its own number of epochs"
-        require_work(learner, type(self).__name__, remedy=remedy, steps=isinstance(self.steps, int))
+        check_components(self, learner)
 
     def terms(self) -> Terms:
         # A neighbour receives the message of a single peer, which counts as an aggregate of one.

@@ -25,6 +25,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsPredict, uses_dp_sgd
 from hansa.core.message import Message
@@ -142,7 +143,6 @@ class FedGKT(Protocol):
     deadline: float = 600.0
     quorum: float = 0.5
 
-    supported_options: ClassVar[tuple[str, ...]] = ("split_by", "inputs.model", "inputs.layers")
     model_inputs: ClassVar[str] = "the features that each party's own body extracts"
 
     def __post_init__(self) -> None:
@@ -152,10 +152,14 @@ class FedGKT(Protocol):
         validation.positive("FedGKT.deadline", self.deadline)
         validation.in_unit("FedGKT.quorum", self.quorum, zero=False)
 
+    def requirements(self) -> Requirements:
+        return Requirements(
+            data_options=("split_by", "inputs.model", "inputs.layers"),
+            needs_arrays="sends features and logits of individual examples",
+        )
+
     def terms(self) -> Terms:
         return Terms(self.rounds, self.deadline, cohort=1, quorum=self.quorum)
-
-    reads_rows: ClassVar[str] = "sends features and logits of individual examples"
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         for part in (learner, self.body, self.head):

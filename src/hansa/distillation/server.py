@@ -7,10 +7,10 @@ to them as they do to model updates. Each algorithm has its own module, which de
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from msgspec.structs import replace as replaced
 
@@ -20,7 +20,7 @@ from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import TRAINING_OPTIONS
+from hansa.core.capabilities import TRAINING_OPTIONS, Requirements
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
@@ -117,8 +117,6 @@ class Distilling(Protocol):
     contributes = "scores for the public examples"
     contributes_scores = True
 
-    supported_options: ClassVar[tuple[str, ...]] = (*TRAINING_OPTIONS, "test", "public")
-
     @property
     @abstractmethod
     def method(self) -> Method:
@@ -131,10 +129,16 @@ class Distilling(Protocol):
         validation.positive(f"{name}.deadline", self.deadline)
         validation.in_unit(f"{name}.quorum", self.quorum, zero=False)
 
+    def shared_requirements(self) -> Sequence[Requirements]:
+        return [
+            Requirements(
+                data_options=(*TRAINING_OPTIONS, "test", "public"),
+                needs_arrays="computes logits of individual examples",
+            )
+        ]
+
     def terms(self) -> Terms:
         return Terms(self.method.rounds, self.deadline, cohort=None, quorum=self.quorum)
-
-    reads_rows: ClassVar[str] = "computes logits of individual examples"
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         method = self.method

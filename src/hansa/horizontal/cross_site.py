@@ -12,12 +12,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any, ClassVar, Final, final
+from typing import Any, Final, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -28,8 +29,7 @@ from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Proto
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.errors import QuorumNotReached
-from hansa.learners.capabilities import split_count
-from hansa.learners.metrics import values
+from hansa.learners.metrics import split_count, values
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees each client's locally trained model. So does every other client, without the"
@@ -143,14 +143,15 @@ class CrossSiteEvaluation(Protocol):
     deadline: float = 600.0
     quorum: float = 1.0
 
-    supported_options: ClassVar[tuple[str, ...]] = ("weight", "missing", "event", "split_by", "inputs.model")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.positive("CrossSiteEvaluation.deadline", self.deadline)
         validation.in_unit("CrossSiteEvaluation.quorum", self.quorum, zero=False)
 
     uses = frozenset(("learner",))
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=("weight", "missing", "event", "split_by", "inputs.model"))
 
     def terms(self) -> Terms:
         return Terms(1, self.deadline, cohort=1)

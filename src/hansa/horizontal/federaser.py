@@ -14,6 +14,7 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.core.capabilities import Feature, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -21,7 +22,6 @@ from hansa.core.tensor import Array
 from hansa.core.update import Mean, Update
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, moved
 from hansa.horizontal.engine.server import Synchronous
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -57,9 +57,12 @@ class FedEraser(Synchronous):
         if self.epochs is not None:
             validation.count("FedEraser.epochs", self.epochs)
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        require_work(learner, "FedEraser", epochs=self.epochs)
+    def requirements(self) -> Requirements:
+        if self.epochs is None:
+            return Requirements()
+        return Requirements(features={Feature.EPOCHS}, overrides={"epochs": self.epochs})
 
+    def algorithm(self, learner: Learner) -> Algorithm:
         def work(local: ClientRound) -> LocalWork:
             return LocalWork(round=local.round, epochs=self.epochs)
 

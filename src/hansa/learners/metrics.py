@@ -31,6 +31,7 @@ from typing import Any, Final, Literal, TypeAlias, final
 import numpy as np
 
 from hansa.config import registry
+from hansa.core.examples import Examples, LocalData
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.learners.metric_calls import call_metric
@@ -648,3 +649,14 @@ def values(found: Mapping[str, float]) -> dict[str, float]:
     {'loss': 0.5, 'f1': 1.0}
     """
     return {name: value for name, value in found.items() if ":" not in name}
+
+
+def split_count(metrics: Mapping[str, float], data: Examples) -> tuple[dict[str, float], int]:
+    """Return an evaluation's quality metrics, and the number of examples behind them.
+
+    >>> split_count({"loss": 0.5, "examples": 40.0}, LocalData(None))
+    ({'loss': 0.5}, 40)
+    """
+    quality = dict(metrics)
+    counted = quality.pop("examples", None) if isinstance(data, LocalData) else None
+    return quality, len(data) if counted is None else int(counted)

@@ -6,11 +6,12 @@ optimizer state between rounds: momentum and moments start at zero in every loca
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TypeAlias, final
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import OptimizerInfo
 from hansa.core.learner import LocalWork
 from hansa.errors import ConfigError
 from hansa.learners.schedules import Constant, Cosine, Exponential, Linear, Schedule, StepDecay, Warmup
@@ -57,6 +58,10 @@ class SGD:
 
         _check_schedule("SGD", self.schedule)
 
+    def describe(self) -> OptimizerInfo:
+        """Return the hyperparameters in the form of a learner's capabilities."""
+        return replace(_describe(self), momentum=self.momentum, nesterov=self.nesterov)
+
 
 @final
 @dataclass(frozen=True, slots=True)
@@ -88,6 +93,10 @@ class Adam:
     def __post_init__(self) -> None:
         coerce_fields(self)
         _check_adam("Adam", self)
+
+    def describe(self) -> OptimizerInfo:
+        """Return the hyperparameters in the form of a learner's capabilities."""
+        return _describe(self)
 
 
 @final
@@ -121,6 +130,10 @@ class AdamW:
         coerce_fields(self)
         _check_adam("AdamW", self)
 
+    def describe(self) -> OptimizerInfo:
+        """Return the hyperparameters in the form of a learner's capabilities."""
+        return _describe(self)
+
 
 Optimizer: TypeAlias = SGD | Adam | AdamW
 """Any local optimizer."""
@@ -142,6 +155,17 @@ def learning_rate(optimizer: Optimizer, work: LocalWork, epoch: int = 0, step: i
     index = {"rounds": work.round - 1, "epochs": epoch, "steps": step}[optimizer.schedule.over]
     factor = 1.0 if index < 0 else optimizer.schedule.factor(index)
     return optimizer.learning_rate * factor * work.lr_scale
+
+
+def _describe(optimizer: Optimizer) -> OptimizerInfo:
+    schedule = optimizer.schedule
+    return OptimizerInfo(
+        kind=type(optimizer).__name__,
+        learning_rate=optimizer.learning_rate,
+        weight_decay=optimizer.weight_decay,
+        schedule_unit=None if isinstance(schedule, Constant) else schedule.over,
+        schedule=schedule.factor,
+    )
 
 
 def _check_adam(name: str, optimizer: Adam | AdamW) -> None:

@@ -8,13 +8,14 @@ import weakref
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, final, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Protocol, final, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Capabilities, Feature, get_capabilities
 from hansa.core.examples import Examples
 from hansa.core.learner import (
     BatchLearner,
@@ -25,7 +26,6 @@ from hansa.core.learner import (
     SupportsDP,
     SupportsGradients,
     SupportsOutputScale,
-    SupportsPartialTraining,
     SupportsPredict,
     SupportsSampleWeights,
     check_device,
@@ -56,7 +56,6 @@ class Head(
     SupportsPredict,
     SupportsOutputScale,
     SupportsDP,
-    SupportsPartialTraining,
     SupportsSampleWeights,
     Protocol,
 ):
@@ -102,8 +101,6 @@ class Pretrained:
     trained: Head = field(init=False, repr=False, compare=False)
     """The head with the DP-SGD settings applied."""
 
-    supported_options: ClassVar[tuple[str, ...]] = ("missing",)
-
     def __post_init__(self) -> None:
         coerce_fields(self, "device")
         if not isinstance(self.head, Head):
@@ -136,6 +133,18 @@ class Pretrained:
             from hansa.learners.torch.model.device import resolve_device
 
             resolve_device("Pretrained", self.device)
+
+    def capabilities(self) -> Capabilities:
+        """Return what the head supports, for features that are extracted from arrays."""
+        head = get_capabilities(self.trained)
+        return replace(
+            head,
+            features=set(head.features) - {Feature.REPRESENTATIONS},
+            data_options=("weight", "missing"),
+            lazy_data="unsupported",
+            has_local_tensors=False,
+            name="",
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return fresh parameters of the head, marked with the base's digest."""
@@ -206,11 +215,6 @@ class Pretrained:
     def clients_per_batch(self, params: Params) -> int:
         """Return the number of parties to train per call."""
         return self.trained.clients_per_batch(params)
-
-    @property
-    def trains_parts(self) -> bool:
-        """Whether training supports a separate starting point and frozen tensors."""
-        return self.trained.trains_parts
 
     @property
     def optimizer(self) -> Any:

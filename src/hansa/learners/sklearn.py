@@ -38,9 +38,10 @@ from sklearn.neural_network._stochastic_optimizers import SGDOptimizer
 
 from hansa.config import validation
 from hansa.config.schema import ASIDE
-from hansa.config.settings import coerce_fields, plain_value
+from hansa.config.settings import coerce_fields, plain_value, read_settings
+from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples
-from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially, require_plain
+from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
 from hansa.core.params import Layout, Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
@@ -123,19 +124,19 @@ class Sklearn:
         _resolve_metrics(self, estimator)  # raises for an invalid metric
 
     @property
-    def supported_work(self) -> frozenset[str]:
-        """The algorithm settings that the estimator honours: epochs, unless its solver trains in a single call."""
-        if self.minibatch_size is None:
-            return frozenset()
-        return frozenset({"epochs"})
-
-    @property
     def minibatch_size(self) -> int | None:
         """The rows per gradient step; None for an estimator whose solver uses all rows."""
         estimator = _make_estimator(self)
         if isinstance(estimator, _NETWORKS):
             return _AUTO_BATCH_SIZE if estimator.batch_size == "auto" else int(estimator.batch_size)
         return None if isinstance(estimator, _SOLVER_MODELS) else 1
+
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        features = {Feature.TRAINING_LOSS}
+        if self.minibatch_size is not None:  # the other solvers train in a single call
+            features.add(Feature.EPOCHS)
+        return Capabilities(features=features, settings=read_settings(self, "epochs"), data_options=("weight",))
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros; for the networks, scikit-learn's own random weights from ``rng``."""
@@ -165,7 +166,7 @@ class Sklearn:
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party; a party without examples returns a zero update of weight 0."""
         name = _estimator_name(self)
-        require_plain(work, f"scikit-learn's {name}", "Linear, Softmax, MLP or Torch")
+        check_work(self, work)
         estimator = _make_estimator(self)
         classes, features = _read_dimensions(self, params)
         x, y = _validate_examples(name, data, features, classes)

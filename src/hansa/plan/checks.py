@@ -12,7 +12,6 @@ from hansa.config import registry, schema
 from hansa.config.settings import shown
 from hansa.core.initial_model import SCHEME, files_of
 from hansa.core.learner import Learner, TreeLearner
-from hansa.core.model.roles import has_local_tensors
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.plan import digests
@@ -81,13 +80,6 @@ def check_learner(protocol: Protocol, learner: Learner) -> list[str]:
         required = learner.grown_by
         if required != protocol_name:
             errors.append(f"{type(learner).__name__}: trees cannot be averaged; write protocol = '{required}'")
-
-    stores_personal_layers = type(protocol).list_personal_layers is not Protocol.list_personal_layers
-    if has_local_tensors(learner) and not stores_personal_layers:
-        errors.append(
-            f"{protocol_name} cannot keep tensors local; remove 'local' from the learner's roles, or use a synchronous"
-            " algorithm such as fedavg"
-        )
     return errors
 
 

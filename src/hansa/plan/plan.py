@@ -21,6 +21,7 @@ from hansa.config.settings import coerce_fields
 from hansa.config.spellings import Spelling
 from hansa.config.toml import read_toml_text, to_toml
 from hansa.config.validation import choice
+from hansa.core.capabilities import check_components
 from hansa.core.initial_model import files_of
 from hansa.core.learner import Learner, uses_dp_sgd
 from hansa.core.model.roles import TensorSpec, list_tensors
@@ -190,6 +191,7 @@ class Plan:
         The parts raise ``ConfigError``; the plan's own errors are returned.
         """
         _compose(stages(self.aggregation))  # this checks the order of the stages
+        check_components(self.protocol, self.learner, stages=stages(self.aggregation))
 
         errors = []
         roles = self.protocol.roles(self.learner, self.aggregation).values()

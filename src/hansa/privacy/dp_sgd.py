@@ -24,6 +24,7 @@ import numpy.typing as npt
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Feature
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.privacy.events import DPSGDEvent
@@ -199,6 +200,12 @@ def require_noise(privacy: DPSGDConfig | None) -> None:
         import hansa.crypto.primitives.prg  # noqa: F401
     except ModuleNotFoundError:
         raise MissingExtra("DP-SGD", "privacy") from None
+
+
+DP_SGD_FEATURES = frozenset(
+    {Feature.PROXIMAL_TERM, Feature.GRADIENT_CORRECTION, Feature.LR_SCALE, Feature.TRAINING_LOSS}
+)
+"""What a learner can offer under DP-SGD. The accountant assumes its own epochs and batches, and one gradient per step."""
 
 
 def training_key(name: str, start: Array, data: Examples, work: LocalWork, rng: Key) -> bytes:

@@ -19,8 +19,7 @@ from hansa.core.rng import Key
 from hansa.data import Columns, Dataset, FederatedData
 from hansa.data.lazy.parties import LocalParties, pool_local
 from hansa.errors import ConfigError
-from hansa.learners.capabilities import split_count
-from hansa.learners.metrics import values
+from hansa.learners.metrics import split_count, values
 from hansa.plan import Plan
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from hansa.artifacts import model_file
+from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import SupportsAddedLayers, SupportsGivenLayout
 from hansa.core.params import Params
@@ -62,7 +63,7 @@ def _build_initial_model(plan: Plan, plan_file: Path | str) -> Params:
     learner = plan.learner
     rng = Key.root(plan.seed).child("server/init")
     data = None if plan.data is None else load_data(plan)
-    if data is None and not getattr(learner, "reads_local_data", False):
+    if data is None and get_capabilities(learner).lazy_data == "unsupported":
         raise ConfigError(f"{type(learner).__name__} needs the shape of an example; add a [data] table to {plan_file}")
 
     example: Examples = LocalData.empty() if data is None else data.example

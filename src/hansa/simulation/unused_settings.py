@@ -8,14 +8,14 @@ from typing import Final
 
 import numpy as np
 
-from hansa.config.support import check_options
+from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import LocalData
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.protocol import Protocol
 from hansa.data import Columns, FederatedData
 from hansa.data.federated import Packed
-from hansa.data.forms import check_support
+from hansa.data.forms import check_options, check_support
 from hansa.errors import ConfigError
 from hansa.plan import DataSpec, Plan
 from hansa.simulation.settings import Simulation
@@ -39,7 +39,7 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     texts: list[str] = []
     for data in role_data.values():
         texts += check_support(plan, data)
-    texts += check_options(plan.protocol, None, sources)
+    texts += check_options(plan, sources)
     texts += list_accuracy_warnings(plan.aggregation)
     texts += list_size_warnings(plan, size)
     for data in role_data.values():
@@ -66,7 +66,7 @@ def list_size_warnings(plan: Plan, size: int) -> list[str]:
 
 def _check_feature_scales(plan: Plan, data: FederatedData) -> list[str]:
     """Warn of a column in a unit, such as yen or seconds since 1970, in which gradient descent cannot converge."""
-    has_optimizer = "learner" in plan.protocol.uses and getattr(plan.learner, "optimizer", None) is not None
+    has_optimizer = "learner" in plan.protocol.uses and get_capabilities(plan.learner).optimizer is not None
     if not (has_optimizer and isinstance(data, Packed) and data.features and data.x.dtype.kind == "f"):
         return []
 

@@ -5,12 +5,12 @@ Protocols need no attack hooks: an attack is a different program for the same ro
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any, Literal, TypeAlias, TypeVar, final
 
-from hansa.config.support import OPTIONS, supports_option
+from hansa.core.capabilities import Requirements, list_requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, Senders
@@ -56,14 +56,15 @@ class Intercepted(Protocol):
         roles = self.protocol.roles(learner, aggregation)
         return {name: replace(role, program=intercept(role.program)) for name, role in roles.items()}
 
+    def requirements(self) -> Requirements:
+        return list_requirements(self.protocol)[0]
+
+    def shared_requirements(self) -> Sequence[Requirements]:
+        return list_requirements(self.protocol)[1:]
+
     @property
     def uses(self) -> frozenset[Literal["learner", "aggregation"]]:
         return self.protocol.uses
-
-    @property
-    def supported_options(self) -> tuple[str, ...]:
-        """As in :mod:`hansa.config.support`."""
-        return tuple(name for name in OPTIONS if supports_option(self.protocol, name))
 
     @property
     def reads_source(self) -> bool:

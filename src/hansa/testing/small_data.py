@@ -11,6 +11,8 @@ from typing import TypeAlias, final
 import numpy as np
 import numpy.typing as npt
 
+from hansa.config.settings import read_settings
+from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import LocalWork, Metrics, apply_start_values, get_initial_values, make_frozen_mask
 from hansa.core.params import Params
@@ -126,6 +128,14 @@ class LeastSquares:
     batch_size: int = 4
     epochs: int = 2
 
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        return Capabilities(
+            features=BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS},
+            optimizer=self.optimizer.describe(),
+            settings=read_settings(self, "optimizer", "batch_size", "epochs"),
+        )
+
     def init(self, rng: Key, example: Examples) -> Params:
         """Draw standard normal weights, one per feature of ``example``."""
         return Params.of({"w": rng.generator().normal(size=example.x.shape[1:])}, dtype="float64")
@@ -167,11 +177,6 @@ class LeastSquares:
 
         scalars = {"loss": float(np.mean(losses)), "steps": float(len(losses))}
         return Update(Tensor(w - start), float(len(y)), scalars)
-
-    @property
-    def trains_parts(self) -> bool:
-        """Whether the learner supports a custom starting point and frozen tensors."""
-        return True
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return ``loss`` and ``error`` over ``data``."""

@@ -103,7 +103,7 @@ def test_search_that_violates_plan_privacy_is_rejected() -> None:
         run(search, DATA, aggregation=hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0))
     private: Any = hs.learners.Softmax(private=hs.learners.DPSGDConfig(1.0, 1.0))
     with pytest.raises(PlanError, match="losses without noise"):
-        search.algorithm(private)
+        hs.Plan(search, private)
     for wrong, pattern in (
         ({"learning_rates": (1.0,)}, "needs 2 to 20 settings"),
         ({"learning_rates": (1.0, 1.0)}, "duplicates"),

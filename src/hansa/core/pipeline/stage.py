@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, overload
 
+from hansa.core.capabilities import Requirements
 from hansa.core.message import Message
 from hansa.core.pipeline.context import (
     Expected,
@@ -51,6 +52,10 @@ class Stage(ABC):
     # hansa.core.pipeline.composition provides these two for the operator |. It imports this module, so this one cannot import it.
     _concatenate: ClassVar[Callable[[Any, Any], Any]]
     _list_stages: ClassVar[Callable[[Any], list[Any]]]
+
+    def requirements(self) -> Requirements:
+        """Return what the stage needs of the learner."""
+        return Requirements()
 
 
 class ClientStage(Stage, Generic[A, B]):

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from hansa.core.capabilities import Requirements
 from hansa.core.codes import Code
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -174,6 +175,10 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
     def min_protocol(self) -> int:
         """The oldest version of the network protocol whose releases compute this aggregation by the same rules."""
         return 1
+
+    def requirements(self) -> Requirements:
+        """Return what the aggregation needs of the learner."""
+        return Requirements()
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
         """Check that the aggregation supports a protocol's terms.

@@ -7,9 +7,10 @@ to privacy statements and policies, and check a plan before it runs.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, ClassVar, Literal
 
+from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.params import Layout
 from hansa.core.privacy.allowance import Allowance
@@ -91,6 +92,14 @@ class Protocol(ABC):
     @abstractmethod
     def terms(self) -> Terms:
         """Return the protocol's requirements: rounds, cohort size, quorum and sampling."""
+
+    def requirements(self) -> Requirements:
+        """Return what the protocol needs of the learner and supports of the data, with its current settings."""
+        return Requirements()
+
+    def shared_requirements(self) -> Sequence[Requirements]:
+        """Return the records that a base class adds to the :meth:`requirements` of each of its subclasses."""
+        return ()
 
     def within(self, allowance: Allowance | None) -> Protocol:
         """Return a copy of the protocol that enforces ``allowance``, or no budget if it is None.

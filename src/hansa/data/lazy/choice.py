@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from hansa.core.capabilities import DataDescription, check_components, get_capabilities, list_requirements
 from hansa.core.examples import Examples, LocalData
 from hansa.errors import ConfigError
 
@@ -25,22 +26,25 @@ def reads_lazily(plan: Any, in_memory: bool = False) -> bool:
         in_memory: whether the examples are tensors in memory already; a managed learner then takes the arrays, on which
             its fast engines run.
     """
-    if _find_array_need(plan) or not getattr(plan.learner, "reads_local_data", False):
+    if _find_array_need(plan):
         return False
 
-    components = (plan.learner, plan.protocol, getattr(plan.protocol, "evaluation", None))
-    if any(getattr(component, "reads_rows", "") for component in components):
+    # A protocol that declares nothing may read the rows, so it gets arrays where there are any.
+    if any(record.needs_arrays or "lazy" in record.assumed for record in list_requirements(plan.protocol)):
         return False
 
-    # A protocol of another package may read rows without declaring it, so it gets lazy data only if it sets the flag.
-    external_classes = [cls for cls in type(plan.protocol).__mro__ if not cls.__module__.startswith("hansa.")]
-    if any("roles" in vars(cls) or "algorithm" in vars(cls) for cls in external_classes):
-        return any("reads_rows" in vars(cls) for cls in external_classes)
+    lazy_data = get_capabilities(plan.learner).lazy_data
+    return lazy_data == "preferred" or (lazy_data == "supported" and not in_memory)
 
-    engine = getattr(plan.learner, "engine", None)
-    if engine is None:  # only a managed learner has engines
-        return True
-    return engine in ("auto", "sequential") and not in_memory
+
+def check_lazy_data(plan: Any, example: Examples) -> None:
+    """Check before a run that the learner and the protocol can work with ``example``, if it is lazy.
+
+    Raises:
+        ConfigError: one of them needs arrays.
+    """
+    if isinstance(example, LocalData):
+        check_components(plan.protocol, plan.learner, data=DataDescription(is_lazy=True))
 
 
 def check_plan_data(plan: Any, example: Examples) -> None:

@@ -13,8 +13,9 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
+from hansa.core.capabilities import Feature, OptimizerInfo, get_capabilities
 from hansa.core.examples import Examples
-from hansa.core.learner import LocalWork, Metrics
+from hansa.core.learner import Learner, LocalWork, Metrics
 from hansa.core.model.layers import LayerGroup
 from hansa.core.params import Layout, Params
 from hansa.core.protocol import Collected
@@ -24,7 +25,7 @@ from hansa.core.renames.table import ALGORITHM, CLIENT_ROUND
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor, all_finite
 from hansa.core.update import Mean, Noised, Update
-from hansa.errors import NonFinite, RunError
+from hansa.errors import ConfigError, NonFinite, RunError
 
 Slots = Mapping[str, Array]
 """Named algorithm state besides the model, such as momentum or control variates; of shape (size,) by default."""
@@ -179,6 +180,25 @@ class Algorithm:
     def personalizes(self, layout: Layout) -> bool:
         """Return whether each client has a personalized model."""
         return self.personal is not None or bool(self.personal_layers(layout))
+
+
+def get_optimizer(learner: Learner) -> OptimizerInfo:
+    """Return the optimizer of a learner that has passed an algorithm's :class:`~hansa.core.capabilities.OptimizerConstraint`.
+
+    Raises:
+        ConfigError: the learner does not describe its optimizer.
+    """
+    optimizer = get_capabilities(learner).optimizer
+    if optimizer is None:
+        raise ConfigError(f"the algorithm needs the learning rate, which {type(learner).__name__} does not declare")
+    return optimizer
+
+
+def find_optimizer(learner: Learner, unless: Feature) -> OptimizerInfo | None:
+    """Return :func:`get_optimizer`, or None if the learner offers the feature that waives the algorithm's constraint."""
+    if unless in get_capabilities(learner).features:
+        return None
+    return get_optimizer(learner)
 
 
 def unwrap_mean(collected: Collected[Any]) -> Mean[Any]:

@@ -57,8 +57,8 @@ from hansa.horizontal.engine.local_training import (
 )
 from hansa.horizontal.engine.model_consistency import Origin
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
-from hansa.learners.capabilities import require_work, split_count
 from hansa.learners.metric_distribution import add_total_weight
+from hansa.learners.metrics import split_count
 
 
 class TrainTask(Message, frozen=True):
@@ -141,16 +141,6 @@ def make_client_role(
     """
     if uses_dp_sgd(learner):
         _check_dp_sgd_coverage(algorithm, None if allowance else comparison)
-
-    if comparison is not None:
-        tunes = "tuned" in comparison.baselines
-        require_work(
-            learner,
-            "PersonalizationBaselines",
-            remedy="remove 'finetuned' and 'local' from its models",
-            epochs=tunes or "local" in comparison.baselines,
-            learning_rate=tunes and comparison.finetune_lr_scale != 1,
-        )
 
     invitations: tuple[type[Message], ...] = (TrainTask,) if broadcast is None else (TrainTask, ChangeTask)
     if allowance is None:

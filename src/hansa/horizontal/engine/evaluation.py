@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements
 from hansa.core.codes import Code
 from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learner_note, has_local_statistics
@@ -27,9 +28,8 @@ from hansa.errors import ConfigError, DeadlineExpired, MessageError, nearest
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, compute_win_rates
 from hansa.horizontal.engine.sampling import Uniform
-from hansa.learners.capabilities import split_count
 from hansa.learners.metric_distribution import distribution
-from hansa.learners.metrics import Metric, own_metrics, values
+from hansa.learners.metrics import Metric, own_metrics, split_count, values
 from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 MAX_FEATURE_SCALE: Final = 20.0
@@ -90,16 +90,9 @@ class Evaluation:
             if value < 0:
                 raise ConfigError(f"Evaluation: {name} must not be negative, not {value}")
 
-    @property
-    def reads_rows(self) -> str:
-        """Why a baseline needs the examples as arrays; empty if none does."""
-        if self.compare is None:
-            return ""
-
-        for name in self.compare.baselines:
-            if name in ("prior", "neighbours"):
-                return f"compares with the baseline {name!r}, which reads individual examples"
-        return ""
+    def requirements(self) -> Requirements:
+        """Return what the clients' baselines need, if there are any."""
+        return Requirements() if self.compare is None else self.compare.requirements()
 
     def divided(self, me: Party, clients: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
         """Split the clients into training and held-out ones, identically in every round.

@@ -13,6 +13,7 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Any
 
+from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
 from hansa.core.model.layers import LayerGroup, SupportsLayers
@@ -74,7 +75,7 @@ def _report_unknown_head(learner: Learner, layout: Layout, example: Examples) ->
         f"{type(learner).__name__} cannot trace this model to find its output layer; set the protocol's head to names or"
         f" patterns of its tensors, such as {last!r}"
     )
-    if not example.shape and getattr(learner, "reads_local_data", False):
+    if not example.shape and get_capabilities(learner).lazy_data != "unsupported":
         raise ConfigError(problem)
 
     # Hansa's learners without find_layers list their layers in forward order.

@@ -16,6 +16,7 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.spellings import renames_of
+from hansa.core.capabilities import Feature, Requirements
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
@@ -25,8 +26,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.knn_per import evaluate_knn_per
 from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits, to_output_offsets
-from hansa.learners.capabilities import split_count
-from hansa.learners.metrics import Metric, direction, values
+from hansa.learners.metrics import Metric, direction, split_count, values
 
 Baseline = Literal["common", "tuned", "prior", "local", "neighbours"]
 StandardBaseline = Literal["global", "finetuned", "prior", "local", "knn_per"]
@@ -78,6 +78,27 @@ class PersonalizationBaselines:
         validation.count("PersonalizationBaselines.finetune_epochs", self.finetune_epochs)
         validation.positive("PersonalizationBaselines.finetune_lr_scale", self.finetune_lr_scale)
         validation.count("PersonalizationBaselines.local_epochs", self.local_epochs)
+
+    def requirements(self) -> Requirements:
+        """Return what the chosen baselines need of the learner and the data."""
+        features = set()
+        if "tuned" in self.baselines or "local" in self.baselines:
+            features.add(Feature.EPOCHS)
+        if "tuned" in self.baselines and self.finetune_lr_scale != 1:
+            features.add(Feature.LR_SCALE)
+
+        needs_arrays = ""
+        if "prior" in self.baselines:
+            needs_arrays = "compares with the baseline 'prior', which reads individual examples"
+        elif "neighbours" in self.baselines:
+            needs_arrays = "compares with the baseline 'knn_per', which reads individual examples"
+
+        return Requirements(
+            features=features,
+            needs_arrays=needs_arrays,
+            remedy="remove 'finetuned' and 'local' from its models",
+            name="PersonalizationBaselines",
+        )
 
     @property
     def baselines(self) -> tuple[Baseline, ...]:

@@ -10,7 +10,8 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.learner import Learner, LocalWork, SupportsPartialTraining, has_local_statistics
+from hansa.core.capabilities import Feature, check_work, get_capabilities
+from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.model.roles import has_local_tensors, list_local
 from hansa.core.params import Params
 from hansa.core.party import Party, fit_key
@@ -26,18 +27,6 @@ STATISTICS_STEPS: Final = 50
 """Steps to estimate running statistics. At the usual momentum of 0.1, 0.5% of their initial values remains."""
 
 
-def require_personalization(learner: Learner, algorithm: str) -> None:
-    """Check that a learner supports personalization: training a subset of tensors, or from a custom starting point.
-
-    Raises:
-        PlanError: it does not.
-    """
-    if not (isinstance(learner, SupportsPartialTraining) and learner.trains_parts):
-        name = type(learner).__name__
-        problem = f"{algorithm} trains personal models, which {name} does not support with these settings"
-        raise PlanError([f"{problem}; use Linear, Softmax, MLP, Torch or TorchLoop, without 'dp_sgd'"])
-
-
 def add_local_tensors(algorithm: Algorithm, learner: Learner) -> Algorithm:
     """Return ``algorithm`` with the tensors whose role is local among its personal layers.
 
@@ -50,6 +39,37 @@ def add_local_tensors(algorithm: Algorithm, learner: Learner) -> Algorithm:
         raise PlanError(["clustered models cannot have local tensors; remove 'local' from the learner's roles"])
     return dataclasses.replace(
         algorithm, personal_layers=lambda layout: algorithm.personal_layers(layout) | list_local(learner, layout)
+    )
+
+
+def guard_work(algorithm: Algorithm, learner: Learner) -> Algorithm:
+    """Return ``algorithm`` with hooks that raise ``ConfigError`` if they ask for work that the learner would ignore.
+
+    A plan is checked against what its algorithm declares, so this matters only if that declaration is incomplete.
+    """
+
+    def guard(make_work: Callable[[ClientRound], LocalWork]) -> Callable[[ClientRound], LocalWork]:
+        def make_checked_work(local: ClientRound) -> LocalWork:
+            work = make_work(local)
+            check_work(learner, work)
+            return work
+
+        return make_checked_work
+
+    def make_checked_passes(local: ClientRound) -> Sequence[Pass]:
+        assert algorithm.passes is not None
+        passes = algorithm.passes(local)
+        for local_pass in passes:
+            if local_pass.fit is None and algorithm.fit is None:
+                check_work(learner, local_pass.work)
+        return passes
+
+    reaches_learner = algorithm.fit is None and not algorithm.has_default_work
+    return dataclasses.replace(
+        algorithm,
+        work=guard(algorithm.work) if reaches_learner else algorithm.work,
+        passes=None if algorithm.passes is None else make_checked_passes,
+        tune=None if algorithm.tune is None else guard(algorithm.tune),
     )
 
 
@@ -230,8 +250,10 @@ async def personalize(algorithm: Algorithm, learner: Learner, me: Party, local: 
 
     model = assemble_model(algorithm, learner, replace(local, client_state=state))
     work = None if algorithm.tune is None else algorithm.tune(local)
-    if work is None and needs_statistics and (local_statistics or getattr(learner, "trains_parts", False)):
-        work = LocalWork(steps=STATISTICS_STEPS, lr_scale=0.0)
+    if work is None and needs_statistics:
+        can_estimate = local_statistics or Feature.INITIAL_PARAMS in get_capabilities(learner).features
+        if can_estimate:
+            work = LocalWork(steps=STATISTICS_STEPS, lr_scale=0.0)
 
     if work is None:
         return model

@@ -34,8 +34,7 @@ from hansa.horizontal.engine.local_tensors import expand_aggregate, expand_vecto
 from hansa.horizontal.engine.single_client import MODEL_REQUEST, can_send_model
 from hansa.incentives.attribution import Attribution, Evaluator
 from hansa.incentives.comfedsv import Valuation
-from hansa.learners.capabilities import split_count
-from hansa.learners.metrics import own_metrics, values
+from hansa.learners.metrics import own_metrics, split_count, values
 
 _NO_PARAMS = Params.of({})
 _MAX_NAMED_DROPOUTS = 8

@@ -19,7 +19,7 @@ from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
-from hansa.config.support import TRAINING_OPTIONS
+from hansa.core.capabilities import TRAINING_OPTIONS, Feature, Requirements, check_components, require_features
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, get_initial_model, require_fits
@@ -48,7 +48,7 @@ from hansa.horizontal.engine.client import (
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import Evaluation, Scores, check_stop, make_best_model_getter, report
 from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, require_group_support, select_head
-from hansa.horizontal.engine.local_training import add_local_tensors
+from hansa.horizontal.engine.local_training import add_local_tensors, guard_work
 from hansa.horizontal.engine.model_consistency import make_origin
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
 from hansa.horizontal.engine.sampling import Fixed, Sampling, Uniform, Weighted
@@ -111,17 +111,15 @@ class Synchronous(Protocol):
     attribution: Attribution | None = None
     allowance: Allowance | None = field(default=None, repr=False, metadata={ASIDE: True})
 
-    @property
-    def supported_options(self) -> tuple[str, ...]:
-        """See :mod:`hansa.config.support`."""
-        options = (*TRAINING_OPTIONS, "test", "inputs.history")
+    def shared_requirements(self) -> Sequence[Requirements]:
+        data_options = [*TRAINING_OPTIONS, "test", "inputs.history"]
         if self.retrain:
-            return (*options, "server")
-        return options
+            data_options.append("server")
+        return [Requirements(data_options=data_options, allows_local_tensors=True), self.evaluation.requirements()]
 
     @abstractmethod
     def algorithm(self, learner: Learner) -> Algorithm:
-        """Return the algorithm's hooks for the round."""
+        """Return the algorithm's hooks for the round. The learner meets the algorithm's ``requirements``."""
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -223,11 +221,8 @@ class Synchronous(Protocol):
     def _check_combination(self, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any]) -> None:
         """Reject an algorithm that cannot work with this learner, aggregation or contribution valuation."""
         robust = any(isinstance(stage, Rule) for stage in stages(aggregation)) or aggregation.group_size is not None
-        if algorithm.models_to_score is not None and getattr(learner, "chooses_evaluation_data", False):
-            raise ConfigError(
-                f"{type(self).__name__} needs a model's loss on the training data, but {type(learner).__name__} evaluates"
-                " on data of its own choice; use FedAvg, or QFedAvg with client_learning_rate"
-            )
+        if algorithm.models_to_score is not None:
+            require_features(learner, {Feature.TRAINING_LOSS}, type(self).__name__)
         if algorithm.scalars and robust:
             raise ConfigError(
                 f"{type(self).__name__} divides by the mean of a client scalar, which a robust rule does not return;"
@@ -262,8 +257,11 @@ class Synchronous(Protocol):
                 )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        check_components(self, learner)  # a protocol that wraps this one may not pass its requirements on
         algorithm = add_local_tensors(self.algorithm(learner), learner)
         self._check_combination(algorithm, learner, aggregation)
+        if not type(self).__module__.startswith("hansa."):  # tests verify the declarations of Hansa's own algorithms
+            algorithm = guard_work(algorithm, learner)
 
         scores = (Scores,) if self.allowance is None else ()  # under a privacy budget, clients never evaluate
         noise_warning = describe_excess_noise(stages(aggregation), self.cohort)

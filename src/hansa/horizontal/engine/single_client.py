@@ -18,6 +18,7 @@ import numpy as np
 
 from hansa.aggregation.contributions import Contribution
 from hansa.aggregation.weighted_mean import WeightedMean
+from hansa.core.capabilities import Feature, get_capabilities
 from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -34,10 +35,9 @@ MODEL_REQUEST: Final[Mapping[str, Tensor]] = {_HINT: Tensor(np.ones(1, np.uint8)
 def can_send_model(algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any], params: Params) -> bool:
     """Return whether the learner can return its model, and no hook or stage reads the update."""
     return (
-        # Not inherited or delegated: a subclass or wrapper may treat the result of `fit` as an update.
-        vars(type(learner)).get("can_return_model", False)
-        and isinstance(aggregation, WeightedMean)
+        isinstance(aggregation, WeightedMean)
         and algorithm == Algorithm(fedavg_step)
+        and Feature.RETURNS_MODEL in get_capabilities(learner).features
         and not has_local_statistics(learner, params)
     )
 

@@ -12,6 +12,7 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import Feature, Requirements
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound
@@ -57,6 +58,9 @@ class AFL(Synchronous):
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.not_negative("AFL.lambda_learning_rate", self.lambda_learning_rate)
+
+    def requirements(self) -> Requirements:
+        return Requirements(features={Feature.TRAINING_LOSS}, rejects_dp_sgd="uses each client's loss without noise")
 
     def algorithm(self, learner: Learner) -> Algorithm:
         tilted_average = make_tilted_average(

@@ -11,16 +11,15 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.config import validation
-from hansa.core.learner import Learner, LocalWork, uses_dp_sgd
+from hansa.core.capabilities import Feature, OptimizerConstraint, OptimizerInfo, Requirements
+from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.core.update import Mean, Update
-from hansa.errors import ConfigError, PlanError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, positive
+from hansa.errors import ConfigError
+from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, find_optimizer, positive
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import find_sgd, get_learning_rate
-from hansa.learners.optimizers import SGD
 
 THREAT_MODEL: Final = ThreatModel(
     "In addition, a client's ``curvature`` reveals how high its loss is. Clipping does not bound one client's"
@@ -73,16 +72,27 @@ class QFedAvg(Synchronous):
         if self.client_learning_rate is not None:
             validation.positive("QFedAvg.client_learning_rate", self.client_learning_rate)
 
+    def requirements(self) -> Requirements:
+        rejects_dp_sgd = "reveals each client's loss"
+        if self.client_learning_rate is not None:
+            return Requirements(rejects_dp_sgd=rejects_dp_sgd)
+
+        reason = "it estimates the Lipschitz constant from the SGD learning rate"
+        return Requirements(
+            features={Feature.TRAINING_LOSS},
+            optimizer=OptimizerConstraint(reason=reason, waived_by=Feature.STEP_SIZES),
+            rejects_dp_sgd=rejects_dp_sgd,
+            remedy="set client_learning_rate",
+        )
+
     def algorithm(self, learner: Learner) -> Algorithm:
         q = self.q
         declared_rate = self.client_learning_rate
         if declared_rate is None:
             # None if the learner runs the user's own optimizer, whose learning rate each training then reports.
-            optimizer = find_sgd(learner, "q-FedAvg", "it estimates the Lipschitz constant from the SGD learning rate")
-        elif uses_dp_sgd(learner):
-            raise PlanError(["q-FedAvg reveals each client's loss, which DP-SGD does not cover"])
+            optimizer = find_optimizer(learner, unless=Feature.STEP_SIZES)
         else:
-            optimizer = SGD(declared_rate)
+            optimizer = OptimizerInfo(kind="SGD", learning_rate=declared_rate)
 
         def init_server_state(params: Params) -> Slots:
             return {"scale": np.ones(1)}
@@ -101,7 +111,7 @@ class QFedAvg(Synchronous):
 
             # F_i^q and h_i, both divided by the server's scale.
             factor = loss**q / float(local.server_state["scale"][0])
-            rate = update.scalars["base_rate"] if optimizer is None else get_learning_rate(optimizer, local.round)
+            rate = update.scalars["base_rate"] if optimizer is None else optimizer.get_learning_rate(local.round)
             curvature = factor * (1 + q * squared_norm / (loss * rate))
 
             delta = update.delta.scaled(factor, trained) if q else update.delta

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.config import validation
+from hansa.core.capabilities import Feature, Requirements
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.horizontal.engine.algorithm import Algorithm
@@ -49,6 +50,9 @@ class TERM(Synchronous):
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.real("TERM.tilt", self.tilt)
+
+    def requirements(self) -> Requirements:
+        return Requirements(features={Feature.TRAINING_LOSS}, rejects_dp_sgd="uses each client's loss without noise")
 
     def algorithm(self, learner: Learner) -> Algorithm:
         return make_tilted_average(lambda local: self.tilt * local.losses[0])

@@ -30,7 +30,7 @@ from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import TRAINING_OPTIONS
+from hansa.core.capabilities import TRAINING_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -201,8 +201,6 @@ class FederatedGBDT(Protocol):
     evaluation: Evaluation = field(default_factory=Evaluation)
     stop: EarlyStopping = field(default_factory=EarlyStopping)
 
-    supported_options: ClassVar[tuple[str, ...]] = (*TRAINING_OPTIONS, "test")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.count("FederatedGBDT.rounds", self.rounds)
@@ -220,6 +218,12 @@ class FederatedGBDT(Protocol):
             raise ConfigError(
                 "FederatedGBDT: without record_level_dp the bins are computed from the data; remove ranges"
             )
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=(*TRAINING_OPTIONS, "test"))
+
+    def shared_requirements(self) -> Sequence[Requirements]:
+        return [self.evaluation.requirements()]
 
     def terms(self) -> Terms:
         return Terms(self.rounds, self.deadline, cohort=None, quorum=self.quorum)

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, ClassVar, Final, Literal, NamedTuple, final
+from typing import Any, Final, Literal, NamedTuple, final
 
 import numpy as np
 from msgspec import structs
@@ -23,7 +23,7 @@ from hansa.aggregation import Contribution, mean
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
-from hansa.config.support import TRAINING_OPTIONS
+from hansa.core.capabilities import TRAINING_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -104,8 +104,6 @@ class Hierarchical(Protocol):
     grouping: Literal["order", "links"] = "order"
     evaluation: Evaluation = field(default_factory=Evaluation)
     stop: EarlyStopping = field(default_factory=EarlyStopping)
-
-    supported_options: ClassVar[tuple[str, ...]] = (*TRAINING_OPTIONS, "test")
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -265,6 +263,12 @@ class Hierarchical(Protocol):
         children = self.tree.below.get(name, ())
         child_timeouts = [self.repeats(edge) * self._compute_timeout(edge) for edge in children]
         return self.deadline + max(child_timeouts, default=0.0)
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=(*TRAINING_OPTIONS, "test"))
+
+    def shared_requirements(self) -> Sequence[Requirements]:
+        return [self.evaluation.requirements()]
 
     def terms(self) -> Terms:
         leaf_terms = [self.collecting(name, self._min_cohort).terms() for name in self.tree.regions]

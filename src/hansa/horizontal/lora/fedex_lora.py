@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from typing import Any, Final, final
 
 from hansa.config import validation
+from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean, Update
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, fedavg_step
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.lora.adapters import compute_delta, find_adapters, resolve_scale
 
@@ -65,8 +65,10 @@ class FedExLoRA(Synchronous):
         if self.scale is not None:
             validation.positive("FedExLoRA.scale", self.scale)
 
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING)
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "FedExLoRA")
         scale = resolve_scale(learner, self.scale, "FedExLoRA")
 
         def work(local: ClientRound) -> LocalWork:

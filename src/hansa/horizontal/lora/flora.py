@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, final
 
 from hansa.config import validation
+from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Layout, Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -21,7 +22,6 @@ from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, fedavg_step
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.lora.adapters import (
     add_roster_check,
@@ -80,8 +80,10 @@ class FLoRA(Synchronous):
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         return add_roster_check("FLoRA", self.ranks, Synchronous.roles(self, learner, aggregation))
 
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING)
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "FLoRA")
         scale = resolve_scale(learner, self.scale, "FLoRA")
 
         def reinitialize(local: ClientRound) -> Params:

@@ -14,6 +14,7 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -21,7 +22,6 @@ from hansa.core.protocol import Aggregation, Role
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean, Update
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, positive
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.lora.adapters import (
     add_roster_check,
@@ -73,9 +73,10 @@ class HetLoRA(Synchronous):
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         return add_roster_check("HetLoRA", self.ranks, Synchronous.roles(self, learner, aggregation))
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "HetLoRA")
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING)
 
+    def algorithm(self, learner: Learner) -> Algorithm:
         def truncate(local: ClientRound) -> Params:
             model = local.params.replaced(local.params.flat.copy())
             for adapter in find_adapters(model.layout, folds=False):

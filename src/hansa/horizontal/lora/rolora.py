@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final, final
 
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Layout, Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -17,7 +18,6 @@ from hansa.core.update import Mean
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, fedavg_step
 from hansa.horizontal.engine.layer_names import match_tensors
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
@@ -54,9 +54,10 @@ class RoLoRA(Synchronous):
                 f"RoLoRA.alternating_tensors must have at least two patterns, not {self.alternating_tensors!r}"
             )
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "RoLoRA")
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING)
 
+    def algorithm(self, learner: Learner) -> Algorithm:
         def work(local: ClientRound) -> LocalWork:
             layout = local.params.layout
             return LocalWork(local.round, trainable=frozenset(layout.names) - self._list_frozen(layout, local.round))

@@ -15,6 +15,7 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.core.capabilities import Feature, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -22,7 +23,6 @@ from hansa.core.tensor import Array
 from hansa.core.update import Mean, Update
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.server import Synchronous
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -56,9 +56,10 @@ class AdaBest(Synchronous):
         validation.in_unit("AdaBest.beta", self.beta, one=False)
         validation.not_negative("AdaBest.mu", self.mu)
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        require_work(learner, "AdaBest", linear=self.mu)
+    def requirements(self) -> Requirements:
+        return Requirements(features={Feature.GRADIENT_CORRECTION} if self.mu else ())
 
+    def algorithm(self, learner: Learner) -> Algorithm:
         def slots(params: Params) -> Slots:
             return {"average": params.flat}
 

@@ -11,15 +11,14 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.core.capabilities import Feature, OptimizerConstraint, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.core.update import Mean
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, positive
+from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, find_optimizer, positive
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import find_sgd, get_learning_rate
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(
     "Clients are stateless. Clipping does not bound one client's influence on the model, because the next momentum is"
@@ -61,9 +60,15 @@ class FedCM(Synchronous):
         validation.in_unit("FedCM.alpha", self.alpha, zero=False)
         validation.positive("FedCM.server_learning_rate", self.server_learning_rate)
 
+    def requirements(self) -> Requirements:
+        reason = "its client-level momentum assumes vanilla SGD steps"
+        return Requirements(
+            features={Feature.GRADIENT_CORRECTION, Feature.LR_SCALE},
+            optimizer=OptimizerConstraint(reason=reason, waived_by=Feature.STEP_SIZES),
+        )
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        optimizer = find_sgd(learner, "FedCM", "its client-level momentum assumes vanilla SGD steps")
-        require_work(learner, "FedCM", linear=True, learning_rate=True)
+        optimizer = find_optimizer(learner, unless=Feature.STEP_SIZES)
         alpha = self.alpha
 
         # Without a known optimizer, the learner traces its own SGD steps and reports their displacement.
@@ -84,7 +89,7 @@ class FedCM(Synchronous):
         ) -> tuple[Array, Slots]:
             dtype = params.flat.dtype.type
             # A traced displacement is alpha * lr * K.
-            unit = 1 / alpha if optimizer is None else get_learning_rate(optimizer, round)
+            unit = 1 / alpha if optimizer is None else optimizer.get_learning_rate(round)
             direction = mean.delta * dtype(-1.0 / (unit * positive(mean, scalar, round)))
             return params.flat + dtype(self.server_learning_rate) * mean.delta, {"direction": direction}
 

@@ -12,6 +12,7 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.core.capabilities import Feature, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -20,7 +21,6 @@ from hansa.core.update import Mean, Update
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.server import Synchronous
 from hansa.learners import objectives
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -57,8 +57,10 @@ class FedDyn(Synchronous):
         Synchronous.__post_init__(self)
         validation.positive("FedDyn.alpha", self.alpha)
 
+    def requirements(self) -> Requirements:
+        return Requirements(features={Feature.PROXIMAL_TERM, Feature.GRADIENT_CORRECTION})
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        require_work(learner, "FedDyn", proximal=True, linear=True)
         alpha = self.alpha
 
         def slots(params: Params) -> Slots:

@@ -15,24 +15,24 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
-from typing import Any, ClassVar, Final, final
+from typing import Any, Final, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import Feature, Requirements
 from hansa.core.examples import Examples
-from hansa.core.learner import Learner, LocalWork, Metrics, uses_dp_sgd
+from hansa.core.learner import Learner, LocalWork, Metrics
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Role
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor, all_finite
 from hansa.core.update import Mean, Update
-from hansa.errors import ConfigError, PlanError
+from hansa.errors import ConfigError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots, moved
 from hansa.horizontal.engine.server import Synchronous
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(
     "In addition, the server learns which configuration each client tried and how its validation loss changed. A"
@@ -112,8 +112,6 @@ class FedEx(Synchronous):
     halve_every: int = 0
     validation_fraction: float = 0.2
 
-    reads_rows: ClassVar[str] = "holds out validation examples"
-
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         for value in self.learning_rates:
@@ -154,17 +152,25 @@ class FedEx(Synchronous):
             )
         return Synchronous.roles(self, learner, aggregation)
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        if uses_dp_sgd(learner):
-            raise PlanError(["FedEx uses the parties' losses without noise; use FedAvg, or remove 'dp_sgd'"])
+    def requirements(self) -> Requirements:
+        features = set()
+        overrides = {}
+        if any(self.proximal):
+            features.add(Feature.PROXIMAL_TERM)
+        if set(self.learning_rates) != {1}:
+            features.add(Feature.LR_SCALE)
+        if self.local_epochs:
+            features.add(Feature.EPOCHS)
+            overrides["epochs"] = f"one of {list(self.local_epochs)}"
 
-        require_work(
-            learner,
-            "FedEx",
-            proximal=any(self.proximal),
-            epochs=self.local_epochs,
-            learning_rate=set(self.learning_rates) != {1},
+        return Requirements(
+            features=features,
+            overrides=overrides,
+            rejects_dp_sgd="uses the parties' losses without noise",
+            needs_arrays="holds out validation examples",
         )
+
+    def algorithm(self, learner: Learner) -> Algorithm:
         settings = self.settings
         numbers = range(1, len(self.settings) + 1)
 

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import ClassVar, Final, final
+from typing import Final, final
 
 import numpy as np
 
 from hansa.config import validation
+from hansa.core.capabilities import PARTIAL_TRAINING, Requirements, get_capabilities
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.errors import PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, fedavg_step
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits, to_output_offsets
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import HasOptimizer
 from hansa.learners.metrics import of_numbers
 
 THREAT_MODEL: Final = ThreatModel(
@@ -55,8 +54,6 @@ class FedLC(Synchronous):
 
     tau: float = 1.0
 
-    reads_rows: ClassVar[str] = "counts each party's labels"
-
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.not_negative("FedLC.tau", self.tau)
@@ -66,9 +63,12 @@ class FedLC(Synchronous):
         if of_numbers(metrics):
             raise PlanError([f"FedLC needs a classifier, but {type(learner).__name__} predicts numbers; use FedAvg"])
 
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING, needs_arrays="counts each party's labels")
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "FedLC")
-        if isinstance(learner, HasOptimizer) and learner.optimizer.weight_decay:
+        optimizer = get_capabilities(learner).optimizer
+        if optimizer is not None and optimizer.weight_decay:
             raise PlanError(["FedLC needs an optimizer with weight_decay = 0: weight decay would shrink its margins"])
 
         def work(local: ClientRound) -> LocalWork:

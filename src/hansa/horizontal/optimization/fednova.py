@@ -15,17 +15,16 @@ from typing import Any, Final, final
 from msgspec.structs import replace
 
 from hansa.config import validation
+from hansa.core.capabilities import Feature, OptimizerConstraint, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.core.update import Mean, Update
 from hansa.errors import RunError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, positive
+from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, find_optimizer, positive
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import find_sgd, get_learning_rate
 from hansa.learners import objectives
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(
     "In addition, a client reveals its effective number of local steps (``reach``). Clipping does not bound one"
@@ -68,10 +67,17 @@ class FedNova(Synchronous):
         validation.not_negative("FedNova.mu", self.mu)
         validation.positive("FedNova.server_learning_rate", self.server_learning_rate)
 
+    def requirements(self) -> Requirements:
+        constraint = OptimizerConstraint(
+            reason="it normalizes by the gradient coefficients a_i, which only SGD has in closed form",
+            allows_momentum=True,
+            schedule_units=("rounds", "steps"),
+            waived_by=Feature.STEP_SIZES,
+        )
+        return Requirements(features={Feature.PROXIMAL_TERM} if self.mu else (), optimizer=constraint)
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        reason = "it normalizes by the gradient coefficients a_i, which only SGD has in closed form"
-        optimizer = find_sgd(learner, "FedNova", reason, momentum=True, schedules=("rounds", "steps"))
-        require_work(learner, "FedNova", proximal=self.mu)
+        optimizer = find_optimizer(learner, unless=Feature.STEP_SIZES)
         term = objectives.proximal(self.mu)
 
         def work(local: ClientRound) -> LocalWork:
@@ -82,7 +88,7 @@ class FedNova(Synchronous):
                 displacement = update.scalars["displacement"]
                 base_rate = update.scalars["base_rate"]
             else:
-                rate = partial(get_learning_rate, optimizer, local.round)
+                rate = partial(optimizer.get_learning_rate, local.round)
                 base_rate = rate(0)
                 displacement = compute_displacement(
                     count_steps(update), rate, momentum=optimizer.momentum, nesterov=optimizer.nesterov, mu=self.mu

@@ -9,13 +9,12 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.config import validation
+from hansa.core.capabilities import Feature, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, fedavg_step
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import require_stable_proximal
 from hansa.learners import objectives
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -47,9 +46,10 @@ class FedProx(Synchronous):
         Synchronous.__post_init__(self)
         validation.not_negative("FedProx.mu", self.mu)
 
+    def requirements(self) -> Requirements:
+        return Requirements(features={Feature.PROXIMAL_TERM} if self.mu else (), proximal_terms={"mu": self.mu})
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        require_work(learner, "FedProx", proximal=self.mu)
-        require_stable_proximal(learner, "FedProx", self.mu, "mu")
         term = objectives.proximal(self.mu)
 
         def work(local: ClientRound) -> LocalWork:

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, Final, final
+from typing import Any, Final, final
 
 import numpy as np
 
 from hansa.config import validation
+from hansa.core.capabilities import OptimizerConstraint, OptimizerInfo, Requirements
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
@@ -19,11 +20,9 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
-from hansa.horizontal.engine.algorithm import Algorithm, fedavg_step
+from hansa.horizontal.engine.algorithm import Algorithm, fedavg_step, get_optimizer
 from hansa.horizontal.engine.gradient_steps import forbid_running_statistics, iter_minibatches, require_gradients
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import get_learning_rate, require_sgd
-from hansa.learners.optimizers import SGD
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -54,25 +53,31 @@ class FedSAM(Synchronous):
     epochs: int = 1
     batch_size: int = 32
 
-    reads_rows: ClassVar[str] = "draws its own minibatches"
-
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.not_negative("FedSAM.rho", self.rho)
         validation.count("FedSAM.epochs", self.epochs)
         validation.count("FedSAM.batch_size", self.batch_size)
 
+    def requirements(self) -> Requirements:
+        reason = "it runs its own SGD steps at that learning rate"
+        return Requirements(
+            optimizer=OptimizerConstraint(reason=reason, allows_weight_decay=False),
+            overrides={"epochs": self.epochs, "batch_size": self.batch_size},
+            needs_arrays="draws its own minibatches",
+        )
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        optimizer = require_sgd(learner, "FedSAM", "it runs its own SGD steps at that learning rate", decay=False)
+        optimizer = get_optimizer(learner)
         require_gradients(learner, "FedSAM")
         return Algorithm(fedavg_step, forbid_running_statistics("FedSAM"), fit=partial(_fit, self, learner, optimizer))
 
 
 def _fit(
-    settings: FedSAM, learner: Any, optimizer: SGD, params: Params, data: Examples, work: LocalWork, rng: Key
+    settings: FedSAM, learner: Any, optimizer: OptimizerInfo, params: Params, data: Examples, work: LocalWork, rng: Key
 ) -> Update:
     """Run the local SAM steps; return the update, with the loss of the received model."""
-    lr = get_learning_rate(optimizer, work.round)
+    lr = optimizer.get_learning_rate(work.round)
     model = params
     steps = 0
     for batch in iter_minibatches(data, settings.epochs, settings.batch_size, rng):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from hansa.core.capabilities import FULL_BATCH, Feature, OptimizerConstraint, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -16,8 +17,6 @@ from hansa.core.tensor import Array
 from hansa.core.update import Mean
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, moved
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import require_sgd
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(
     "A single full-batch step reveals a client's exact gradient, from which examples are easier to reconstruct than"
@@ -43,9 +42,15 @@ class FedSGD(Synchronous):
         PlanError: the optimizer is not SGD, so its step is not proportional to the gradient.
     """
 
+    def requirements(self) -> Requirements:
+        reason = "its one local step must be the gradient times the learning rate"
+        return Requirements(
+            features={Feature.STEPS, Feature.FULL_BATCH},
+            optimizer=OptimizerConstraint(reason=reason, allows_momentum=True),
+            overrides={"steps": 1, "batch_size": FULL_BATCH},
+        )
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        require_sgd(learner, "FedSGD", "its one local step must be the gradient times the learning rate", momentum=True)
-        require_work(learner, "FedSGD", steps=True, full_batch=True)
         return Algorithm(_step, work=_work)
 
 

@@ -13,15 +13,22 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.core.capabilities import Feature, OptimizerConstraint, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.core.update import Mean, Update
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots, add_to_trainable, pack_vectors
-from hansa.horizontal.engine.gradient_steps import require_gradients
+from hansa.horizontal.engine.algorithm import (
+    Algorithm,
+    ClientRound,
+    Pass,
+    Slots,
+    add_to_trainable,
+    get_optimizer,
+    pack_vectors,
+)
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import get_learning_rate, require_sgd
 
 THREAT_MODEL: Final = ThreatModel(
     "A client's contribution holds two vectors: its model update, and the full-batch gradient at the global model,"
@@ -62,10 +69,16 @@ class MimeLite(Synchronous):
         Synchronous.__post_init__(self)
         validation.in_unit("MimeLite.momentum", self.momentum, one=False)
 
+    def requirements(self) -> Requirements:
+        return Requirements(
+            features={Feature.STEPS, Feature.FULL_BATCH, Feature.LR_SCALE, Feature.GRADIENT_CORRECTION},
+            optimizer=OptimizerConstraint(reason="its momentum is the server's"),
+            rejects_dp_sgd="sends each client's exact gradient",
+        )
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        optimizer = require_sgd(learner, "MimeLite", "its momentum is the server's")
+        optimizer = get_optimizer(learner)
         beta = self.momentum
-        require_gradients(learner, "MimeLite")
 
         def slots(params: Params) -> Slots:
             return {"momentum": np.zeros_like(params.flat)}
@@ -83,7 +96,7 @@ class MimeLite(Synchronous):
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             step = local.pass_updates["slope"][: local.params.layout.trained]
-            gradient = step * step.dtype.type(-1 / get_learning_rate(optimizer, local.round))
+            gradient = step * step.dtype.type(-1 / optimizer.get_learning_rate(local.round))
             return Update(pack_vectors(update.delta.array, gradient), update.weight, update.scalars), {}
 
         def step(

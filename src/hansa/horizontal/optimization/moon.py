@@ -11,11 +11,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, Final, final
+from typing import Any, Final, final
 
 import numpy as np
 
 from hansa.config import validation
+from hansa.core.capabilities import OptimizerConstraint, OptimizerInfo, Requirements
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, SupportsRepresentations
 from hansa.core.params import Params
@@ -25,11 +26,9 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import PlanError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots, fedavg_step
+from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots, fedavg_step, get_optimizer
 from hansa.horizontal.engine.gradient_steps import forbid_running_statistics, iter_minibatches, require_gradients
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import get_learning_rate, require_sgd
-from hansa.learners.optimizers import SGD
 
 THREAT_MODEL: Final = ThreatModel(
     "The previous local model never leaves its client.",
@@ -74,8 +73,6 @@ class MOON(Synchronous):
     epochs: int = 1
     batch_size: int = 32
 
-    reads_rows: ClassVar[str] = "draws its own minibatches"
-
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.not_negative("MOON.mu", self.mu)
@@ -83,8 +80,16 @@ class MOON(Synchronous):
         validation.count("MOON.epochs", self.epochs)
         validation.count("MOON.batch_size", self.batch_size)
 
+    def requirements(self) -> Requirements:
+        reason = "it runs its own SGD steps at that learning rate"
+        return Requirements(
+            optimizer=OptimizerConstraint(reason=reason, allows_weight_decay=False),
+            overrides={"epochs": self.epochs, "batch_size": self.batch_size},
+            needs_arrays="draws its own minibatches",
+        )
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        optimizer = require_sgd(learner, "MOON", "it runs its own SGD steps at that learning rate", decay=False)
+        optimizer = get_optimizer(learner)
         require_gradients(learner, "MOON")
         if not isinstance(learner, SupportsRepresentations):
             raise PlanError(
@@ -104,7 +109,7 @@ class MOON(Synchronous):
 def _fit(
     settings: MOON,
     learner: Any,
-    optimizer: SGD,
+    optimizer: OptimizerInfo,
     previous: Params,
     params: Params,
     data: Examples,
@@ -112,7 +117,7 @@ def _fit(
     rng: Key,
 ) -> Update:
     """Run the local steps; return the update, with the loss of the received model."""
-    lr = get_learning_rate(optimizer, work.round)
+    lr = optimizer.get_learning_rate(work.round)
     model = params
     steps = 0
     for batch in iter_minibatches(data, settings.epochs, settings.batch_size, rng):

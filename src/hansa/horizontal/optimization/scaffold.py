@@ -15,16 +15,22 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
+from hansa.core.capabilities import Feature, OptimizerConstraint, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.core.update import Mean, Update
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, add_to_trainable, pack_vectors
+from hansa.horizontal.engine.algorithm import (
+    Algorithm,
+    ClientRound,
+    Slots,
+    add_to_trainable,
+    find_optimizer,
+    pack_vectors,
+)
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import get_learning_rate, require_sgd
 from hansa.learners import objectives
-from hansa.learners.capabilities import require_work, supports_work
 
 THREAT_MODEL: Final = ThreatModel(
     "A client's contribution holds two vectors: its model update and the change in its control variate, which is its"
@@ -78,11 +84,16 @@ class Scaffold(Synchronous):
         validation.positive("Scaffold.server_learning_rate", self.server_learning_rate)
         validation.choice("Scaffold.weights", self.weights, ("uniform", "examples"))
 
-    def algorithm(self, learner: Learner) -> Algorithm:
+    def requirements(self) -> Requirements:
         reason = "its control variates are derived from a sum of vanilla SGD steps"
+        return Requirements(
+            features={Feature.GRADIENT_CORRECTION},
+            optimizer=OptimizerConstraint(reason=reason, waived_by=Feature.MEAN_GRADIENT),
+        )
+
+    def algorithm(self, learner: Learner) -> Algorithm:
         # A learner that reports its mean gradient needs no known optimizer.
-        optimizer = None if supports_work(learner, "reports_gradient") else require_sgd(learner, "SCAFFOLD", reason)
-        require_work(learner, "SCAFFOLD", linear=True)
+        optimizer = find_optimizer(learner, unless=Feature.MEAN_GRADIENT)
         server_rate = self.server_learning_rate
         weighted = self.weights == "examples"
 
@@ -100,7 +111,7 @@ class Scaffold(Synchronous):
                 assert local.gradient is not None
                 delta_c = local.gradient[:trained] - _get_c_i(local)[:trained]
             else:
-                k_eta = update.scalars["steps"] * get_learning_rate(optimizer, local.round)
+                k_eta = update.scalars["steps"] * optimizer.get_learning_rate(local.round)
                 delta_c = -local.server_state["c"][:trained] - delta[:trained] * delta.dtype.type(1.0 / k_eta)
 
             weight = update.weight if weighted else 1.0

@@ -13,15 +13,13 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import PARTIAL_TRAINING, Feature, OptimizerConstraint, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots, fedavg_step
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import require_sgd
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(
     "The local model and the mixing weight never leave their client.",
@@ -65,13 +63,19 @@ class APFL(Synchronous):
         Synchronous.__post_init__(self)
         validation.in_unit("APFL.alpha", self.alpha, zero=False)
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "APFL")
-        require_work(learner, "APFL", learning_rate=True, steps=self.adaptive)
-        if self.adaptive:
-            reason = "it learns the mixing weight from steps that must be proportional to the gradient"
-            require_sgd(learner, "APFL with adaptive", reason, momentum=True, schedules=("rounds", "epochs", "steps"))
+    def requirements(self) -> Requirements:
+        features = PARTIAL_TRAINING | {Feature.LR_SCALE}
+        if not self.adaptive:
+            return Requirements(features=features)
 
+        constraint = OptimizerConstraint(
+            reason="it learns the mixing weight from steps that must be proportional to the gradient",
+            allows_momentum=True,
+            schedule_units=("rounds", "epochs", "steps"),
+        )
+        return Requirements(features=features | {Feature.STEPS}, optimizer=constraint, name="APFL with adaptive")
+
+    def algorithm(self, learner: Learner) -> Algorithm:
         def get_alpha(local: ClientRound) -> float:
             return float(local.client_state[_ALPHA][0]) if _ALPHA in local.client_state else self.alpha
 

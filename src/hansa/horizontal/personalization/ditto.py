@@ -11,15 +11,13 @@ from typing import Final, final
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import PARTIAL_TRAINING, Feature, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots, fedavg_step
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import require_stable_proximal
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(
     "A personalized model never leaves its client.",
@@ -57,11 +55,11 @@ class Ditto(Synchronous):
         Synchronous.__post_init__(self)
         validation.not_negative("Ditto.lam", self.lam)
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "Ditto")
-        require_work(learner, "Ditto", proximal=self.lam)
-        require_stable_proximal(learner, "Ditto", self.lam)
+    def requirements(self) -> Requirements:
+        features = PARTIAL_TRAINING | {Feature.PROXIMAL_TERM} if self.lam else PARTIAL_TRAINING
+        return Requirements(features=features, proximal_terms={"lam": self.lam})
 
+    def algorithm(self, learner: Learner) -> Algorithm:
         def passes(local: ClientRound) -> Sequence[Pass]:
             personal_work = LocalWork(local.round, proximal=self.lam, initial_params=_get_personal_model(local))
             return Pass(LocalWork(local.round)), Pass(personal_work, sends=False, name=_PERSONAL)

@@ -10,13 +10,12 @@ from typing import Final, final
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import PARTIAL_TRAINING, Feature, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, fedavg_step
 from hansa.horizontal.engine.layer_names import select_head
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(
     "A fine-tuned head never leaves its client.",
@@ -53,10 +52,10 @@ class FedBABU(Synchronous):
         Synchronous.__post_init__(self)
         validation.count("FedBABU.finetune_epochs", self.finetune_epochs)
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "FedBABU")
-        require_work(learner, "FedBABU", epochs=True)
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING | {Feature.EPOCHS})
 
+    def algorithm(self, learner: Learner) -> Algorithm:
         def work(local: ClientRound) -> LocalWork:
             layout = local.params.layout
             return LocalWork(local.round, trainable=frozenset(layout.names) - select_head(layout, self.head))

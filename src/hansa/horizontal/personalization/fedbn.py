@@ -9,11 +9,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, final
 
+from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.horizontal.engine.algorithm import Algorithm, fedavg_step
 from hansa.horizontal.engine.layer_names import select_batch_norm
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
@@ -40,6 +40,8 @@ class FedBN(Synchronous):
         PlanError: the learner does not support personalization.
     """
 
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING)
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "FedBN")
         return Algorithm(fedavg_step, personal_layers=select_batch_norm, groups=("batch_norm",))

@@ -8,11 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, final
 
+from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.horizontal.engine.algorithm import Algorithm, fedavg_step
 from hansa.horizontal.engine.layer_names import select_head
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
@@ -43,8 +43,10 @@ class FedPer(Synchronous):
 
     head: tuple[str, ...] = ()
 
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING)
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "FedPer")
         return Algorithm(
             fedavg_step,
             personal_layers=lambda layout: select_head(layout, self.head),

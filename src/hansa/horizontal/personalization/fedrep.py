@@ -11,13 +11,12 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.config import validation
+from hansa.core.capabilities import PARTIAL_TRAINING, Feature, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, fedavg_step
 from hansa.horizontal.engine.layer_names import select_head
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(
     "A head never leaves its client.",
@@ -53,10 +52,10 @@ class FedRep(Synchronous):
         Synchronous.__post_init__(self)
         validation.count("FedRep.head_epochs", self.head_epochs)
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "FedRep")
-        require_work(learner, "FedRep", epochs=True)
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING | {Feature.EPOCHS})
 
+    def algorithm(self, learner: Learner) -> Algorithm:
         def passes(local: ClientRound) -> Sequence[Pass]:
             head_names = select_head(local.params.layout, self.head)
             body = frozenset(local.params.layout.names) - head_names

@@ -11,6 +11,7 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.config import validation
+from hansa.core.capabilities import PARTIAL_TRAINING, Feature, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -18,7 +19,6 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean, Update
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.gradient_steps import forbid_running_statistics
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
@@ -58,9 +58,10 @@ class IFCA(Synchronous):
         Synchronous.__post_init__(self)
         validation.count("IFCA.clusters", self.clusters)
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        require_personalization(learner, "IFCA")
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING | {Feature.TRAINING_LOSS})
 
+    def algorithm(self, learner: Learner) -> Algorithm:
         # Cluster 0's model is the run's global model. The other clusters' models are server state.
         others = [f"cluster_{number}" for number in range(1, self.clusters)]
         names = ["cluster_0", *others]

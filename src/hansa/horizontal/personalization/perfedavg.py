@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, Final, Literal, final
+from typing import Any, Final, Literal, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import OptimizerConstraint, OptimizerInfo, Requirements
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
@@ -24,11 +25,9 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, fedavg_step
+from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, fedavg_step, get_optimizer
 from hansa.horizontal.engine.gradient_steps import forbid_running_statistics, require_gradients
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import get_learning_rate, require_sgd
-from hansa.learners.optimizers import SGD
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -67,8 +66,6 @@ class PerFedAvg(Synchronous):
     batch_size: int = 20
     approximation: Literal["first_order", "hessian_free"] = "first_order"
 
-    reads_rows: ClassVar[str] = "draws its own minibatches"
-
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.not_negative("PerFedAvg.inner_learning_rate", self.inner_learning_rate)
@@ -76,8 +73,16 @@ class PerFedAvg(Synchronous):
         validation.count("PerFedAvg.batch_size", self.batch_size)
         validation.choice("PerFedAvg.approximation", self.approximation, ("first_order", "hessian_free"))
 
+    def requirements(self) -> Requirements:
+        reason = "it runs its own SGD steps at that learning rate"
+        return Requirements(
+            optimizer=OptimizerConstraint(reason=reason, allows_weight_decay=False),
+            overrides={"steps": self.local_steps, "batch_size": self.batch_size},
+            needs_arrays="draws its own minibatches",
+        )
+
     def algorithm(self, learner: Learner) -> Algorithm:
-        optimizer = require_sgd(learner, "Per-FedAvg", "it runs its own SGD steps at that learning rate", decay=False)
+        optimizer = get_optimizer(learner)
         require_gradients(learner, "Per-FedAvg")
 
         def tune(local: ClientRound) -> LocalWork:
@@ -94,7 +99,7 @@ class PerFedAvg(Synchronous):
 def _fit(
     settings: PerFedAvg,
     learner: Any,
-    optimizer: SGD,
+    optimizer: OptimizerInfo,
     params: Params,
     data: Examples,
     work: LocalWork,
@@ -106,7 +111,7 @@ def _fit(
         ConfigError: the client has too few examples for disjoint minibatches.
     """
     alpha = settings.inner_learning_rate
-    lr = get_learning_rate(optimizer, work.round)
+    lr = optimizer.get_learning_rate(work.round)
     start = params
     data = data.drop_zero_weights()
     is_hessian_free = settings.approximation == "hessian_free"

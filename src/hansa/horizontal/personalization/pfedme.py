@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, Final, final
+from typing import Any, Final, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import PARTIAL_TRAINING, Feature, OptimizerConstraint, Requirements
 from hansa.core.examples import Examples
 from hansa.core.learner import BatchLearner, Learner, LocalWork, fit_sequentially
 from hansa.core.params import Params
@@ -25,10 +26,7 @@ from hansa.core.update import Mean, Update
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.gradient_steps import forbid_running_statistics
-from hansa.horizontal.engine.local_training import require_personalization
 from hansa.horizontal.engine.server import Synchronous
-from hansa.horizontal.engine.sgd_settings import require_sgd, require_stable_proximal
-from hansa.learners.capabilities import require_work
 
 THREAT_MODEL: Final = ThreatModel(
     "A personalized model never leaves its client.",
@@ -77,8 +75,6 @@ class PFedMe(Synchronous):
     batch_size: int = 20
     server_learning_rate: float = 1.0
 
-    reads_rows: ClassVar[str] = "draws its own minibatches"
-
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         for name in ("lam", "local_learning_rate", "server_learning_rate"):
@@ -86,12 +82,16 @@ class PFedMe(Synchronous):
         for name in ("local_steps", "inner_steps", "batch_size"):
             validation.count(f"PFedMe.{name}", getattr(self, name))
 
-    def algorithm(self, learner: Learner) -> Algorithm:
-        require_sgd(learner, "pFedMe", "its inner steps are plain gradient steps", decay=False)
-        require_personalization(learner, "pFedMe")
-        require_work(learner, "pFedMe", proximal=True, steps=True, full_batch=True)
-        require_stable_proximal(learner, "pFedMe", self.lam)
+    def requirements(self) -> Requirements:
+        return Requirements(
+            features=PARTIAL_TRAINING | {Feature.PROXIMAL_TERM, Feature.STEPS, Feature.FULL_BATCH},
+            optimizer=OptimizerConstraint(reason="its inner steps are plain gradient steps", allows_weight_decay=False),
+            proximal_terms={"lam": self.lam},
+            overrides={"steps": self.local_steps, "batch_size": self.batch_size},
+            needs_arrays="draws its own minibatches",
+        )
 
+    def algorithm(self, learner: Learner) -> Algorithm:
         def tune(local: ClientRound) -> LocalWork:
             steps = self.local_steps * self.inner_steps
             return LocalWork(proximal=self.lam, steps=steps, full_batch=True)

@@ -12,6 +12,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Capabilities
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.params import Layout, Params
@@ -86,11 +87,6 @@ class BoostedTrees:
     colsample_bynode: float = 1.0
     metrics: tuple[measures.MetricSpec, ...] | None = None
 
-    @property
-    def supported_options(self) -> tuple[str, ...]:
-        """See :mod:`hansa.config.support`."""
-        return ("missing", "event") if self.loss == "cox" else ("missing",)
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.choice("BoostedTrees.loss", self.loss, LOSS_NAMES)
@@ -151,6 +147,11 @@ class BoostedTrees:
         if self.numbers:
             return self.loss
         return "logistic" if outputs == 1 else "softmax"
+
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        data_options = ("weight", "missing", "event") if self.loss == "cox" else ("weight", "missing")
+        return Capabilities(data_options=data_options)
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return a model without trees, whose scores are 0."""

@@ -15,6 +15,7 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, plain_value
+from hansa.core.capabilities import Capabilities
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.params import Params
@@ -88,11 +89,6 @@ class LibraryTrees(GrowsTrees):
     params: Mapping[str, Any]
     metrics: tuple[MetricSpec, ...] | None = None
 
-    @property
-    def supported_options(self) -> tuple[str, ...]:
-        """See :mod:`hansa.config.support`."""
-        return self.form.supported_options
-
     def _validate(self, supported: Collection[str], rejected: Mapping[str, str], error: type[Exception]) -> None:
         """Normalize the settings and try them on a few rows.
 
@@ -117,6 +113,10 @@ class LibraryTrees(GrowsTrees):
     def grown_by(self) -> str:
         """The protocol that trains it."""
         return "boosting"
+
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        return self.form.capabilities()
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return a model without trees."""

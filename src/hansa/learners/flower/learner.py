@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, Literal, TypeAlias, final
+from typing import Any, Literal, TypeAlias, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -28,9 +28,10 @@ from hansa.config import registry
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import read_program
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples, LocalData
-from hansa.core.learner import LocalWork, Metrics, fit_sequentially, require_plain
-from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
+from hansa.core.learner import LocalWork, Metrics, fit_sequentially
+from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
@@ -105,14 +106,8 @@ class Flower:
     config_key: str = "config"
     weight_key: str = "num-examples"
     loss_key: str = "train_loss"
-    reads_local_data: ClassVar[bool] = True
-    can_return_model: ClassVar[bool] = True
-    chooses_evaluation_data: ClassVar[bool] = True
-    supported_work: ClassVar[frozenset[str]] = frozenset()
     code: Code | None = field(default=None, init=False, repr=False, compare=False)
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
-
-    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
 
     def __post_init__(self) -> None:
         coerce_fields(self, "program", "round_keys", "buffers")
@@ -208,6 +203,15 @@ class Flower:
         """End the app's processes, if it runs as a program."""
         stop_processes(self._processes)
 
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        return Capabilities(
+            features={Feature.RETURNS_MODEL},
+            data_options=("missing", "event"),
+            lazy_data="preferred",
+            has_local_tensors=has_local_tensors(self),
+        )
+
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the model that ``initial`` builds; without it an empty one, which :meth:`adopt` replaces."""
         if self.initial is None or (self.code is not None and self.code.bundle is None):
@@ -262,10 +266,7 @@ class Flower:
         # A party that evaluates before it has trained needs only its own running statistics.
         statistics_only = work.statistics and work.lr_scale == 0
         if not statistics_only:
-            require_plain(replace(work, initial_params=None), "a Flower app", "FedAvg or a server-side algorithm")
-
-        if work.epochs is not None:
-            raise ConfigError("the algorithm sets the local epochs, but a Flower app takes them from its own config")
+            check_work(self, replace(work, initial_params=None))
 
         start = params if work.initial_params is None else params.replaced(work.initial_params)
         before = unpack_arrays(start)

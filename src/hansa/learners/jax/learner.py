@@ -12,7 +12,8 @@ import jax
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.settings import coerce_fields
+from hansa.config.settings import coerce_fields, read_settings
+from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, get_initial_values, make_frozen_mask
 from hansa.core.model.layers import LayerGroup
@@ -106,11 +107,6 @@ class Jax:
     resolved_model: Model = field(init=False, repr=False, compare=False)
     resolved_loss: Loss = field(init=False, repr=False, compare=False)
 
-    @property
-    def supported_options(self) -> tuple[str, ...]:
-        """The model may handle missing values, and a custom loss censored times."""
-        return ("missing",) if isinstance(self.loss, str) else ("missing", "event")
-
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs")
         if not isinstance(self.optimizer, SGD | Adam | AdamW):
@@ -129,6 +125,17 @@ class Jax:
         object.__setattr__(self, "resolved_model", resolve(self.model))
         object.__setattr__(self, "resolved_loss", resolve_loss(self.loss))
         self._metrics()
+
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        # The model may handle missing values, and a custom loss censored times.
+        data_options = ("weight", "missing") if isinstance(self.loss, str) else ("weight", "missing", "event")
+        return Capabilities(
+            features=BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS},
+            optimizer=self.optimizer.describe(),
+            settings=read_settings(self, "optimizer", "batch_size", "epochs"),
+            data_options=data_options,
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the model's own fresh parameters, from ``rng``."""
@@ -274,11 +281,6 @@ class Jax:
         """Reject explicit metrics, which ignore sample weights."""
         if self.metrics is not None:
             raise ConfigError("Jax.metrics do not support sample weights; remove metrics to get the weighted defaults")
-
-    @property
-    def trains_parts(self) -> bool:
-        """Whether training supports a separate starting point and frozen tensors."""
-        return True
 
     def clients_per_batch(self, params: Params) -> int:
         """Return the number of parties in a call, whose updates fill at most 160 MiB."""

@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, final
 import numpy as np
 
 from hansa.config import registry, validation
-from hansa.config.settings import coerce_fields
+from hansa.config.settings import coerce_fields, read_settings
+from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.model.layers import LayerGroup
-from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
+from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
@@ -72,12 +73,7 @@ class Keras:
     callbacks: str | Callable[[], Sequence[Any]] | None = None
     keep_optimizer: bool = True
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
-    reads_local_data: ClassVar[bool] = True
-    can_return_model: ClassVar[bool] = True
     uses_site: ClassVar[bool] = True
-    trains_parts: ClassVar[bool] = True
-
-    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
 
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs", "shuffle", "class_weight", "keep_optimizer")
@@ -95,6 +91,16 @@ class Keras:
         """Reject class weights, which Keras cannot combine with sample weights."""
         if self.class_weight:
             raise ConfigError("Keras cannot combine class_weight with sample weights; multiply them into the weights")
+
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        return Capabilities(
+            features=BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS, Feature.RETURNS_MODEL},
+            settings=read_settings(self, "batch_size", "epochs", "shuffle", "keep_optimizer"),
+            data_options=("weight", "missing", "event"),
+            lazy_data="preferred",
+            has_local_tensors=has_local_tensors(self),
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the factory's values, with random ones from ``rng``."""

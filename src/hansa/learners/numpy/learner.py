@@ -10,7 +10,8 @@ from typing import Literal, TypeAlias
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.settings import coerce_fields
+from hansa.config.settings import coerce_fields, read_settings
+from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, get_initial_values
 from hansa.core.params import Params
@@ -28,7 +29,7 @@ from hansa.learners.numpy.initializers import init_params
 from hansa.learners.numpy.network import Network
 from hansa.learners.numpy.training import TrainConfig, gradients, train
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
-from hansa.privacy.dp_sgd import DPSGDConfig, refuse_private, require_noise
+from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, refuse_private, require_noise
 
 Engine: TypeAlias = Literal["batched", "book"]
 Precision: TypeAlias = Literal["float32", "float64"]
@@ -65,6 +66,18 @@ class NetworkLearner(ABC):
     @abstractmethod
     def shaped(self, features: int, last: int) -> Network:
         """Return the network for this many features, and outputs or classes."""
+
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        is_private = self.dp_sgd is not None
+        return Capabilities(
+            features=DP_SGD_FEATURES if is_private else BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS},
+            optimizer=self.optimizer.describe(),
+            settings=read_settings(self, "optimizer", "batch_size", "epochs"),
+            data_options=("weight",),
+            uses_dp_sgd=is_private,
+            limited_by="dp_sgd" if is_private else "",
+        )
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party."""
@@ -144,11 +157,6 @@ class NetworkLearner(ABC):
             raise ConfigError(
                 f"{self._name}.metrics do not support sample weights; remove metrics to get the weighted defaults"
             )
-
-    @property
-    def trains_parts(self) -> bool:
-        """Whether training supports a separate starting point and frozen tensors; DP-SGD does not."""
-        return self.dp_sgd is None
 
     def clients_per_batch(self, params: Params) -> int:
         """Return the number of parties whose weights and gradients stay in a core's cache."""

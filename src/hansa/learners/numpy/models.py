@@ -32,6 +32,7 @@ class Linear(NetworkLearner):
     *Guarantees*: ``fit_many`` matches per-party ``fit`` within a relative 1e-5 in float32. A party without examples
     returns a zero update of weight 0. ``scalars["loss"]`` is the running mean of the training loss, without penalties.
 
+    >>> import numpy as np
     >>> from hansa.core.learner import LocalWork
     >>> data = Examples(np.array([[1.0], [2.0]]), np.array([2.0, 4.0]))
     >>> learner = Linear(optimizer=SGD(0.1), epochs=200)
@@ -87,6 +88,7 @@ class Softmax(NetworkLearner):
 
     *Guarantees*: as :class:`Linear`.
 
+    >>> import numpy as np
     >>> from hansa.core.learner import LocalWork
     >>> data = Examples(np.array([[0.0], [1.0]]), np.array([0, 1]))
     >>> learner = Softmax(optimizer=SGD(1.0), epochs=50)

@@ -23,6 +23,7 @@ from hansa.client.session import get_session
 from hansa.config import registry, schema
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.respell import to_canonical
+from hansa.core.capabilities import BASIC_FEATURES, Capabilities, Feature, check_work, get_capabilities
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import serialize_layout
 from hansa.core.learner import (
@@ -47,7 +48,6 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.learners.capabilities import WorkField
 from hansa.learners.script.bundle_code import find_launcher, importing
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 
@@ -68,11 +68,6 @@ class Bundled:
     table: Mapping[str, Any] = field(hash=False)
     code: Code
     programs: ClassVar[tuple[str, ...]] = ("learner",)
-    lazy_alternative: ClassVar[str] = "a script in the code bundle"
-    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
-    supported_work: ClassVar[frozenset[WorkField]] = frozenset(
-        {"proximal", "epochs", "steps", "full_batch", "learning_rate"}
-    )
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def with_code(self, code: Code | None) -> Bundled:
@@ -117,6 +112,15 @@ class Bundled:
         """End the launched processes."""
         stop_processes(self._processes)
 
+    def capabilities(self) -> Capabilities:
+        """Return the features that can be sent to the launched process.
+
+        A hub or node must not import the bundle, so the record cannot depend on the wrapped learner. That one checks each
+        request again.
+        """
+        features = (BASIC_FEATURES - {Feature.GRADIENT_CORRECTION}) | {Feature.TRAINING_LOSS}
+        return Capabilities(features=features, data_options=("weight", "missing", "event"))
+
     def check_weights(self) -> None:
         """Accept sample weights; the wrapped learner checks them when it trains."""
 
@@ -124,7 +128,7 @@ class Bundled:
         """Return the wrapped learner's initial model; on a hub or node an empty one, which :meth:`adopt` replaces."""
         if self.code.bundle is None:
             return Params.of({})
-        if isinstance(example, LocalData) and not getattr(self.learner, "reads_local_data", False):
+        if isinstance(example, LocalData) and get_capabilities(self.learner).lazy_data == "unsupported":
             raise ConfigError(
                 "the learner needs the shape of an example; add a [data] table of sample data to the plan"
             )
@@ -147,8 +151,7 @@ class Bundled:
         Raises:
             ProgramFailed: the launched process failed, or its answer is invalid.
         """
-        if work.gradient_correction is not None or work.initial_params is not None or work.trainable is not None:
-            raise ConfigError("the algorithm keeps or corrects parts of the model, which a bundle does not support")
+        check_work(self, work)
 
         if self.code.bundle is not None:
             with importing(self.code):
@@ -281,6 +284,7 @@ def serve(table: Mapping[str, Any]) -> None:
 
 def _fit(learner: Learner, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
     check_weights(learner, data)
+    check_work(learner, work)
     return learner.fit(params, data, work, rng)
 
 

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import reduce
 from pathlib import Path
-from typing import Any, ClassVar, Final, final
+from typing import Any, Final, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -22,16 +22,24 @@ from hansa.config import registry
 from hansa.config.bundles.format import Code
 from hansa.config.programs import read_program
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples, LocalData
-from hansa.core.learner import LocalWork, Metrics, require_plain
-from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, make_layout, match_role, override_roles
+from hansa.core.learner import LocalWork, Metrics
+from hansa.core.model.roles import (
+    TensorRole,
+    TensorSpec,
+    check_roles,
+    has_local_tensors,
+    make_layout,
+    match_role,
+    override_roles,
+)
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.site import Site
 from hansa.core.tensor import HALF_DTYPES, Array, Tensor, rounded
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.learners.capabilities import WorkField
 from hansa.learners.global_rng import forked
 from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
@@ -72,14 +80,8 @@ class Script:
     config: Mapping[str, Any] = field(default_factory=dict, hash=False)
     initial: str | Callable[[], Any] | None = None
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
-    reads_local_data: ClassVar[bool] = True
-    can_return_model: ClassVar[bool] = True
-    chooses_evaluation_data: ClassVar[bool] = True
-    supported_work: ClassVar[frozenset[WorkField]] = frozenset({"proximal"})
     code: Code | None = field(default=None, init=False, repr=False, compare=False)
     _processes: dict[Path, ScriptProcess] = field(default_factory=dict, init=False, repr=False, compare=False)
-
-    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
 
     def __post_init__(self) -> None:
         coerce_fields(self, "program")
@@ -129,6 +131,15 @@ class Script:
         """End all scripts."""
         stop_processes(self._processes)
 
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        return Capabilities(
+            features={Feature.PROXIMAL_TERM, Feature.RETURNS_MODEL},
+            data_options=("missing", "event"),
+            lazy_data="preferred",
+            has_local_tensors=has_local_tensors(self),
+        )
+
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the model of ``initial``; without it an empty one, which :meth:`adopt` replaces."""
         lacks_bundle_files = self.code is not None and self.code.bundle is None
@@ -160,9 +171,7 @@ class Script:
         """
         if work.initial_params is not None:
             params = params.replaced(work.initial_params)
-        require_plain(replace(work, initial_params=None, proximal=0.0), "a script", "TorchLoop or Torch")
-        if work.epochs is not None:
-            raise ConfigError("the algorithm sets the local epochs, which a script does not support; use Torch")
+        check_work(self, replace(work, initial_params=None))
 
         seed = int(rng.generator().integers(2**31))
         process, header, site = self._prepare_task("train", data, round=work.round, seed=seed)

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, ClassVar, Literal, TypeAlias, final
+from typing import Any, Literal, TypeAlias, final
 
 import numpy as np
 import torch
@@ -14,11 +14,12 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from hansa.config import validation
-from hansa.config.settings import coerce_fields
+from hansa.config.settings import coerce_fields, read_settings
+from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples, LocalData
-from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, fit_sequentially, require_plain
+from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, fit_sequentially
 from hansa.core.model.layers import LayerGroup
-from hansa.core.model.roles import TensorRole, TensorSpec
+from hansa.core.model.roles import TensorRole, TensorSpec, has_local_tensors
 from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
@@ -26,7 +27,6 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
-from hansa.learners.capabilities import WorkField
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.lazy.evaluation import evaluate_batches, predict_batches
 from hansa.learners.torch.lazy.forward import ModelCaller
@@ -34,7 +34,7 @@ from hansa.learners.torch.learner import Torch
 from hansa.learners.torch.loop.batches import open_batches
 from hansa.learners.torch.loop.context import open_context, read_context
 from hansa.learners.torch.loop.counted_batches import BatchCounter
-from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients, make_idle_delta
+from hansa.learners.torch.loop.gradient_hook import HOOKED_FEATURES, hook_gradients, make_idle_delta
 from hansa.learners.torch.loop.local_module import (
     build_module,
     list_norm_layers,
@@ -110,12 +110,7 @@ class TorchLoop:
     device: str = "cpu"
     buffers: Literal["average", "local", "frozen"] = "average"
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
-    reads_local_data: ClassVar[bool] = True
-    can_return_model: ClassVar[bool] = True
-    supported_work: ClassVar[frozenset[WorkField]] = HOOKED_WORK | {"epochs", "steps"}
     plain: Torch = field(init=False, repr=False, compare=False)
-
-    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
 
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "device")
@@ -143,11 +138,6 @@ class TorchLoop:
         return True
 
     @property
-    def trains_parts(self) -> bool:
-        """Whether training supports a separate starting point and frozen tensors."""
-        return True
-
-    @property
     def keeps_statistics(self) -> bool:
         """Whether running statistics stay with each party."""
         return self.buffers == "local"
@@ -162,6 +152,16 @@ class TorchLoop:
 
     def close(self) -> None:
         """Do nothing: no module outlives a call."""
+
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        return Capabilities(
+            features=HOOKED_FEATURES | {Feature.TRAINING_LOSS},
+            settings=read_settings(self, "batch_size", "buffers"),
+            data_options=("missing", "event"),
+            lazy_data="preferred",
+            has_local_tensors=has_local_tensors(self),
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return fresh parameters from ``rng``, or an instance's own values."""
@@ -219,7 +219,7 @@ class TorchLoop:
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party; a party without examples returns a zero update of weight 0."""
-        require_plain(LocalWork(full_batch=work.full_batch), "a custom training loop", "Torch")
+        check_work(self, work)
         if not len(data):
             return Update(Tensor(make_idle_delta(params, work)), 0.0, {"steps": 0.0})
 

@@ -14,11 +14,12 @@ import torch
 from torch import nn
 
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Capabilities
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import ADDED_LAYERS, require_finite
 from hansa.core.learner import LocalWork, Metrics, apply_start_values
 from hansa.core.model.layers import LayerGroup
-from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
+from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Layout, Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
@@ -26,9 +27,8 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.learners.capabilities import WorkField
 from hansa.learners.torch.global_rng import forked, seed_from
-from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients, make_idle_delta
+from hansa.learners.torch.loop.gradient_hook import HOOKED_FEATURES, hook_gradients, make_idle_delta
 from hansa.learners.torch.loop.local_module import load_module
 from hansa.learners.torch.model.dataflow import find_task_head
 from hansa.learners.torch.model.device import resolve_device
@@ -108,12 +108,6 @@ class HuggingFace:
     server_builds: bool = True
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
     device: ClassVar[str] = "auto"  # the trainer selects it; a simulation must not fork its workers for a GPU
-    reads_local_data: ClassVar[bool] = True
-    can_return_model: ClassVar[bool] = True
-    chooses_evaluation_data: ClassVar[bool] = True
-    supported_work: ClassVar[frozenset[WorkField]] = HOOKED_WORK | {"epochs", "steps"}
-
-    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
 
     def __post_init__(self) -> None:
         coerce_fields(self, "server_builds")
@@ -131,15 +125,19 @@ class HuggingFace:
         """Whether the learner needs its party's site, for the trainer's state."""
         return True
 
-    @property
-    def trains_parts(self) -> bool:
-        """Whether training supports a separate starting point and frozen tensors."""
-        return True
-
     def close(self) -> None:
         """Release the base and the trainers."""
         with _CACHE.lock:
             _CACHE.clear()
+
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        return Capabilities(
+            features=HOOKED_FEATURES,
+            data_options=("missing", "event"),
+            lazy_data="preferred",
+            has_local_tensors=has_local_tensors(self),
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the trainable tensors of the model that the factory builds from ``rng``."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, Literal, final
+from typing import Any, Literal, final
 
 import numpy as np
 import torch
@@ -13,7 +13,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
-from hansa.config.settings import coerce_fields
+from hansa.config.settings import coerce_fields, read_settings
+from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import (
     LocalWork,
@@ -25,7 +26,7 @@ from hansa.core.learner import (
     make_frozen_mask,
 )
 from hansa.core.model.layers import LayerGroup
-from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
+from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Params
 from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.renames.classes import keep_former_names
@@ -83,8 +84,22 @@ from hansa.learners.torch.model.module import (
 )
 from hansa.learners.torch.model.padding import make_zero_update, pad_gradient, pad_updates
 from hansa.learners.torch.model.roles import check_lora_roles, list_module_tensors
-from hansa.privacy.dp_sgd import DPSGDConfig, PrivateSteps, refuse_private, require_noise
+from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, PrivateSteps, refuse_private, require_noise
 
+_FEATURES = BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS, Feature.REPRESENTATIONS}
+_TRAINING_SETTINGS = (
+    "optimizer",
+    "batch_size",
+    "accumulate_grad_batches",
+    "drop_last",
+    "epochs",
+    "steps",
+    "max_grad_norm",
+    "layer_lr_scales",
+    "unfreeze_at_round",
+    "precision",
+    "buffers",
+)
 _PRECISIONS = {"float32": None, "bfloat16": torch.bfloat16, "float16": torch.float16}
 _CHUNK_BYTES = 160 * 2**20
 _MAX_CHUNK = 100
@@ -183,15 +198,8 @@ class Torch:
     accumulate_grad_batches: int = 1
     evaluation_batch_size: int | None = None
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
-    reads_local_data: ClassVar[bool] = True
-    prefers_arrays: ClassVar[bool] = True
     resolved_loss: Loss = field(init=False, repr=False, compare=False)
     resolved_metrics: tuple[Metric, ...] = field(init=False, repr=False, compare=False)
-
-    @property
-    def supported_options(self) -> tuple[str, ...]:
-        """The model may handle missing values, and a custom loss censored times."""
-        return ("missing",) if isinstance(self.loss, str) else ("missing", "event")
 
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs", "steps", "max_grad_norm", "drop_last", "device", "expected_fits")
@@ -255,6 +263,24 @@ class Torch:
 
         object.__setattr__(self, "resolved_loss", loss)
         object.__setattr__(self, "resolved_metrics", resolve_metrics(self.metrics, loss))
+
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        is_private = self.dp_sgd is not None
+        has_layer_rates = bool(self.layer_lr_scales or self.unfreeze_at_round)
+
+        # The model may handle missing values, and a custom loss censored times.
+        data_options = ("weight", "missing") if isinstance(self.loss, str) else ("weight", "missing", "event")
+        return Capabilities(
+            features=DP_SGD_FEATURES if is_private else _FEATURES,
+            optimizer=replace(self.optimizer.describe(), has_layer_rates=has_layer_rates),
+            settings=read_settings(self, *_TRAINING_SETTINGS),
+            data_options=data_options,
+            lazy_data="unsupported" if self._array_setting else "supported",
+            uses_dp_sgd=is_private,
+            has_local_tensors=has_local_tensors(self),
+            limited_by=self._array_setting,
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return fresh parameters from ``rng``, or an instance's own values where the model is an instance.
@@ -363,13 +389,13 @@ class Torch:
         return pad_updates([fit_lazy(config, cached, origin, data, work, duration, rng)], exchanged, model)[0]
 
     @property
-    def reads_rows(self) -> str:
+    def _array_setting(self) -> str:
         """The setting that needs the examples as arrays; empty if there is none."""
         fast_engine = "" if self.engine in ("auto", "sequential") else f"engine {self.engine!r}"
         return fast_engine if self.dp_sgd is None else "dp_sgd"
 
     def _check_lazy(self) -> None:
-        setting = self.reads_rows
+        setting = self._array_setting
         if setting:
             raise ConfigError(
                 f"Torch.{setting} needs arrays, but the data is read lazily; remove the setting, or load the data with"
@@ -536,11 +562,6 @@ class Torch:
     def keeps_statistics(self) -> bool:
         """Whether running statistics stay with each party."""
         return self.buffers == "local"
-
-    @property
-    def trains_parts(self) -> bool:
-        """Whether training supports a separate starting point and frozen tensors; DP-SGD does not."""
-        return self.dp_sgd is None
 
     @property
     def adapter_scale(self) -> float | None:

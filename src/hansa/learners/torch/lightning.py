@@ -7,17 +7,18 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, final
+from typing import Any, Final, final
 
 import torch
 from torch import nn
 
 from hansa.config import validation
-from hansa.config.settings import coerce_fields
+from hansa.config.settings import coerce_fields, read_settings
+from hansa.core.capabilities import Capabilities, Feature
 from hansa.core.examples import Examples, LocalData, count_examples
 from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, fit_sequentially
 from hansa.core.model.layers import LayerGroup
-from hansa.core.model.roles import TensorRole, TensorSpec, check_roles
+from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
@@ -25,11 +26,10 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
-from hansa.learners.capabilities import WorkField
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.learner import Torch
 from hansa.learners.torch.loop.batches import open_batches
-from hansa.learners.torch.loop.gradient_hook import HOOKED_WORK, hook_gradients, make_idle_delta
+from hansa.learners.torch.loop.gradient_hook import HOOKED_FEATURES, hook_gradients, make_idle_delta
 from hansa.learners.torch.loop.local_module import build_module, list_norm_layers, load_module
 from hansa.learners.torch.losses.named import infer_scale
 from hansa.learners.torch.model.dataflow import find_batch_norm
@@ -104,12 +104,7 @@ class Lightning:
     trainer: Mapping[str, Any] | str | Callable[[], Mapping[str, Any]] | None = field(default=None, hash=False)
     device: str = "cpu"
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
-    reads_local_data: ClassVar[bool] = True
-    can_return_model: ClassVar[bool] = True
-    supported_work: ClassVar[frozenset[WorkField]] = HOOKED_WORK | {"epochs", "steps", "full_batch"}
     plain: Torch = field(init=False, repr=False, compare=False)
-
-    supported_options: ClassVar[tuple[str, ...]] = ("missing", "event")
 
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs", "device")
@@ -131,17 +126,26 @@ class Lightning:
         )
 
     @property
-    def chooses_evaluation_data(self) -> bool:
-        """Whether evaluation reads the ``DataModule``'s validation set, whichever examples it is given."""
-        return self.data is not None
-
-    @property
     def uses_site(self) -> bool:
         """Whether the learner needs its party's site, for the trainer's state."""
         return True
 
     def close(self) -> None:
         """Do nothing: no module outlives a call."""
+
+    def capabilities(self) -> Capabilities:
+        """Return what the learner supports with its current settings."""
+        features = HOOKED_FEATURES | {Feature.FULL_BATCH}
+        if self.data is None:  # a DataModule evaluates on its own validation set, whichever examples it is given
+            features |= {Feature.TRAINING_LOSS}
+
+        return Capabilities(
+            features=features,
+            settings=read_settings(self, "batch_size", "epochs"),
+            data_options=("missing", "event"),
+            lazy_data="preferred",
+            has_local_tensors=has_local_tensors(self),
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return fresh parameters from ``rng``, or an instance's own values."""
@@ -307,11 +311,6 @@ class Lightning:
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
         """Evaluate each party as :meth:`evaluate` does."""
         return [self.evaluate(params, data) for data in datas]
-
-    @property
-    def trains_parts(self) -> bool:
-        """Whether training supports a separate starting point and frozen tensors."""
-        return True
 
     def check_device(self) -> None:
         """Reject a ``device`` that this machine does not have."""

@@ -18,14 +18,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any, ClassVar, Final, Literal, NamedTuple, final
+from typing import Any, Final, Literal, NamedTuple, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import ALIGNMENT_OPTIONS
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -215,8 +215,6 @@ class JointCorrelation(Protocol):
     deadline: float = 600.0
     share_weights: bool = False
 
-    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "split_by")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.choice("JointCorrelation.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
@@ -232,6 +230,9 @@ class JointCorrelation(Protocol):
             " sparse features, the guest can solve them for a host's values."
         )
         return (features,)
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "split_by"))
 
     def terms(self) -> Terms:
         return Terms(1, max(self.deadline, self.align.deadline), min_parties=2, common=self.align.min_intersection)

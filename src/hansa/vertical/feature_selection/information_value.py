@@ -21,7 +21,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import ALIGNMENT_OPTIONS
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -163,8 +163,6 @@ class InformationValue(Protocol):
     security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
 
-    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "split_by")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.choice("InformationValue.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
@@ -194,6 +192,9 @@ class InformationValue(Protocol):
     def privacy_warnings(self) -> tuple[str, ...]:
         labels = "a host can infer labels from exact information values, which voids the label DP of a later training; set label_epsilon."
         return () if self.label_epsilon else (labels,)
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "split_by"))
 
     def terms(self) -> Terms:
         return Terms(1, max(self.deadline, self.align.deadline), min_parties=2, common=self.align.min_intersection)

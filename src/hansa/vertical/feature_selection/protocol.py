@@ -15,14 +15,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, Literal, final
+from typing import Any, Final, Literal, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import ALIGNMENT_OPTIONS
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -114,8 +114,6 @@ class FeatureSelection(Protocol):
     security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
 
-    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "split_by")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.positive("FeatureSelection.min_information_value", self.min_information_value)
@@ -153,6 +151,9 @@ class FeatureSelection(Protocol):
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
         return (*self.value().privacy_warnings, *self.correlation().privacy_warnings)
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "split_by"))
 
     def terms(self) -> Terms:
         return self.value().terms()

@@ -14,13 +14,13 @@ import logging
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, final
+from typing import Any, Final, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
-from hansa.config.support import ALIGNMENT_OPTIONS
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.examples import Examples, has_index_names
 from hansa.core.learner import Learner
 from hansa.core.message import Message
@@ -194,8 +194,6 @@ class JointPrediction(Protocol):
     align: PSI = field(default_factory=PSI)
     deadline: float = 600.0
 
-    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.positive("JointPrediction.deadline", self.deadline)
@@ -219,6 +217,9 @@ class JointPrediction(Protocol):
             " training does not cover; omit the target column, or set label_epsilon."
         )
         return () if self.label_epsilon else (labels,)
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model"))
 
     def terms(self) -> Terms:
         return Terms(1, max(self.deadline, self.align.deadline), rows_a_day=UNCOUNTED)

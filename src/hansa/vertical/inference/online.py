@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, final
+from typing import Any, Final, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
-from hansa.config.support import ALIGNMENT_OPTIONS
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -127,8 +127,6 @@ class OnlinePrediction(Protocol):
     key: tuple[str, ...] = field(default=("text",))
     deadline: float = 10.0
 
-    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.positive("OnlinePrediction.deadline", self.deadline)
@@ -137,6 +135,9 @@ class OnlinePrediction(Protocol):
 
         for rule in self.key:
             validation.choice("OnlinePrediction.key", rule, tuple(RULES))
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model"))
 
     def terms(self) -> Terms:
         return Terms(1, self.deadline, rows_a_day=UNCOUNTED)

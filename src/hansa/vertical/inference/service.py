@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import ALIGNMENT_OPTIONS
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -171,8 +171,6 @@ class PredictionService(Protocol):
     idle: float = 3600.0
     max_rows_per_day: int = 10_000
 
-    supported_options: ClassVar[tuple[str, ...]] = (*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.positive("PredictionService.deadline", self.deadline)
@@ -186,6 +184,9 @@ class PredictionService(Protocol):
             raise ConfigError(
                 f"PredictionService.idle must be above twice the deadline of {self.deadline:g} s, not {self.idle:g}"
             )
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model"))
 
     def terms(self) -> Terms:
         return Terms(1, max(self.idle, self.align.deadline), rows_a_day=self.max_rows_per_day)

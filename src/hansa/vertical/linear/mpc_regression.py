@@ -42,7 +42,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import ALIGNMENT_OPTIONS
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -217,13 +217,6 @@ class MPCRegression(Protocol):
     exposure: str | None = None
     offset: str | None = None
 
-    @property
-    def supported_options(self) -> tuple[str, ...]:
-        """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
-        if self.test:
-            return (*ALIGNMENT_OPTIONS, "weight")
-        return (*ALIGNMENT_OPTIONS, "weight", "split_by")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.choice("MPCRegression.family", self.family, ("linear", "logistic", "poisson"))
@@ -259,6 +252,12 @@ class MPCRegression(Protocol):
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
         return list_label_claims(self.label_epsilon)
+
+    def requirements(self) -> Requirements:
+        data_options = [*ALIGNMENT_OPTIONS, "weight"]
+        if not self.test:  # without a test set, split_by cannot matter
+            data_options.append("split_by")
+        return Requirements(data_options=data_options)
 
     def terms(self) -> Terms:
         return self.descent().terms()

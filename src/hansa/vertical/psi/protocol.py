@@ -27,7 +27,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from hashlib import blake2b
-from typing import Any, ClassVar, Final, Literal, final
+from typing import Any, Final, Literal, final
 
 import numpy as np
 from msgspec import structs
@@ -36,6 +36,7 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.config.spellings import renames_of
+from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -175,8 +176,6 @@ class PSI(Protocol):
     duplicates: Literal["refuse", "first"] = "refuse"
     deadline: float = 600.0
 
-    supported_options: ClassVar[tuple[str, ...]] = ("weight", "missing", "event", "split_by", "inputs.ids")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         check_key("PSI.key", self.key)
@@ -206,6 +205,9 @@ class PSI(Protocol):
         if self.method is not None:
             return self.standard_method == "kkrt"
         return self.output != "count" and self.min_intersection <= 1
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=("weight", "missing", "event", "split_by", "inputs.ids"))
 
     def terms(self) -> Terms:
         return Terms(1, self.deadline, common=self.min_intersection)

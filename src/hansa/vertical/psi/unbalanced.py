@@ -26,13 +26,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, Literal, final
+from typing import Any, Final, Literal, final
 
 import numpy as np
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -164,14 +165,15 @@ class UnbalancedPSI(Protocol):
     duplicates: Literal["refuse", "first"] = "refuse"
     deadline: float = 3600.0
 
-    supported_options: ClassVar[tuple[str, ...]] = ("weight", "missing", "event", "split_by")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         check_key("UnbalancedPSI.key", self.key)
         validation.count("UnbalancedPSI.max_queries", self.max_queries, least=0)
         validation.positive("UnbalancedPSI.deadline", self.deadline)
         validation.choice("UnbalancedPSI.duplicates", self.duplicates, ("refuse", "first"))
+
+    def requirements(self) -> Requirements:
+        return Requirements(data_options=("weight", "missing", "event", "split_by"))
 
     def terms(self) -> Terms:
         return Terms(1, self.deadline)

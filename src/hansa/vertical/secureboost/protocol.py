@@ -37,7 +37,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import ALIGNMENT_OPTIONS
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
@@ -164,16 +164,6 @@ class SecureBoost(Protocol):
     security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
 
-    @property
-    def supported_options(self) -> tuple[str, ...]:
-        """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
-        options = [*ALIGNMENT_OPTIONS, "weight"]
-        if self.trees.loss == "cox":
-            options.append("event")
-        if not self.test:
-            options.append("split_by")
-        return tuple(options)
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         if self.scheme is not None:
@@ -240,6 +230,14 @@ class SecureBoost(Protocol):
 
         labels = "a host that knows some labels can infer others from the rows that share a leaf; set label_epsilon."
         return (reconstruction,) if self.label_epsilon else (reconstruction, labels)
+
+    def requirements(self) -> Requirements:
+        data_options = [*ALIGNMENT_OPTIONS, "weight"]
+        if self.trees.loss == "cox":
+            data_options.append("event")
+        if not self.test:  # without a test set, split_by cannot matter
+            data_options.append("split_by")
+        return Requirements(data_options=data_options)
 
     def terms(self) -> Terms:
         return Terms(self.trees.rounds, max(self.deadline, self.align.deadline), common=self.align.min_intersection)

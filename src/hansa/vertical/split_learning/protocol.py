@@ -33,7 +33,7 @@ import numpy as np
 from hansa.config import schema, validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import ALIGNMENT_OPTIONS
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, SupportsPredict, SupportsSplit
 from hansa.core.params import Params
@@ -214,12 +214,6 @@ class SplitLearning(Protocol):
     align: PSI = field(default_factory=PSI)
     deadline: float = 600.0
 
-    @property
-    def supported_options(self) -> tuple[str, ...]:
-        """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
-        options = (*ALIGNMENT_OPTIONS, "weight")
-        return options if self.test else (*options, "split_by")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         name = type(self).__name__
@@ -271,6 +265,12 @@ class SplitLearning(Protocol):
         if self.label_defense != "max_norm":
             labels += f" With label_defense = '{self.label_defense}', the gradients' directions can reveal most labels."
         return () if self.label_epsilon else (labels,)
+
+    def requirements(self) -> Requirements:
+        data_options = [*ALIGNMENT_OPTIONS, "weight"]
+        if not self.test:  # without a test set, split_by cannot matter
+            data_options.append("split_by")
+        return Requirements(data_options=data_options)
 
     def terms(self) -> Terms:
         return Terms(self.epochs, max(self.deadline, self.align.deadline), common=self.align.min_intersection)

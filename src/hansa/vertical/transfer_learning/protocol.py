@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.support import ALIGNMENT_OPTIONS
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -233,11 +233,6 @@ class TransferLearning(Protocol):
     security_level: Literal["112-bit", "128-bit", "toy"] = "112-bit"
     deadline: float = 600.0
 
-    @property
-    def supported_options(self) -> tuple[str, ...]:
-        """See :mod:`hansa.config.support`; ``split_by`` is irrelevant without a test set."""
-        return ALIGNMENT_OPTIONS if self.test else (*ALIGNMENT_OPTIONS, "split_by")
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         for setting in ("epochs", "width"):
@@ -265,6 +260,12 @@ class TransferLearning(Protocol):
     def privacy_warnings(self) -> tuple[str, ...]:
         labels = "the host can infer labels from its gradients, above all in a small overlap; set label_epsilon."
         return () if self.label_epsilon else (labels,)
+
+    def requirements(self) -> Requirements:
+        data_options = list(ALIGNMENT_OPTIONS)
+        if not self.test:  # without a test set, split_by cannot matter
+            data_options.append("split_by")
+        return Requirements(data_options=data_options)
 
     def terms(self) -> Terms:
         return Terms(self.epochs, max(self.deadline, self.align.deadline), common=self.align.min_intersection)

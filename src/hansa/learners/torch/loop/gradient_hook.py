@@ -4,7 +4,7 @@ Before each step of any ``torch.optim.Optimizer``, the hook adds ``proximal * (w
 parameters that the optimizer holds. So the terms are added once per step under gradient accumulation, after the loop's
 own unscaling and gradient clipping, and for each of several optimizers.
 
-A learner that trains inside :func:`hook_gradients` declares ``supported_work = HOOKED_WORK``, passes its delta through
+A learner that trains inside :func:`hook_gradients` declares :data:`HOOKED_FEATURES`, passes its delta through
 :meth:`GradientHook.append_gradient`, and adds :meth:`GradientHook.summarize_steps` to its update's scalars.
 """
 
@@ -24,18 +24,25 @@ import torch
 from torch import nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from hansa.core.capabilities import PARTIAL_TRAINING, Feature
 from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.learners.capabilities import WorkField
 from hansa.learners.torch.loop.sgd_trace import SGDTrace
 from hansa.learners.torch.model.module import array_of, tensor_of
 
-HOOKED_WORK: Final[frozenset[WorkField]] = frozenset(
-    {"proximal", "linear", "learning_rate", "traces_sgd", "reports_gradient"}
-)
-"""The fields of ``LocalWork`` that the hook honours, besides ``trains``."""
+HOOKED_FEATURES: Final = PARTIAL_TRAINING | {
+    Feature.PROXIMAL_TERM,
+    Feature.GRADIENT_CORRECTION,
+    Feature.LR_SCALE,
+    Feature.STEP_SIZES,
+    Feature.MEAN_GRADIENT,
+    Feature.EPOCHS,
+    Feature.STEPS,
+    Feature.RETURNS_MODEL,
+}
+"""The features of a learner that runs the user's training inside the hook, for as long as the algorithm asks."""
 
 
 @final

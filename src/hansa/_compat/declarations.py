@@ -1,0 +1,143 @@
+"""The attributes by which components declared their support before ``capabilities`` and ``requirements``.
+
+For a component of another package, the records are derived from these attributes. For Hansa's own classes, which now have only
+the records, :mod:`hansa._compat.former_attributes` derives the attributes in turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from hansa.core.capabilities.data_options import OPTIONS
+from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature
+from hansa.core.capabilities.optimizer import OptimizerInfo
+from hansa.core.capabilities.records import Capabilities, Requirements, TrainingSetting
+from hansa.core.learner import SupportsGradients, SupportsRepresentations, SupportsSampleWeights, uses_dp_sgd
+from hansa.core.model.roles import has_local_tensors
+
+WORK_FEATURES: Final[Mapping[str, Feature]] = {
+    "proximal": Feature.PROXIMAL_TERM,
+    "linear": Feature.GRADIENT_CORRECTION,
+    "epochs": Feature.EPOCHS,
+    "steps": Feature.STEPS,
+    "full_batch": Feature.FULL_BATCH,
+    "learning_rate": Feature.LR_SCALE,
+    "traces_sgd": Feature.STEP_SIZES,
+    "reports_gradient": Feature.MEAN_GRADIENT,
+}
+"""The feature behind each entry of a learner's ``supported_work``."""
+
+_WORK_SPELLINGS: Final = {"gradient_correction": "linear", "lr_scale": "learning_rate"}
+_BASE_PACKAGES: Final = ("hansa.", "abc", "typing", "builtins")
+
+
+def derive_capabilities(learner: Any) -> Capabilities:
+    """Return the record of a learner that has no method ``capabilities``."""
+    features: set[Feature] = set()
+    assumed: set[Feature | str] = set()
+
+    declared_work = getattr(learner, "supported_work", None)
+    if declared_work is None:
+        assumed |= BASIC_FEATURES
+    else:
+        names = [_WORK_SPELLINGS.get(name, name) for name in declared_work]
+        features |= {WORK_FEATURES[name] for name in names if name in WORK_FEATURES}
+
+    if getattr(learner, "trains_parts", False):
+        features |= PARTIAL_TRAINING
+    if not getattr(learner, "chooses_evaluation_data", False):
+        features.add(Feature.TRAINING_LOSS)
+    if isinstance(learner, SupportsGradients) and isinstance(learner, SupportsRepresentations):
+        features.add(Feature.REPRESENTATIONS)
+
+    # This one is neither inherited nor delegated: a subclass or wrapper may treat the result of `fit` as an update.
+    if vars(type(learner)).get("can_return_model", False):
+        features.add(Feature.RETURNS_MODEL)
+
+    data_options = {"weight"} if isinstance(learner, SupportsSampleWeights) else set()
+    if _defines(learner, "supported_options"):
+        data_options |= set(learner.supported_options) - {"weight"}
+    else:
+        assumed |= OPTIONS.keys() - {"weight"}
+
+    return Capabilities(
+        features=features,
+        optimizer=_describe_optimizer(learner),
+        settings=_read_settings(learner),
+        data_options=data_options,
+        lazy_data="preferred" if getattr(learner, "reads_local_data", False) else "unsupported",
+        uses_dp_sgd=uses_dp_sgd(learner),
+        has_local_tensors=has_local_tensors(learner),
+        assumed=assumed,
+    )
+
+
+def _describe_optimizer(learner: Any) -> OptimizerInfo | None:
+    """Return the learner's optimizer, if it is one of Hansa's."""
+    optimizer: Any = getattr(learner, "optimizer", None)
+    if not type(optimizer).__module__.startswith("hansa."):
+        return None
+
+    has_layer_rates = bool(getattr(learner, "rates", None) or getattr(learner, "unfreezes", None))
+    info: OptimizerInfo = optimizer.describe()
+    return replace(info, has_layer_rates=has_layer_rates)
+
+
+def _read_settings(learner: Any) -> dict[str, TrainingSetting]:
+    """Return the training settings that the learner has under their usual names. A class attribute is a field's default."""
+    settings = {}
+    for name in ("optimizer", "batch_size", "epochs"):
+        if hasattr(learner, name):
+            value = getattr(learner, name)
+            settings[name] = TrainingSetting(value, value == getattr(type(learner), name, None))
+
+    return settings
+
+
+def adapt_requirements(protocol: Any, records: list[Requirements]) -> list[Requirements]:
+    """Return the records of another package's protocol, amended by the attributes that its own classes define."""
+    if _defines(protocol, "requirements") and callable(protocol.requirements):
+        return records
+
+    assumed: set[str] = set()
+    if _defines(protocol, "supported_options"):
+        records = [replace(record, data_options=protocol.supported_options) for record in records]
+    else:
+        assumed |= OPTIONS.keys()
+
+    own, *shared = records
+    if _defines(protocol, "reads_rows"):
+        own = replace(own, needs_arrays=protocol.reads_rows)
+    elif _defines(protocol, "roles") or _defines(protocol, "algorithm"):
+        assumed.add("lazy")  # its code may read the rows
+
+    allows_local_tensors = own.allows_local_tensors or _defines(protocol, "list_personal_layers")
+    return [replace(own, assumed=assumed, allows_local_tensors=allows_local_tensors), *shared]
+
+
+def derive_attribute(name: str, component: Any) -> Any:
+    """Return the value that a former property of one of Hansa's own classes would have."""
+    if hasattr(component, "requirements"):
+        records = [component.requirements(), *getattr(component, "shared_requirements", tuple)()]
+        if name == "reads_rows":
+            return records[0].needs_arrays
+        return tuple(dict.fromkeys(option for record in records for option in record.data_options))
+
+    capabilities = component.capabilities()
+    features = capabilities.features
+    values = {
+        "supported_options": tuple(option for option in capabilities.data_options if option != "weight"),
+        "supported_work": frozenset(work for work, feature in WORK_FEATURES.items() if feature in features),
+        "trains_parts": PARTIAL_TRAINING.issubset(features),
+        "chooses_evaluation_data": Feature.TRAINING_LOSS not in features,
+        "reads_rows": capabilities.limited_by,
+    }
+    return values[name]
+
+
+def _defines(component: object, name: str) -> bool:
+    """Return whether one of the component's classes outside Hansa defines the attribute."""
+    external_classes = [kind for kind in type(component).__mro__ if not kind.__module__.startswith(_BASE_PACKAGES)]
+    return any(name in vars(kind) for kind in external_classes)

@@ -1,0 +1,69 @@
+"""Applies :func:`~hansa.core.capabilities.conflicts.find_conflicts` to the components of a plan, and to one local training."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Any
+
+from hansa.core.capabilities.conflicts import Conflict, find_conflicts
+from hansa.core.capabilities.data_options import DataDescription
+from hansa.core.capabilities.features import Feature, list_features
+from hansa.core.capabilities.lookup import get_capabilities, list_requirements
+from hansa.core.capabilities.records import Capabilities, Requirements
+from hansa.core.learner import Learner, LocalWork
+from hansa.errors import ConfigError, PlanError
+
+
+def compare_components(
+    protocol: Any, learner: Learner, *, stages: Iterable[Any] = (), data: DataDescription | None = None
+) -> list[Conflict]:
+    """Return the conflicts between a protocol, the learner, the aggregation's stages and, if it is known, the data."""
+    offered = get_capabilities(learner) if "learner" in protocol.uses else None
+    return find_conflicts(list_requirements(protocol, stages), offered, data)
+
+
+def check_components(
+    protocol: Any, learner: Learner, *, stages: Iterable[Any] = (), data: DataDescription | None = None
+) -> list[str]:
+    """Reject components that do not fit together, as :func:`compare_components` finds; return the warnings.
+
+    Raises:
+        PlanError: they do not fit; it lists every reason.
+    """
+    conflicts = compare_components(protocol, learner, stages=stages, data=data)
+    errors = [conflict.message for conflict in conflicts if conflict.severity == "error"]
+    if errors:
+        raise PlanError(errors)
+
+    return [conflict.message for conflict in conflicts]
+
+
+def require_features(learner: Learner, features: Collection[Feature], name: str = "the algorithm") -> None:
+    """Check that a learner offers the features that ``name`` is about to use.
+
+    Raises:
+        ConfigError: it does not.
+    """
+    capabilities = get_capabilities(learner)
+    offered = Capabilities(
+        features=capabilities.features,
+        assumed=capabilities.assumed,
+        limited_by=capabilities.limited_by,
+        name=capabilities.name,
+    )
+    for conflict in find_conflicts([Requirements(features=features, name=name)], offered):
+        if conflict.severity == "error":
+            raise ConfigError(conflict.message)
+
+
+def check_work(learner: Learner, work: LocalWork) -> None:
+    """Check that a learner can carry out ``work``.
+
+    A plan is checked before round 1, from what its algorithm declares. This catches a request that it did not declare.
+
+    Raises:
+        ConfigError: the learner would ignore a part of the work.
+    """
+    features = list_features(work)
+    if features:
+        require_features(learner, features)

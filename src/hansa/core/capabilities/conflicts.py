@@ -1,0 +1,300 @@
+"""The comparison of what a protocol and its stages need with what a learner offers.
+
+A conflict is an error if the run would compute something other than the algorithm, and a warning if it would be correct but
+leave one of the user's settings without effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple, final
+
+from hansa.core.capabilities.data_options import OPTIONS, DataDescription
+from hansa.core.capabilities.features import Feature
+from hansa.core.capabilities.optimizer import OptimizerConstraint
+from hansa.core.capabilities.records import FULL_BATCH, Capabilities, Requirements
+
+_LOAD_ARRAYS: Final = "load the data with hs.data.arrays, or from an npz, csv or parquet source"
+
+
+@final
+@dataclass(frozen=True)
+class Conflict:
+    """One reason why the components of a plan do not fit together.
+
+    Args:
+        severity: whether the plan is rejected, or runs with a warning.
+        code: the kind of conflict, such as ``"feature.unsupported"`` or ``"setting.overridden"``.
+        setting: the part of the plan that it concerns, such as ``"learner.optimizer.momentum"``.
+        message: the cause and the remedy, for the user.
+    """
+
+    severity: Literal["error", "warning"]
+    code: str
+    setting: str
+    message: str
+
+
+class Override(NamedTuple):
+    """A setting of the learner that an algorithm replaces with ``value``, or leaves unused if ``value`` is None."""
+
+    algorithm: str
+    value: object
+
+
+def find_conflicts(
+    required: Sequence[Requirements], offered: Capabilities | None, data: DataDescription | None = None
+) -> list[Conflict]:
+    """Compare the requirements of a protocol and its stages with a learner's capabilities.
+
+    >>> fedprox = Requirements(name="FedProx", features={Feature.PROXIMAL_TERM})
+    >>> [conflict.code for conflict in find_conflicts([fedprox], Capabilities(name="Centroids"))]
+    ['feature.unsupported']
+
+    Args:
+        required: the records of the protocol, its own first, and those of the stages.
+        offered: the learner's record; None if the protocol uses no learner.
+        data: the run's data; None if it is not known yet.
+    """
+    conflicts: list[Conflict] = []
+    if offered is not None:
+        for requirements in required:
+            conflicts += _compare_features(requirements, offered)
+            conflicts += _compare_optimizer(requirements, offered)
+            conflicts += _check_proximal_stability(requirements, offered)
+            conflicts += _check_dp_sgd(requirements, offered)
+
+        conflicts += _check_local_tensors(required, offered)
+        conflicts += _compare_settings(required, offered)
+        conflicts += _check_single_step(required, offered)
+
+    if data is not None:
+        for name in sorted(data.options):
+            conflicts += _compare_data_option(name, required, offered)
+        if data.is_lazy and offered is not None:
+            conflicts += _check_lazy_data(required, offered)
+
+    return conflicts
+
+
+def _compare_features(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
+    """Report the features that the learner lacks, and those that it is only assumed to have."""
+    undeclared = [feature for feature in Feature if feature in required.features and feature not in offered.features]
+    assumed = [feature.value for feature in undeclared if feature in offered.assumed]
+    missing = [feature.value for feature in undeclared if feature not in offered.assumed]
+
+    if missing:
+        problem = f"{required.name} needs {' and '.join(missing)}, which the learner {offered.name} does not support"
+        if offered.limited_by:
+            message = f"{problem} with {offered.limited_by}; {required.remedy or 'use FedAvg'}, or remove that setting"
+        else:
+            message = f"{problem}; {required.remedy or 'use FedAvg, or a learner such as Softmax, MLP or Torch'}"
+        yield Conflict("error", "feature.unsupported", "learner", message)
+
+    if assumed:
+        message = (
+            f"{required.name} needs {' and '.join(assumed)}, but the learner {offered.name} does not declare what it"
+            " supports, and may ignore that; give it a method capabilities() that lists its features"
+        )
+        yield Conflict("warning", "feature.undeclared", "learner", message)
+
+
+def _compare_optimizer(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
+    """Report an optimizer for which the algorithm's formulas do not hold."""
+    constraint = required.optimizer
+    if constraint is None or constraint.waived_by in offered.features:
+        return
+
+    for setting, problem, remedy in _list_violations(constraint, offered):
+        message = f"{required.name} {problem}: {constraint.reason}; {remedy}"
+        yield Conflict("error", "optimizer.unsupported", f"learner.{setting}", message)
+
+
+def _list_violations(constraint: OptimizerConstraint, offered: Capabilities) -> Iterator[tuple[str, str, str]]:
+    """Yield the setting, the problem and the remedy of each way in which the optimizer violates ``constraint``."""
+    optimizer = offered.optimizer
+    if optimizer is None or optimizer.kind != "SGD":
+        actual = "an unknown one" if optimizer is None else optimizer.kind
+        problem = f"needs a learner whose optimizer is SGD, this one has {actual}"
+        yield "optimizer", problem, f"use FedAvg with this {offered.name} learner"
+        return
+
+    if optimizer.has_layer_rates:
+        problem = "needs one learning rate for all layers"
+        yield "layer_lr_scales", problem, "remove layer_lr_scales and unfreeze_at_round"
+
+    if optimizer.momentum and not constraint.allows_momentum:
+        yield "optimizer.momentum", f"needs SGD without momentum, not {optimizer.momentum}", "remove the momentum"
+    elif optimizer.momentum and optimizer.keeps_state:
+        yield "keep_optimizer", "needs momentum that starts at 0 in each round", "remove keep_optimizer"
+
+    if optimizer.weight_decay and not constraint.allows_weight_decay:
+        problem = f"needs SGD without weight decay, not {optimizer.weight_decay}"
+        yield "optimizer.weight_decay", problem, "remove weight_decay"
+
+    unit = optimizer.schedule_unit
+    if unit is not None and unit not in constraint.schedule_units:
+        problem = f"cannot follow a learning-rate schedule over {unit}"
+        yield "optimizer.schedule", problem, f"use one over {' or '.join(constraint.schedule_units)}"
+
+
+def _check_proximal_stability(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
+    """Report a proximal term on which SGD diverges.
+
+    On a quadratic with curvature ``mu``, SGD diverges from ``learning_rate * mu = 2 * (1 + momentum)``. Nesterov momentum divides
+    that limit by ``1 + 2 * momentum``.
+    """
+    optimizer = offered.optimizer
+    if optimizer is None or optimizer.kind != "SGD":
+        return
+
+    limit = 2 * (1 + optimizer.momentum)
+    if optimizer.nesterov:
+        limit /= 1 + 2 * optimizer.momentum
+
+    for name, mu in required.proximal_terms.items():
+        if mu * optimizer.learning_rate >= limit:
+            settings = f"{name} {mu:g} and learning rate {optimizer.learning_rate:g}"
+            message = f"{required.name} diverges with {settings}: lower one of them"
+            yield Conflict("error", "optimizer.diverges", f"protocol.{name}", message)
+
+
+def _check_dp_sgd(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
+    """Report an algorithm that would release something about the training data without noise."""
+    if required.rejects_dp_sgd and offered.uses_dp_sgd:
+        message = (
+            f"{required.name} {required.rejects_dp_sgd}, which DP-SGD does not cover; use FedAvg, or remove 'dp_sgd'"
+        )
+        yield Conflict("error", "dp_sgd.unsupported", "learner.dp_sgd", message)
+
+
+def _check_local_tensors(required: Sequence[Requirements], offered: Capabilities) -> Iterator[Conflict]:
+    """Report local tensors under a protocol whose clients would not store them."""
+    if offered.has_local_tensors and not any(requirements.allows_local_tensors for requirements in required):
+        message = (
+            f"{required[0].name} cannot keep tensors local; remove 'local' from the learner's roles, or use a"
+            " synchronous algorithm such as fedavg"
+        )
+        yield Conflict("error", "roles.unsupported", "learner.roles", message)
+
+
+def list_overridden_settings(required: Sequence[Requirements], offered: Capabilities) -> dict[str, Override]:
+    """Return the training settings that the algorithm determines, by name.
+
+    A number of steps and a number of epochs are alternatives, so overriding either leaves the other unused. A full batch leaves
+    nothing to drop or to accumulate.
+    """
+    overrides = {}
+    for requirements in required:
+        replaced = requirements.overrides
+        unused = []
+        if "steps" in replaced:
+            unused.append("epochs")
+        if "epochs" in replaced:
+            unused.append("steps")
+        if replaced.get("batch_size") == FULL_BATCH:
+            unused += ["drop_last", "accumulate_grad_batches", "shuffle"]
+
+        for name in unused:
+            if name in offered.settings:
+                overrides[name] = Override(requirements.name, None)
+        for name, value in replaced.items():
+            overrides[name] = Override(requirements.name, value)
+
+    return overrides
+
+
+def _compare_settings(required: Sequence[Requirements], offered: Capabilities) -> Iterator[Conflict]:
+    """Report each setting that the user chose and the algorithm overrides."""
+    overrides = list_overridden_settings(required, offered)
+    replaced = {name: override.value for name, override in overrides.items() if override.value is not None}
+    replacements = ", ".join(f"{name} = {value}" for name, value in replaced.items())
+    is_one_epoch = replaced.get("steps") == 1 and replaced.get("batch_size") == FULL_BATCH
+
+    for name, override in overrides.items():
+        setting = offered.settings.get(name)
+        if setting is None or setting.is_default or setting.value == override.value:
+            continue
+
+        if name == "epochs" and setting.value == 1 and is_one_epoch:
+            continue
+
+        message = (
+            f"{override.algorithm} overrides the learner's {name} = {setting.value}, because it trains with"
+            f" {replacements}; remove {name} from the learner, or change the protocol's settings"
+        )
+        yield Conflict("warning", "setting.overridden", f"learner.{name}", message)
+
+
+def _check_single_step(required: Sequence[Requirements], offered: Capabilities) -> Iterator[Conflict]:
+    """Report optimizer settings that act only from the second step of a local training, if it has no second step."""
+    optimizer = offered.optimizer
+    override = list_overridden_settings(required, offered).get("steps")
+    steps = offered.get_setting("steps") if override is None else override.value
+    if optimizer is None or steps != 1:
+        return
+
+    situation = f"{required[0].name} takes one step per local training"
+    if optimizer.has_state and not optimizer.keeps_state:
+        setting = "momentum" if optimizer.kind == "SGD" else "betas"
+        message = (
+            f"the optimizer's {setting} cannot act, because {situation}, and the learner resets its optimizer for each;"
+            " set keep_optimizer = true on the learner, or take more steps"
+        )
+        yield Conflict("warning", "optimizer.state_lost", f"learner.optimizer.{setting}", message)
+
+    if optimizer.schedule_unit in ("epochs", "steps"):
+        message = (
+            f"the learning-rate schedule over {optimizer.schedule_unit} cannot act, because {situation}, and the"
+            " schedule restarts in each; use one over rounds"
+        )
+        yield Conflict("warning", "optimizer.schedule_unused", "learner.optimizer.schedule", message)
+
+
+def _compare_data_option(
+    name: str, required: Sequence[Requirements], offered: Capabilities | None
+) -> Iterator[Conflict]:
+    """Report an option of the data that the protocol or the learner would ignore."""
+    option = OPTIONS[name]
+    components: dict[str, Sequence[Requirements | Capabilities]] = {"protocol": required}
+    if option.needs_learner and offered is not None:
+        components["learner"] = [offered]
+
+    for kind, records in components.items():
+        if any(name in record.data_options for record in records):
+            continue
+
+        subject = f"the {kind} {records[0].name}"
+        if any(name in record.assumed for record in records):
+            if not option.is_harmless:
+                message = f"{subject} does not declare whether it supports {option.setting}, and may ignore that"
+                yield Conflict("warning", "option.undeclared", name, f"{message}; list {name!r} in its data_options")
+        elif option.is_harmless:
+            yield Conflict(
+                "warning", "option.unused", name, f"{subject} does not use {option.setting}; {option.remedy}"
+            )
+        else:
+            message = f"{subject} does not support {option.setting}; {option.remedy}"
+            yield Conflict("error", "option.unsupported", name, message)
+
+
+def _check_lazy_data(required: Sequence[Requirements], offered: Capabilities) -> Iterator[Conflict]:
+    """Report a learner or protocol that needs arrays, for data that is read lazily."""
+    if offered.lazy_data == "unsupported":
+        if offered.limited_by:
+            subject = f"the learner {offered.name} with {offered.limited_by}"
+            remedy = "remove that setting"
+        else:
+            subject = f"the learner {offered.name}"
+            remedy = "use Torch, TorchLoop or a script"
+        message = f"{subject} needs arrays, but the data is read lazily; {remedy}, or {_LOAD_ARRAYS}"
+        yield Conflict("error", "data.lazy", "learner", message)
+
+    for requirements in required:
+        if requirements.needs_arrays:
+            message = (
+                f"{requirements.name} needs arrays, because it {requirements.needs_arrays}, but the learner"
+                f" {offered.name} reads this data lazily; {_LOAD_ARRAYS}"
+            )
+            yield Conflict("error", "data.lazy", "protocol", message)

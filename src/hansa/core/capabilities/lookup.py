@@ -1,0 +1,43 @@
+"""Obtains the record of any component, including one from another package that was written for an earlier release."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+from hansa.core.capabilities.records import Capabilities, Requirements
+
+
+def get_capabilities(learner: Any) -> Capabilities:
+    """Return what a learner supports with its current settings."""
+    declare = getattr(type(learner), "capabilities", None)
+    record = declare(learner) if callable(declare) else None
+    if not isinstance(record, Capabilities):
+        from hansa._compat.declarations import derive_capabilities  # it builds on this package's records
+
+        record = derive_capabilities(learner)
+
+    return replace(record, name=record.name or type(learner).__name__)
+
+
+def list_requirements(protocol: Any, stages: Iterable[Any] = ()) -> list[Requirements]:
+    """Return the records of a protocol, its own first, followed by those of the aggregation's stages."""
+    records = [_get_requirements(protocol), *protocol.shared_requirements()]
+    if not type(protocol).__module__.startswith("hansa."):
+        from hansa._compat.declarations import adapt_requirements
+
+        records = adapt_requirements(protocol, records)
+
+    named = [replace(record, name=record.name or type(protocol).__name__) for record in records]
+    for stage in stages:
+        record = _get_requirements(stage)
+        named.append(replace(record, name=record.name or type(stage).__name__))
+
+    return named
+
+
+def _get_requirements(component: Any) -> Requirements:
+    # A class that predates the contract may use the name for something else.
+    record = component.requirements() if callable(component.requirements) else None
+    return record if isinstance(record, Requirements) else Requirements()

@@ -1,0 +1,94 @@
+"""The two records of the contract: what a learner offers, and what a protocol or stage needs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal, NamedTuple, final
+
+from hansa.core.capabilities.features import Feature
+from hansa.core.capabilities.optimizer import OptimizerConstraint, OptimizerInfo
+
+FULL_BATCH: Final = "all examples"
+"""The value of ``Requirements.overrides["batch_size"]`` for an algorithm that trains on full batches."""
+
+
+class TrainingSetting(NamedTuple):
+    """The value of one of a learner's training settings, and whether the user left it at its default."""
+
+    value: object
+    is_default: bool
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class Capabilities:
+    """What a learner supports with its current settings. Every default means "no" or "unknown".
+
+    Args:
+        features: the requests that it carries out.
+        optimizer: its local optimizer; None if the user's own code builds it, or if there is none.
+        settings: its training settings by name, from :func:`~hansa.config.settings.read_settings`. Algorithms can override those named ``epochs``,
+            ``steps`` and ``batch_size``.
+        data_options: the keys of :data:`~hansa.core.capabilities.data_options.OPTIONS` that it honours.
+        lazy_data: whether it can open data that is read lazily. With ``"supported"`` it still gets arrays if the examples are
+            in memory already, because it trains faster on them. With ``"preferred"`` it gets the lazy form whenever there is one.
+        uses_dp_sgd: whether it trains with DP-SGD.
+        has_local_tensors: whether its ``roles`` keep some tensors on each client.
+        limited_by: the setting without which it would support more, such as ``"dp_sgd"``; error messages name it.
+        assumed: the features, data options and ``"lazy"`` of a learner that declares nothing. Earlier releases took them for
+            granted, so using them gives a warning in place of an error.
+        name: the learner's name in messages; by default that of its class.
+    """
+
+    features: Collection[Feature] = frozenset()
+    optimizer: OptimizerInfo | None = None
+    settings: Mapping[str, TrainingSetting] = field(default_factory=dict)
+    data_options: Collection[str] = ()
+    lazy_data: Literal["unsupported", "supported", "preferred"] = "unsupported"
+    uses_dp_sgd: bool = False
+    has_local_tensors: bool = False
+    limited_by: str = ""
+    assumed: Collection[Feature | str] = frozenset()
+    name: str = ""
+
+    def get_setting(self, name: str, default: Any = None) -> Any:
+        """Return the value of a training setting, or ``default`` if the learner does not have it."""
+        return self.settings[name].value if name in self.settings else default
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class Requirements:
+    """What a protocol or stage needs with its current settings.
+
+    Args:
+        features: the requests that it makes of the learner.
+        optimizer: the optimizers for which it is correct; None for any.
+        proximal_terms: the coefficient of its proximal term by the name of the setting that holds it, such as ``{"mu": 0.1}``.
+            SGD diverges if that is too large for the learning rate.
+        overrides: the learner's settings that it replaces in the training whose update is sent, with their new values, such
+            as ``{"steps": 1}``. The user is warned if they chose another value.
+        rejects_dp_sgd: what it reveals that DP-SGD does not cover, as a predicate such as "reveals each client's loss"; empty
+            if it reveals nothing of the kind.
+        needs_arrays: why it cannot run on data that is read lazily, as a predicate such as "counts each party's labels"; empty
+            if only the learner reads the examples.
+        data_options: the keys of :data:`~hansa.core.capabilities.data_options.OPTIONS` that it honours, or that cannot affect
+            its result.
+        allows_local_tensors: whether its clients store the tensors whose role is local.
+        remedy: what to do if the learner lacks a feature; by default, to choose another algorithm or learner.
+        assumed: the data options and ``"lazy"`` of a protocol that declares nothing; see :attr:`Capabilities.assumed`.
+        name: the component's name in messages; by default that of its class.
+    """
+
+    features: Collection[Feature] = frozenset()
+    optimizer: OptimizerConstraint | None = None
+    proximal_terms: Mapping[str, float] = field(default_factory=dict)
+    overrides: Mapping[str, object] = field(default_factory=dict)
+    rejects_dp_sgd: str = ""
+    needs_arrays: str = ""
+    data_options: Collection[str] = ()
+    allows_local_tensors: bool = False
+    remedy: str = ""
+    assumed: Collection[str] = frozenset()
+    name: str = ""

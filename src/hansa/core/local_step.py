@@ -1,0 +1,93 @@
+"""The two ways in which an algorithm changes a local step without running the step itself.
+
+The learner always owns the loop: the order of the batches, training mode, precision, accumulation, gradient clipping and the
+optimizer. An algorithm that left them out would train a differently regularized model than FedAvg, and a comparison of the two
+would mislead. An algorithm therefore only describes its step:
+
+* A :data:`StepRule` computes the step's gradient from gradients at points of its choice. It is written in NumPy, on flat vectors,
+  and works with every managed learner.
+* A :data:`LossTerm` is added to the loss. It is written in PyTorch, which differentiates it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol, TypeAlias
+
+from hansa.core.tensor import Array
+
+
+class StepContext(Protocol):
+    """One local step, as the learner presents it to a :data:`StepRule`.
+
+    Vectors have the shape (size,) of ``Params.flat``. Gradients are 0 for running statistics.
+
+    *Invariants*: the rule ``lambda step: step.gradient()`` trains exactly as no rule does. All passes over one batch use the same
+    dropout masks, and only a step's first gradient updates the running statistics.
+    """
+
+    @property
+    def params(self) -> Array:
+        """The model before this step. It must not be modified."""
+
+    @property
+    def learning_rate(self) -> float:
+        """The learning rate of this step, with the learner's schedule and ``LocalWork.lr_scale``."""
+
+    @property
+    def example_weights(self) -> Array:
+        """The share of each example of the current batch in its mean loss, shape (n,). The shares sum to 1."""
+
+    def gradient(self, at: Array | None = None, *, new_batch: bool = False) -> Array:
+        """Return the training-mode gradient of the loss on the current batch.
+
+        Args:
+            at: the point at which to take it; None for :attr:`params`.
+            new_batch: whether to first draw another batch, which then is the current one. Such batches do not count towards
+                the epochs, so a rule changes neither the number of steps nor the batch with which a step begins.
+        """
+
+    def representation(self, at: Array | None = None) -> Array:
+        """Return the input of the model's last layer for the current batch, shape (n, width).
+
+        Args:
+            at: a frozen reference model, which runs in evaluation mode; None for the model that is trained, in training mode.
+        """
+
+    def representation_vjp(self, cotangent: Array) -> Array:
+        """Return the gradient of ``(representation() * cotangent).sum()`` with respect to the parameters."""
+
+
+StepRule: TypeAlias = Callable[[StepContext], Array]
+"""Returns the gradient of one step. The learner adds the proximal and linear terms, clips the sum and applies its optimizer."""
+
+
+class ForwardPass(Protocol):
+    """The results of one model on a batch, as PyTorch tensors."""
+
+    @property
+    def outputs(self) -> Any:
+        """The model's outputs, such as logits, shape (n, ...)."""
+
+    @property
+    def representation(self) -> Any:
+        """The input of the model's last layer, shape (n, width)."""
+
+
+class TrainingBatch(ForwardPass, Protocol):
+    """A batch, and the training-mode forward pass from which the learner computes its own loss."""
+
+    @property
+    def inputs(self) -> Any:
+        """The features that the model received."""
+
+    @property
+    def targets(self) -> Any:
+        """The labels or regression targets."""
+
+    def reference(self, model: Array) -> ForwardPass:
+        """Run a frozen model of shape (size,), such as the global one, on this batch: in evaluation mode, without gradients."""
+
+
+LossTerm: TypeAlias = Callable[[TrainingBatch], Any]
+"""Returns a scalar PyTorch tensor, which the learner adds to the batch's mean loss before it differentiates."""
