@@ -7,6 +7,8 @@ that to logits. The server trains a large classifier on the features of all clie
     client -> server   features, logits and labels, after training on CE + KD from the server's logits
     server             trains on CE + KD from the clients' logits
 
+CE is the cross-entropy on the labels, and KD the distillation loss of :mod:`hansa.distillation.training`.
+
 Clients therefore need no hardware for a large network, and no weights are sent. Unlike in the paper, features are flat
 vectors, not feature maps.
 
@@ -227,6 +229,7 @@ async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
         note = "; ".join(f"{name}: {reason}" for name, reason in refusals.items())
         await me.send(OBSERVER, Progress(round, metrics, note=note))
 
+        # A client that missed this round keeps the logits of its last one.
         state = LargeHead(round, params, {**state.scores, **logits})
         await me.save(state)
 
@@ -260,7 +263,9 @@ async def _gather_features(
             missing={**dict.fromkeys(arrived.silent, ""), **arrived.refused},
         )
 
-    return {name: received[name] for name in parties if name in arrived.parties}, arrived.refused
+    # ``received`` also holds the replies that were rejected.
+    replies = {name: received[name] for name in parties if name in arrived.parties}
+    return replies, arrived.refused
 
 
 def _validate_features(reply: Features, width: int, classes: int) -> str | None:
@@ -275,7 +280,8 @@ def _validate_features(reply: Features, width: int, classes: int) -> str | None:
         return "its features or logits are not finite"
 
     for labels in (reply.labels.array, reply.test_labels.array):
-        if labels.ndim != 1 or labels.dtype.kind not in "iu" or ((labels < 0) | (labels >= classes)).any():
+        is_integer_vector = labels.ndim == 1 and labels.dtype.kind in "iu"
+        if not is_integer_vector or ((labels < 0) | (labels >= classes)).any():
             return f"its labels are not integers in [0, {classes})"
 
     return None
@@ -345,6 +351,7 @@ def _init_client(protocol: FedGKT, train: Examples, rng: Key) -> SmallNetwork:
     if not len(train):
         raise DataError("a party without training examples has no features to send")
 
+    # The body is a regression model, which takes its number of outputs from the targets' shape.
     template = Examples(train.x[:1], np.zeros((1, protocol.width), np.float32))
     body = protocol.body.init(rng.child("body"), template)
     features = _extract_features(protocol, body, train.x[:1])
@@ -358,6 +365,7 @@ def _init_client(protocol: FedGKT, train: Examples, rng: Key) -> SmallNetwork:
 
 
 def _extract_features(protocol: FedGKT, body: Params, x: Array) -> Array:
+    """Return the body's features of the examples ``x``, float32 of shape (n, width)."""
     assert isinstance(protocol.body, SupportsPredict)
     return protocol.body.predict(body, x).astype(np.float32)
 

@@ -175,6 +175,7 @@ class CrossSiteEvaluation(Protocol):
 
 
 async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> CrossSiteTable:
+    """Run the server's program: collect a model from each client, and have every client evaluate each of them."""
     fresh = learner.init(me.rng("init"), me.data.test)
     models = await _collect_local_models(protocol, me, fresh)
     if "model" in me.inputs:
@@ -184,6 +185,7 @@ async def _serve(protocol: CrossSiteEvaluation, learner: Learner, me: Party) -> 
     secret = me.secret("order")
     shuffled_owners = sorted(models, key=lambda owner: blake2b(owner.encode(), key=secret).digest())
 
+    # Each evaluation is a round of messages of its own. The results are keyed by (the model's owner, the site).
     results: dict[tuple[str, str], dict[str, float]] = {}
     for round, owner in enumerate(shuffled_owners, 2):  # training was round 1
         metrics_by_site = await _evaluate_at_sites(protocol, me, models[owner], round)
@@ -236,9 +238,11 @@ async def _evaluate_at_sites(
 
 
 def _check_quorum(protocol: CrossSiteEvaluation, me: Party, count: int, parties: Sequence[str], action: str) -> None:
-    if len(parties) < share_of(count, protocol.quorum):
+    """Check that the ``parties`` that did ``action`` are enough of all ``count`` clients."""
+    quorum = share_of(count, protocol.quorum)
+    if len(parties) < quorum:
         raise QuorumNotReached(
-            f"{len(parties)} of {count} parties {action}, and {share_of(count, protocol.quorum)} are required",
+            f"{len(parties)} of {count} parties {action}, and {quorum} are required",
             party=me.name,
             remedy="raise the deadline, lower the quorum, or exclude the unresponsive parties",
         )
@@ -254,17 +258,21 @@ def _build_table(
 
     matrices = {}
     for name in names:
-        rows = [[results.get((model, party), {}).get(name, np.nan) for party in parties] for model in models]
+        rows = []
+        for model in models:
+            rows.append([results.get((model, party), {}).get(name, np.nan) for party in parties])
         matrices[name] = Tensor(np.array(rows))
     return CrossSiteTable(list(models), parties, matrices)
 
 
 async def _run_client(learner: Learner, me: Party) -> None:
+    """Run the client's program: answer one request to train or to evaluate a model."""
     server, task = await me.recv((TrainAlone, Measure), within=None)
     try:
         if isinstance(task, Measure):
             metrics = await me.compute(learner.evaluate, task.params, me.data.test)
-            answer: Message = Measured(task.round, split_count(metrics, me.data.test)[0])
+            metrics_without_count, _ = split_count(metrics, me.data.test)
+            answer: Message = Measured(task.round, metrics_without_count)
         else:
             key = fit_key(me, learner, task.round)
             update = await me.compute(learner.fit, task.params, me.data.train, LocalWork(round=1), key)

@@ -111,6 +111,9 @@ class DPSGDConfig:
 class PrivateSteps:
     """The batches and the noise of one party's DP-SGD training.
 
+    In each step, an engine takes the examples of :meth:`batch`, sums their clipped gradients, and passes that sum to
+    :meth:`mean`. The ``key`` of these methods is the secret from :func:`training_key`.
+
     Args:
         privacy: the learner's DP-SGD settings.
         examples: the party's number of examples.
@@ -145,8 +148,10 @@ class PrivateSteps:
 
         from hansa.crypto.primitives.prg import keystream, subkey
 
+        # Each example draws a uniform 64-bit integer, and is taken if that is below the rate's share of the range.
         draws = np.frombuffer(keystream(subkey(key, "batch", step), 8 * self.examples), "<u8")
-        return np.flatnonzero(draws < np.uint64(self.batch_size / self.examples * 2.0**64))
+        threshold = np.uint64(self.batch_size / self.examples * 2.0**64)
+        return np.flatnonzero(draws < threshold)
 
     def model_seed(self, key: bytes, step: int) -> int:
         """Return the secret seed of the model's own randomness in one step, such as dropout."""

@@ -2,6 +2,10 @@
 
 The library is trained on the bin indices that all parties share, instead of the raw values. Its trees therefore convert
 exactly to :class:`~hansa.learners.boosting.Trees`, and no model file of the library is ever sent or loaded.
+
+A subclass grows a round's trees in four steps: :func:`compute_gradients`, the library's training on :func:`to_matrix`,
+:func:`convert_tree` for each of its trees, and :func:`finish_trees`. Everything else, such as encoding and evaluating a
+model, is left to the learner's *form*: the :class:`~hansa.learners.BoostedTrees` with the same loss and bins.
 """
 
 from __future__ import annotations
@@ -42,6 +46,7 @@ _REFUSED: Final = {
     **dict.fromkeys(("n_estimators", "num_boost_round"), "use the protocol's 'rounds'"),
     "early_stopping_rounds": "use the protocol's 'stop' for early stopping",
 }
+"""The reason for rejecting each of the parameters that both libraries have."""
 _UNIT_POWERS: Final = {
     **dict.fromkeys(("alpha", "reg_alpha", "lambda_l1", "max_delta_step"), 1),
     **dict.fromkeys(("gamma", "min_split_loss", "min_split_gain", "min_gain_to_split"), 2),
@@ -106,7 +111,8 @@ class LibraryTrees(GrowsTrees):
         """Return the native learner with the loss and bins of ``params``; ``objectives`` is as for :func:`resolve_objective`."""
         name = type(self).__name__
         loss, classes = resolve_objective(name, self.params, objectives)
-        bins = min(get_positive_int(name, self.params, "max_bin", MAX_BINS), MAX_BINS) + 1
+        value_bins = min(get_positive_int(name, self.params, "max_bin", MAX_BINS), MAX_BINS)
+        bins = value_bins + 1  # one more holds the missing values
         return BoostedTrees(loss, classes, max_bins=bins, metrics=self.metrics, **settings)  # type: ignore[arg-type]
 
     @property
@@ -205,10 +211,12 @@ def resolve_objective(name: str, params: Mapping[str, Any], tasks: Mapping[str, 
         raise ConfigError(f"{name}: {params['objective']!r} needs 'num_class' of at least 3")
     if kind != "multiclass" and classes not in (None, 0, 1):
         raise ConfigError(f"{name}: remove 'num_class'; it does not apply to {params['objective']!r}")
-    if kind in LOSSES:
-        return (kind, None)
 
-    return ("log_loss", classes if kind == "multiclass" else 2)
+    if kind in LOSSES:
+        return kind, None
+    if kind == "multiclass":
+        return "log_loss", classes
+    return "log_loss", 2
 
 
 def compute_gradients(
@@ -230,6 +238,8 @@ def compute_gradients(
         weights = np.where(y == 1, positive_weight, 1.0) * weights
 
     gradient, hessian = np.moveaxis(LOSSES[loss].differentiate(scores, y, weights), 2, 0)
+
+    # For the squared error, this ratio is the mean absolute residual.
     size = np.abs(gradient).sum() / hessian.sum() if loss == "squared_error" else 0.0
     _, exponent = np.frexp(size)
     unit = float(np.ldexp(1.0, exponent))  # a power of 2, so that dividing by it is exact; 1 for a size of 0
@@ -281,8 +291,9 @@ def dry_run(learner: GrowsTrees, params: Mapping[str, Any], error: type[Exceptio
     example = Examples(x, y)
     model = form.trees(form.init(Key.root(0), example))
     outputs = len(model.start)
+    scores = np.zeros((rows, outputs))
     try:
-        learner.grow(model, model.bins.codes(x), form.targets(outputs, example), np.zeros((rows, outputs)), Key.root(0))
+        learner.grow(model, model.bins.codes(x), form.targets(outputs, example), scores, Key.root(0))
     except error as library_error:
         # The message may be prefixed with a timestamp and a source location.
         message = re.sub(r"^\[[\d:]+\] \S+ ", "", str(library_error).partition("\n")[0])

@@ -80,9 +80,9 @@ class Keras:
         validation.count("Keras.batch_size", self.batch_size)
         validation.count("Keras.epochs", self.epochs)
         check_roles("Keras.roles", self.roles)
-        for name, value in (("model", self.model), ("callbacks", self.callbacks or list)):
-            if hasattr(value, "trainable_variables") or not (isinstance(value, str) or callable(value)):
-                raise ConfigError(f"Keras.{name} must be a function that builds it, not a {type(value).__name__}")
+        _check_factory("model", self.model)
+        if self.callbacks:
+            _check_factory("callbacks", self.callbacks)
 
     def close(self) -> None:
         """Do nothing: the cached model holds no state of a run."""
@@ -156,9 +156,8 @@ class Keras:
         if has_terms:
             local.add_terms(params, start, work)
 
-        saved = read_state(data.site, work.round)
-        first_epoch = int(saved.pop(_EPOCHS, 0))
-        local.load_state(saved, seed)
+        first_epoch = _restore_party_state(local, data, work, seed)
+
         feed = Feed(data, None if work.full_batch else self.batch_size, self.shuffle)
         if work.full_batch and isinstance(data, LocalData):
             raise ConfigError("the algorithm needs full batches, but the data is read lazily; use arrays, or FedAvg")
@@ -167,15 +166,16 @@ class Keras:
         callbacks.append(reseed_on_start(seed))
 
         options = {"class_weight": dict(enumerate(self.class_weight)) or None}
-        epochs = range(first_epoch, first_epoch + (work.steps or work.epochs or self.epochs))
+
+        # An epoch has at least one step, so a limit on the steps also bounds the epochs.
+        max_epochs = work.steps or work.epochs or self.epochs
+        epochs = range(first_epoch, first_epoch + max_epochs)
         with _discarding_on_error(), seeded(seed):
             progress = run_fit(local.model, feed, work, epochs, callbacks, options)
             trained = local.read_params().flat
             delta = trained if work.returns_model else trained - start.flat
 
-        state = {name: value for name, value in local.read_state().items() if self.keep_optimizer or "counter/" in name}
-        state[_EPOCHS] = np.array(first_epoch + len(progress.losses))
-        write_state(data.site, work.round, state)
+        self._save_party_state(local, data, work, finished_epochs=first_epoch + len(progress.losses))
 
         scalars = {"loss": float(np.mean(progress.losses)), "steps": float(progress.steps)}
         return Update(Tensor(delta), float(feed.examples), scalars)
@@ -225,7 +225,14 @@ class Keras:
         after = local.read_params()
         return frozenset(name for name in params.layout.buffers if not np.array_equal(after[name], params[name]))
 
+    def _save_party_state(self, local: LocalModel, data: Examples, work: LocalWork, finished_epochs: int) -> None:
+        """Store what the party keeps for its next round: its counters and, if it is kept, the optimizer's state."""
+        state = {name: value for name, value in local.read_state().items() if self.keep_optimizer or "counter/" in name}
+        state[_EPOCHS] = np.array(finished_epochs)
+        write_state(data.site, work.round, state)
+
     def _build(self, seed: int) -> LocalModel:
+        """Return a new model. The user's module is imported before keras, so that it can choose the backend."""
         factory = _resolve("model", self.model)
         try:
             from hansa.learners.keras.model import LocalModel
@@ -238,10 +245,19 @@ class Keras:
 
     def _load(self, params: Params, *, fresh: bool = False) -> LocalModel:
         """Return a model with these parameters; the cached one where possible, since tracing a step takes seconds."""
+        # The layout records the seed from which the frozen variables were built.
         seed = int.from_bytes(params.layout.frozen[:SEED_BYTES], "little")
         local = self._build(seed) if fresh else _get_cached(self, seed, os.getpid(), threading.get_ident())
         local.load(params)
         return local
+
+
+def _restore_party_state(local: LocalModel, data: Examples, work: LocalWork, seed: int) -> int:
+    """Load the party's state from its last round into the shared model, and return its number of finished epochs."""
+    saved = read_state(data.site, work.round)
+    finished_epochs = int(saved.pop(_EPOCHS, 0))
+    local.load_state(saved, seed)
+    return finished_epochs
 
 
 @lru_cache(maxsize=2)
@@ -260,7 +276,15 @@ def _discarding_on_error() -> Iterator[None]:
         raise
 
 
+def _check_factory(setting: str, value: object) -> None:
+    """Check that a setting holds a function or its name. A Keras model is callable too, but is no such function."""
+    is_model = hasattr(value, "trainable_variables")
+    if is_model or not (isinstance(value, str) or callable(value)):
+        raise ConfigError(f"Keras.{setting} must be a function that builds it, not a {type(value).__name__}")
+
+
 def _draw_seed(rng: Key) -> int:
+    """Return a seed below 2**31."""
     return int.from_bytes(rng.child("keras").digest[:4], "little") >> 1
 
 

@@ -4,6 +4,9 @@ A node's worker holds the run's secrets and applies the plan's stages, so it mus
 party's examples to a launched process, which builds the learner (:func:`serve`). A hub has neither the files nor a
 launcher, and knows the model only as the tensors of ``[inputs] model``. On the user's own machine the learner runs in
 the same process, with the same arguments and so the same result.
+
+Most methods therefore branch on ``code.bundle``. It holds the bundle's files on the user's own machine, and is None on a
+hub or a node, where the plan has only the bundle's digest.
 """
 
 from __future__ import annotations
@@ -180,7 +183,8 @@ class Bundled:
             return {}
 
         with self._request("evaluate", {"round": data.site.round or 0}, params, data) as answer:
-            return read_metrics(answer)[1]
+            _, metrics = read_metrics(answer)
+            return metrics
 
     def to_native(self, params: Params) -> Any:
         """Return the wrapped learner's native model, or else the arrays by name."""
@@ -213,6 +217,7 @@ class Bundled:
 
     @contextmanager
     def _request(self, kind: str, header: Mapping[str, Any], params: Params, data: Examples) -> Iterator[Answer]:
+        """Send the model and the examples to the party's process, which the first call launches; yield its answer."""
         site = data.site
         if site is None:
             raise ConfigError(f"the files of the code bundle {self.code.digest[:19]} are not available here")
@@ -246,7 +251,9 @@ def wrap_learner(learner: Learner | Mapping[str, Any], code: Code) -> Bundled:
         ConfigError: the learner is unknown, or holds an object that a launched process could not rebuild.
     """
     for key, value in _list_settings(learner).items():
-        if callable(value) and not is_dataclass(value) and not hasattr(value, "__qualname__"):
+        # A class or a function has a name by which to import it, and a dataclass can be written as a table.
+        is_callable_instance = callable(value) and not hasattr(value, "__qualname__")
+        if is_callable_instance and not is_dataclass(value):
             raise ConfigError(
                 f"with a code bundle, the learner's {key} must be a class, a function or its name 'module:Name', not an"
                 f" instance of {type(value).__name__}"
@@ -283,12 +290,14 @@ def serve(table: Mapping[str, Any]) -> None:
 
 
 def _fit(learner: Learner, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
+    """Train with the wrapped learner, which only now can be asked whether it supports the sample weights."""
     check_weights(learner, data)
     check_work(learner, work)
     return learner.fit(params, data, work, rng)
 
 
 def _parse_layout(table: Mapping[str, Any]) -> Layout:
+    """Invert :func:`~hansa.core.initial_model.serialize_layout`."""
     shapes = tuple(map(tuple, table["shapes"]))
     groups = table.get("groups", {})
 
@@ -327,6 +336,7 @@ def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) ->
 
 
 def _list_settings(learner: Any) -> dict[str, Any]:
+    """Return the arguments of a learner that is a dataclass; nothing for a table."""
     if is_dataclass(learner):
         return {item.name: getattr(learner, item.name) for item in fields(learner) if item.init}
     return {}
