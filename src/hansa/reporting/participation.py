@@ -38,7 +38,7 @@ def render_participation(records: Sequence[RoundRecord]) -> str:
 
     title = "Participation by round"
     if len(missed) > MAX_PARTIES:
-        title += f"(most dropouts, of {len(missed):,} parties)"
+        title += f" (most dropouts, of {len(missed):,} parties)"
     chart = svg_charts.matrix(title, rows, [record.round for record in shown_rounds], "round")
 
     explanations = [(party, _summarize(reasons[party])) for party, times in missed.most_common(_MAX_REASONS) if times]

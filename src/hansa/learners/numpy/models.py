@@ -161,6 +161,7 @@ class MLP(NetworkLearner):
 
     *Guarantees*: as :class:`Linear`.
 
+    >>> import numpy as np
     >>> data = Examples(np.zeros((4, 3)), np.array([0, 1, 2, 1]))
     >>> MLP(hidden=(8,)).init(Key.root(0), data)["layers.0.weight"].shape
     (8, 3)
