@@ -64,8 +64,11 @@ def minibatches(
 ) -> Minibatches:
     """Return the minibatch schedule for a party with ``examples`` >= 1 examples.
 
-    The steps or epochs in ``work`` override the learner's.
+    The batch size, steps and epochs in ``work`` override the learner's.
     """
+    if work.batch_size is not None:
+        batch_size = work.batch_size
+
     batch = examples if work.full_batch else min(batch_size, examples)
     if drop_last:
         per_epoch = max(1, examples // batch)
