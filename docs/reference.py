@@ -24,7 +24,7 @@ SECTIONS = {
         "monitoring", "export", "export.protection", "deployment", "remote",
     ),
     "For extension authors": (
-        "core.protocol", "core.party", "core.message", "core.patterns.phase", "core.terms", "core.pipeline", "core.update",
+        "algorithms", "core.protocol", "core.party", "core.message", "core.patterns.phase", "core.terms", "core.pipeline", "core.update",
         "core.privacy.events", "core.learner", "core.capabilities", "core.local_step",
         "core.examples", "core.params", "core.tensor", "core.rng",
         "config.registry", "config.settings", "config.validation", "crypto", "crypto.attestation", "testing",

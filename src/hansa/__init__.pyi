@@ -1,4 +1,5 @@
 from hansa import aggregation as aggregation
+from hansa import algorithms as algorithms
 from hansa import analytics as analytics
 from hansa import auditing as auditing
 from hansa import client as client

@@ -124,6 +124,7 @@ RENAMED: Final = {
     "hansa.export.protection.rate_limited_model": {"RationedModel": "RateLimitedModel"},
     "hansa.export.protection.trigger_set": {"FALSE_CLAIM": "P_VALUE_THRESHOLD"},
     "hansa.export.protection.watermark": {"FALSE_CLAIM": "P_VALUE_THRESHOLD", "false_claim": "watermark_p_value"},
+    "hansa.horizontal.engine.algorithm": {"moved": "apply_mean_update", "positive": "get_positive_scalar"},
     "hansa.horizontal.engine.early_stopping": {"Stop": "EarlyStopping"},
     "hansa.horizontal.engine.local_baselines": {"Comparison": "PersonalizationBaselines"},
     "hansa.horizontal.engine.sampling": {"Turns": "RoundRobin"},

@@ -13,15 +13,23 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.algorithms import (
+    Algorithm,
+    Array,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    Update,
+    apply_mean_update,
+)
 from hansa.config import validation
-from hansa.core.capabilities import Feature, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean, Update
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, moved
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -81,6 +89,6 @@ class FedEraser(Synchronous):
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
-            return moved(params, mean), slots
+            return apply_mean_update(params, mean), slots
 
         return Algorithm(step, work=work, report=report, commit_on_ack=True)

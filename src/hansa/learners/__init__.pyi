@@ -17,6 +17,7 @@ from hansa.learners.pretrained import Pretrained as Pretrained
 from hansa.learners.script import Script as Script
 from hansa.learners.server_optimizers import ServerAdagrad as ServerAdagrad
 from hansa.learners.server_optimizers import ServerAdam as ServerAdam
+from hansa.learners.server_optimizers import ServerOptimizer as ServerOptimizer
 from hansa.learners.server_optimizers import ServerSGD as ServerSGD
 from hansa.learners.server_optimizers import ServerYogi as ServerYogi
 from hansa.learners.sklearn import Sklearn as Sklearn

@@ -15,7 +15,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.update import Mean, Update
 from hansa.errors import ConfigError, NonFinite, QuorumNotReached
-from hansa.horizontal.engine.algorithm import moved
+from hansa.horizontal.engine.algorithm import apply_mean_update
 from hansa.horizontal.engine.client import PartyState
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import Evaluation
@@ -225,7 +225,7 @@ def test_fedavg_step_reuses_the_mean_buffer_when_safe(
     params = Params.of({"w": np.array([1.0, 2.0])}, buffers=buffers, dtype=dtype)
     delta = np.array([0.5, 0.25], np.float32)
     delta.setflags(write=writeable)
-    actual = moved(params, Mean(delta, 1.0, 1, {}))
+    actual = apply_mean_update(params, Mean(delta, 1.0, 1, {}))
     assert (actual is delta) == over
     assert actual.tolist() == [1.5, 2.25] and actual.dtype == dtype
     assert params.flat.tolist() == [1.0, 2.0]

@@ -27,7 +27,7 @@ NAMES: Final = {
     f"{_ENGINE}.server": {
         "Local": "hansa.horizontal:ClientRound",
         "Slots": f"{_ENGINE}.algorithm:Slots",
-        "moved": f"{_ENGINE}.algorithm:moved",
+        "moved": f"{_ENGINE}.algorithm:apply_mean_update",
         "PartyState": f"{_ENGINE}.client:PartyState",
     },
 }

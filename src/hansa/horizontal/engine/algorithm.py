@@ -207,7 +207,7 @@ def unwrap_mean(collected: Collected[Any]) -> Mean[Any]:
     return value.mean if isinstance(value, Noised) else value
 
 
-def positive(mean: Mean[Any], name: str, round: int) -> float:
+def get_positive_scalar(mean: Mean[Any], name: str, round: int) -> float:
     """Return the mean of the scalar ``name``, by which a server step divides or multiplies.
 
     Raises:
@@ -224,7 +224,7 @@ def positive(mean: Mean[Any], name: str, round: int) -> float:
     return value
 
 
-def moved(params: Params, mean: Mean[Any]) -> Array:
+def apply_mean_update(params: Params, mean: Mean[Any]) -> Array:
     """Return the flat model plus the mean update.
 
     The result overwrites the mean's buffer, which saves a third model-sized vector. A mean that includes running
@@ -260,7 +260,7 @@ def fedavg_step(
     params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
 ) -> tuple[Array, Slots]:
     """Take FedAvg's server step: add the mean update to the global model."""
-    return moved(params, mean), slots
+    return apply_mean_update(params, mean), slots
 
 
 def finalize_model(params: Params, flat: Array, delta: Array, round: int, server: str) -> Params:

@@ -10,13 +10,9 @@ from typing import Final, final
 
 import numpy as np
 
+from hansa.algorithms import Algorithm, ClientRound, Feature, Learner, Requirements, Synchronous, ThreatModel
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
-from hansa.core.capabilities import Feature, Requirements
-from hansa.core.learner import Learner
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound
-from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.fairness.tilted_average import make_tilted_average
 
 THREAT_MODEL: Final = ThreatModel(

@@ -10,16 +10,27 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.algorithms import (
+    Algorithm,
+    Array,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    OptimizerConstraint,
+    OptimizerInfo,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    Update,
+    find_optimizer,
+    get_positive_scalar,
+)
 from hansa.config import validation
-from hansa.core.capabilities import Feature, OptimizerConstraint, OptimizerInfo, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean, Update
 from hansa.errors import ConfigError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, find_optimizer, positive
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
     "In addition, a client's ``curvature`` reveals how high its loss is. Clipping does not bound one client's"
@@ -120,7 +131,7 @@ class QFedAvg(Synchronous):
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
-            curvature = positive(mean, "curvature", round)
+            curvature = get_positive_scalar(mean, "curvature", round)
             flat = params.flat + params.flat.dtype.type(1.0 / curvature) * mean.delta
             return flat, {"scale": slots["scale"] * curvature}
 

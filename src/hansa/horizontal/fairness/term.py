@@ -8,12 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, final
 
+from hansa.algorithms import Algorithm, Feature, Learner, Requirements, Synchronous, ThreatModel
 from hansa.config import validation
-from hansa.core.capabilities import Feature, Requirements
-from hansa.core.learner import Learner
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.horizontal.engine.algorithm import Algorithm
-from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.fairness.tilted_average import make_tilted_average
 
 THREAT_MODEL: Final = ThreatModel(

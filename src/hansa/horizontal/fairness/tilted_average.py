@@ -8,11 +8,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from hansa.core.params import Params
-from hansa.core.tensor import Array
-from hansa.core.update import Mean, Update
+from hansa.algorithms import Algorithm, Array, ClientRound, Mean, Params, Slots, Update, get_positive_scalar
 from hansa.errors import NonFinite
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, positive
 
 _MAX_LOG_WEIGHT: Final = 30.0
 """The maximum log-weight of a client. A much larger weight would overflow float32."""
@@ -52,7 +49,7 @@ def make_tilted_average(
     def step(
         params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
     ) -> tuple[Array, Slots]:
-        tilt = positive(mean, "tilt", round)
+        tilt = get_positive_scalar(mean, "tilt", round)
         level = slots["level"] + math.log(tilt)
         return params.flat + params.flat.dtype.type(1 / tilt) * mean.delta, {"level": level}
 

@@ -6,12 +6,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from hansa.algorithms import Array, Layout, Learner, Params
 from hansa.config import validation
-from hansa.core.learner import Learner, SupportsAdapters
-from hansa.core.params import Layout, Params
+from hansa.core.learner import SupportsAdapters
 from hansa.core.party import Party
 from hansa.core.protocol import Role
-from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
 

@@ -11,15 +11,24 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from hansa.algorithms import (
+    PARTIAL_TRAINING,
+    Algorithm,
+    Array,
+    ClientRound,
+    Learner,
+    LocalWork,
+    Mean,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    Tensor,
+    ThreatModel,
+    Update,
+    fedavg_step,
+)
 from hansa.config import validation
-from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array, Tensor
-from hansa.core.update import Mean, Update
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, fedavg_step
-from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.lora.adapters import compute_delta, find_adapters, resolve_scale
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")

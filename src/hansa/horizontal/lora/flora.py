@@ -12,17 +12,25 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, final
 
+from hansa.algorithms import (
+    PARTIAL_TRAINING,
+    Algorithm,
+    ClientRound,
+    Layout,
+    Learner,
+    LocalWork,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    Tensor,
+    ThreatModel,
+    Update,
+    fedavg_step,
+)
 from hansa.config import validation
-from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Layout, Params
-from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Role
-from hansa.core.tensor import Tensor
-from hansa.core.update import Update
 from hansa.errors import ConfigError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, fedavg_step
-from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.lora.adapters import (
     add_roster_check,
     check_model_rank,

@@ -14,15 +14,24 @@ from typing import Any, Final, final
 
 import numpy as np
 
-from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
+from hansa.algorithms import (
+    PARTIAL_TRAINING,
+    Algorithm,
+    Array,
+    ClientRound,
+    Learner,
+    LocalWork,
+    Mean,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    Tensor,
+    ThreatModel,
+    Update,
+    get_positive_scalar,
+)
 from hansa.core.protocol import Aggregation, Role
-from hansa.core.tensor import Array, Tensor
-from hansa.core.update import Mean, Update
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, positive
-from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.lora.adapters import (
     add_roster_check,
     check_model_rank,
@@ -100,7 +109,7 @@ class HetLoRA(Synchronous):
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
-            factor = params.flat.dtype.type(1.0 / positive(mean, "norm", round))
+            factor = params.flat.dtype.type(1.0 / get_positive_scalar(mean, "norm", round))
             return params.flat + factor * mean.delta, slots
 
         def validate(params: Params) -> Slots:  # runs before any client trains

@@ -8,17 +8,25 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from hansa.algorithms import (
+    PARTIAL_TRAINING,
+    Algorithm,
+    Array,
+    ClientRound,
+    Layout,
+    Learner,
+    LocalWork,
+    Mean,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    fedavg_step,
+    match_tensors,
+)
 from hansa.config.aliases import accepts_former_spellings
-from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Layout, Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean
 from hansa.errors import ConfigError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, fedavg_step
-from hansa.horizontal.engine.layer_names import match_tensors
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 

@@ -9,14 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from hansa.algorithms import Algorithm, Array, Learner, Mean, Params, Slots, Synchronous, ThreatModel, fedavg_step
 from hansa.config import validation
-from hansa.core.learner import Learner
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean
-from hansa.horizontal.engine.algorithm import Algorithm, Slots, fedavg_step
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 

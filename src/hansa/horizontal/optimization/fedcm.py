@@ -10,15 +10,24 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.algorithms import (
+    Algorithm,
+    Array,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    OptimizerConstraint,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    find_optimizer,
+    get_positive_scalar,
+)
 from hansa.config import validation
-from hansa.core.capabilities import Feature, OptimizerConstraint, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, find_optimizer, positive
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
     "Clients are stateless. Clipping does not bound one client's influence on the model, because the next momentum is"
@@ -90,7 +99,7 @@ class FedCM(Synchronous):
             dtype = params.flat.dtype.type
             # A traced displacement is alpha * lr * K.
             unit = 1 / alpha if optimizer is None else optimizer.get_learning_rate(round)
-            direction = mean.delta * dtype(-1.0 / (unit * positive(mean, scalar, round)))
+            direction = mean.delta * dtype(-1.0 / (unit * get_positive_scalar(mean, scalar, round)))
             return params.flat + dtype(self.server_learning_rate) * mean.delta, {"direction": direction}
 
         return Algorithm(step, slots, broadcast_state=("direction",), work=work, scalars=(scalar,))

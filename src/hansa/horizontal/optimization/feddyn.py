@@ -11,15 +11,22 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.algorithms import (
+    Algorithm,
+    Array,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    Update,
+)
 from hansa.config import validation
-from hansa.core.capabilities import Feature, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean, Update
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
-from hansa.horizontal.engine.server import Synchronous
 from hansa.learners import objectives
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")

@@ -19,20 +19,32 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.algorithms import (
+    Algorithm,
+    Array,
+    ClientRound,
+    Examples,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    Params,
+    Pass,
+    Requirements,
+    Slots,
+    Synchronous,
+    Tensor,
+    ThreatModel,
+    Update,
+    apply_mean_update,
+)
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
-from hansa.core.capabilities import Feature, Requirements
-from hansa.core.examples import Examples
-from hansa.core.learner import Learner, LocalWork, Metrics
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.learner import Metrics
 from hansa.core.protocol import Aggregation, Role
 from hansa.core.rng import Key
-from hansa.core.tensor import Array, Tensor, all_finite
-from hansa.core.update import Mean, Update
+from hansa.core.tensor import all_finite
 from hansa.errors import ConfigError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots, moved
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
     "In addition, the server learns which configuration each client tried and how its validation loss changed. A"
@@ -204,7 +216,7 @@ class FedEx(Synchronous):
                 theta = halve_settings(theta, totals)
                 totals = np.zeros_like(totals)
 
-            return moved(params, mean), {"chances": theta, "squares": squares, "judged": totals}
+            return apply_mean_update(params, mean), {"chances": theta, "squares": squares, "judged": totals}
 
         names = tuple(f"{prefix} {j}" for prefix in ("tried", "ratio") for j in numbers)
         return Algorithm(

@@ -10,16 +10,21 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.algorithms import (
+    Algorithm,
+    Array,
+    ClientRound,
+    Learner,
+    Mean,
+    Params,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    Update,
+)
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
-from hansa.core.learner import Learner
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean, Update
 from hansa.errors import ConfigError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
     "In addition, a client's ``square`` reveals the L2 norm of its update. The server step can be up to ``max_server_learning_rate`` times"

@@ -14,16 +14,26 @@ from typing import Any, Final, final
 
 from msgspec.structs import replace
 
+from hansa.algorithms import (
+    Algorithm,
+    Array,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    OptimizerConstraint,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    Update,
+    find_optimizer,
+    get_positive_scalar,
+)
 from hansa.config import validation
-from hansa.core.capabilities import Feature, OptimizerConstraint, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean, Update
 from hansa.errors import RunError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, find_optimizer, positive
-from hansa.horizontal.engine.server import Synchronous
 from hansa.learners import objectives
 
 THREAT_MODEL: Final = ThreatModel(
@@ -101,7 +111,7 @@ class FedNova(Synchronous):
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
-            factor = params.flat.dtype.type(self.server_learning_rate * positive(mean, "reach", round))
+            factor = params.flat.dtype.type(self.server_learning_rate * get_positive_scalar(mean, "reach", round))
             return params.flat + factor * mean.delta, slots
 
         return Algorithm(step, work=work, report=report, scalars=("reach",))

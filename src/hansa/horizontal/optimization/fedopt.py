@@ -11,16 +11,10 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import dataclass
-from typing import Any, Final, final
+from typing import Any, Final, Literal, final
 
-from hansa.core.learner import Learner
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean
-from hansa.horizontal.engine.algorithm import Algorithm, Slots
-from hansa.horizontal.engine.server import Synchronous
-from hansa.learners.server_optimizers import ServerAdagrad, ServerAdam, ServerOptimizer, ServerSGD, ServerYogi, Variant
+from hansa.algorithms import Algorithm, Array, Learner, Mean, Params, Slots, Synchronous, ThreatModel
+from hansa.learners import ServerAdagrad, ServerAdam, ServerOptimizer, ServerSGD, ServerYogi
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -81,7 +75,7 @@ class FedAdagrad(_FedOpt):
     server_learning_rate: float
     beta_1: float = 0.0
     tau: float = 1e-3
-    variant: Variant = "paper"
+    variant: Literal["paper", "flower"] = "paper"
 
     def _optimizer(self) -> ServerAdagrad:
         return ServerAdagrad(self.server_learning_rate, self.beta_1, self.tau, variant=self.variant)
@@ -102,7 +96,7 @@ class _AdamLike(_FedOpt):
     beta_1: float = 0.9
     beta_2: float = 0.99
     tau: float = 1e-3
-    variant: Variant = "paper"
+    variant: Literal["paper", "flower"] = "paper"
 
 
 @final

@@ -8,12 +8,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, final
 
+from hansa.algorithms import (
+    Algorithm,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Requirements,
+    Synchronous,
+    ThreatModel,
+    fedavg_step,
+)
 from hansa.config import validation
-from hansa.core.capabilities import Feature, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, fedavg_step
-from hansa.horizontal.engine.server import Synchronous
 from hansa.learners import objectives
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")

@@ -9,14 +9,23 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, final
 
-from hansa.core.capabilities import FULL_BATCH, Feature, OptimizerConstraint, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, moved
-from hansa.horizontal.engine.server import Synchronous
+from hansa.algorithms import (
+    FULL_BATCH,
+    Algorithm,
+    Array,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    OptimizerConstraint,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    apply_mean_update,
+)
 
 THREAT_MODEL: Final = ThreatModel(
     "A single full-batch step reveals a client's exact gradient, from which examples are easier to reconstruct than"
@@ -61,4 +70,4 @@ def _work(local: ClientRound) -> LocalWork:
 def _step(
     params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
 ) -> tuple[Array, Slots]:
-    return moved(params, mean), slots
+    return apply_mean_update(params, mean), slots

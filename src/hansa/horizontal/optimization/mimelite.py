@@ -12,23 +12,27 @@ from typing import Any, Final, final
 
 import numpy as np
 
-from hansa.config import validation
-from hansa.core.capabilities import Feature, OptimizerConstraint, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean, Update
-from hansa.horizontal.engine.algorithm import (
+from hansa.algorithms import (
     Algorithm,
+    Array,
     ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    OptimizerConstraint,
+    Params,
     Pass,
+    Requirements,
     Slots,
+    Synchronous,
+    ThreatModel,
+    Update,
     add_to_trainable,
     get_optimizer,
     pack_vectors,
 )
-from hansa.horizontal.engine.server import Synchronous
+from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
     "A client's contribution holds two vectors: its model update, and the full-batch gradient at the global model,"

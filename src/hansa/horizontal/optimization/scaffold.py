@@ -14,22 +14,26 @@ from typing import Any, Final, Literal, final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.config import validation
-from hansa.core.capabilities import Feature, OptimizerConstraint, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Mean, Update
-from hansa.horizontal.engine.algorithm import (
+from hansa.algorithms import (
     Algorithm,
+    Array,
     ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    OptimizerConstraint,
+    Params,
+    Requirements,
     Slots,
+    Synchronous,
+    ThreatModel,
+    Update,
     add_to_trainable,
     find_optimizer,
     pack_vectors,
 )
-from hansa.horizontal.engine.server import Synchronous
+from hansa.config import validation
 from hansa.learners import objectives
 
 THREAT_MODEL: Final = ThreatModel(

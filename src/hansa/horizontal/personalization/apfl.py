@@ -11,15 +11,25 @@ from typing import Final, final
 
 import numpy as np
 
+from hansa.algorithms import (
+    PARTIAL_TRAINING,
+    Algorithm,
+    Array,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    OptimizerConstraint,
+    Pass,
+    Requirements,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    Update,
+    fedavg_step,
+)
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
-from hansa.core.capabilities import PARTIAL_TRAINING, Feature, OptimizerConstraint, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Update
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots, fedavg_step
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
     "The local model and the mixing weight never leave their client.",

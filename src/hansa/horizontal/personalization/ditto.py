@@ -9,15 +9,24 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, final
 
+from hansa.algorithms import (
+    PARTIAL_TRAINING,
+    Algorithm,
+    Array,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Pass,
+    Requirements,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    Update,
+    fedavg_step,
+)
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
-from hansa.core.capabilities import PARTIAL_TRAINING, Feature, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array
-from hansa.core.update import Update
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots, fedavg_step
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
     "A personalized model never leaves its client.",

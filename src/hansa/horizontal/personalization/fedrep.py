@@ -10,13 +10,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, final
 
+from hansa.algorithms import (
+    PARTIAL_TRAINING,
+    Algorithm,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Pass,
+    Requirements,
+    Synchronous,
+    ThreatModel,
+    fedavg_step,
+    select_head,
+)
 from hansa.config import validation
-from hansa.core.capabilities import PARTIAL_TRAINING, Feature, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, fedavg_step
-from hansa.horizontal.engine.layer_names import select_head
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
     "A head never leaves its client.",

@@ -10,16 +10,25 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.algorithms import (
+    PARTIAL_TRAINING,
+    Algorithm,
+    Array,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    Params,
+    Requirements,
+    Slots,
+    Synchronous,
+    Tensor,
+    ThreatModel,
+    Update,
+)
 from hansa.config import validation
-from hansa.core.capabilities import PARTIAL_TRAINING, Feature, Requirements
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.tensor import Array, Tensor
-from hansa.core.update import Mean, Update
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.gradient_steps import forbid_running_statistics
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
     "In addition, a contribution reveals the client's cluster. Secure aggregation is rejected, because it would reveal"

@@ -9,12 +9,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, final
 
-from hansa.core.capabilities import PARTIAL_TRAINING, Requirements
-from hansa.core.learner import Learner
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.horizontal.engine.algorithm import Algorithm, fedavg_step
-from hansa.horizontal.engine.layer_names import select_head
-from hansa.horizontal.engine.server import Synchronous
+from hansa.algorithms import (
+    PARTIAL_TRAINING,
+    Algorithm,
+    Learner,
+    Requirements,
+    Synchronous,
+    ThreatModel,
+    fedavg_step,
+    select_head,
+)
 
 THREAT_MODEL: Final = ThreatModel(
     "A body never leaves its client.",

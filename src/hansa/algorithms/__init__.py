@@ -1,0 +1,101 @@
+"""What you need to write a horizontal algorithm. The built-in ones use only public names, so each is a template to copy.
+
+An algorithm is a frozen dataclass that extends :class:`Synchronous`, from which it inherits client sampling, deadlines, evaluation,
+checkpoints and the aggregation pipeline. Its fields are its settings, and it has two methods:
+
+* ``requirements`` returns the :class:`Requirements` that the learner and the stages must meet. They are checked before round 1.
+* ``algorithm`` returns an :class:`Algorithm`, the hooks in which a round differs from FedAvg's.
+
+This is FedProx:
+
+>>> from dataclasses import dataclass
+>>> @dataclass(frozen=True, kw_only=True)
+... class Proximal(Synchronous):
+...     mu: float
+...
+...     def requirements(self) -> Requirements:
+...         return Requirements(features={Feature.PROXIMAL_TERM})
+...
+...     def algorithm(self, learner: Learner) -> Algorithm:
+...         def work(local: ClientRound) -> LocalWork:
+...             return LocalWork(round=local.round, proximal=self.mu)
+...
+...         return Algorithm(fedavg_step, work=work)
+>>> Proximal(rounds=50, cohort=10, mu=0.1).mu
+0.1
+
+An algorithm never runs a training loop. It describes the training in a :class:`LocalWork`, with a :data:`StepRule` or a
+:data:`LossTerm` if it changes the step itself, and the learner carries that out with the user's optimizer, epochs and data.
+"""
+
+from hansa.core.capabilities import (
+    FULL_BATCH,
+    PARTIAL_TRAINING,
+    Capabilities,
+    Feature,
+    OptimizerConstraint,
+    OptimizerInfo,
+    Requirements,
+)
+from hansa.core.examples import Examples
+from hansa.core.learner import Learner, LocalWork
+from hansa.core.local_step import ForwardPass, LossTerm, StepContext, StepRule, TrainingBatch
+from hansa.core.params import Layout, Params
+from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.tensor import Array, Tensor
+from hansa.core.update import Mean, Update
+from hansa.horizontal.engine.algorithm import (
+    Algorithm,
+    ClientRound,
+    Pass,
+    Slots,
+    add_to_trainable,
+    apply_mean_update,
+    fedavg_step,
+    find_optimizer,
+    get_optimizer,
+    get_positive_scalar,
+    pack_vectors,
+)
+from hansa.horizontal.engine.layer_names import match_tensors, select_batch_norm, select_head
+from hansa.horizontal.engine.server import Synchronous
+
+__all__ = [
+    "FULL_BATCH",
+    "PARTIAL_TRAINING",
+    "Capabilities",
+    "Feature",
+    "OptimizerConstraint",
+    "OptimizerInfo",
+    "Requirements",
+    "Examples",
+    "Learner",
+    "LocalWork",
+    "ForwardPass",
+    "LossTerm",
+    "StepContext",
+    "StepRule",
+    "TrainingBatch",
+    "Layout",
+    "Params",
+    "ThreatModel",
+    "Array",
+    "Tensor",
+    "Mean",
+    "Update",
+    "Algorithm",
+    "ClientRound",
+    "Pass",
+    "Slots",
+    "add_to_trainable",
+    "apply_mean_update",
+    "fedavg_step",
+    "find_optimizer",
+    "get_optimizer",
+    "get_positive_scalar",
+    "pack_vectors",
+    "match_tensors",
+    "select_batch_norm",
+    "select_head",
+    "Synchronous",
+]
