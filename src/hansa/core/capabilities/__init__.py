@@ -12,6 +12,7 @@ from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, F
 from hansa.core.capabilities.lookup import get_capabilities, list_requirements
 from hansa.core.capabilities.optimizer import OptimizerConstraint, OptimizerInfo
 from hansa.core.capabilities.records import FULL_BATCH, Capabilities, Requirements, TrainingSetting
+from hansa.core.capabilities.weights import ClientWeights, WeightHandling
 
 __all__ = [
     "ALIGNMENT_OPTIONS",
@@ -21,6 +22,7 @@ __all__ = [
     "PARTIAL_TRAINING",
     "TRAINING_OPTIONS",
     "Capabilities",
+    "ClientWeights",
     "Conflict",
     "DataDescription",
     "Feature",
@@ -28,6 +30,7 @@ __all__ = [
     "OptimizerInfo",
     "Requirements",
     "TrainingSetting",
+    "WeightHandling",
     "check_components",
     "check_work",
     "compare_components",

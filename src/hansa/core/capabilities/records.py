@@ -8,6 +8,7 @@ from typing import Any, Final, Literal, NamedTuple, final
 
 from hansa.core.capabilities.features import Feature
 from hansa.core.capabilities.optimizer import OptimizerConstraint, OptimizerInfo
+from hansa.core.capabilities.weights import ClientWeights, WeightHandling
 
 FULL_BATCH: Final = "all examples"
 """The value of ``Requirements.overrides["batch_size"]`` for an algorithm that trains on full batches."""
@@ -76,6 +77,8 @@ class Requirements:
         data_options: the keys of :data:`~hansa.core.capabilities.data_options.OPTIONS` that it honours, or that cannot affect
             its result.
         allows_local_tensors: whether its clients store the tensors whose role is local.
+        weights: how an algorithm weights its clients. A synchronous algorithm that leaves this None weights them by examples.
+        weight_handling: what a stage does with those weights; None if it passes them on.
         remedy: what to do if the learner lacks a feature; by default, to choose another algorithm or learner.
         assumed: the data options and ``"lazy"`` of a protocol that declares nothing; see :attr:`Capabilities.assumed`.
         name: the component's name in messages; by default that of its class.
@@ -89,6 +92,8 @@ class Requirements:
     needs_arrays: str = ""
     data_options: Collection[str] = ()
     allows_local_tensors: bool = False
+    weights: ClientWeights | None = None
+    weight_handling: WeightHandling | None = None
     remedy: str = ""
     assumed: Collection[str] = frozenset()
     name: str = ""
