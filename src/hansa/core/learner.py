@@ -64,6 +64,9 @@ class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK
         loss_term: a term in PyTorch that is added to each batch's loss.
         logit_offsets: added to the model's outputs inside the training loss, shape (outputs,). An offset of minus infinity
             removes that class from the softmax.
+        batches_per_step: if set, each step samples this many disjoint batches from all examples, in place of continuing an
+            epoch, and a ``step_rule`` gets them one after the other. They shrink if the examples are too few. The number of
+            steps stays the same. Data that is read lazily keeps its loader's batches.
     """
 
     round: int = 0
@@ -83,6 +86,7 @@ class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK
     step_rule: StepRule | None = None
     loss_term: LossTerm | None = None
     logit_offsets: Array | None = None
+    batches_per_step: int | None = None
 
     @property
     def plain(self) -> bool:

@@ -12,7 +12,8 @@ would mislead. An algorithm therefore only describes its step:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeAlias, final
 
 from hansa.core.tensor import Array
 
@@ -60,6 +61,21 @@ class StepContext(Protocol):
 
 StepRule: TypeAlias = Callable[[StepContext], Array]
 """Returns the gradient of one step. The learner adds the proximal and linear terms, clips the sum and applies its optimizer."""
+
+
+@final
+@dataclass(frozen=True)
+class VectorizedRule:
+    """Marks a step rule that is also correct for many clients at once, which makes the simulation of small models faster.
+
+    A learner may then call it once for all clients whose rules are equal, with vectors of shape (clients, size). The rule may use
+    only ``params``, ``learning_rate`` and ``gradient``, and must not mix the rows.
+    """
+
+    rule: StepRule
+
+    def __call__(self, step: StepContext) -> Array:
+        return self.rule(step)
 
 
 class ForwardPass(Protocol):

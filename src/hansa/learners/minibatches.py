@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import is_
 
 import numpy as np
@@ -26,7 +26,8 @@ class Minibatches:
     """``steps`` minibatches over ``examples`` examples.
 
     An epoch is ``per_epoch`` batches of ``batch`` examples; its last batch may be shorter. Each epoch has its own
-    order, ``key.permutation(examples, epoch)``.
+    order, ``key.permutation(examples, epoch)``. If the schedule ``resamples``, each step has its own order instead,
+    ``key.permutation(examples, step)``, and takes a full batch from its start.
 
     >>> Minibatches(examples=18, batch=10, per_epoch=2, steps=3).sizes()
     [10, 8, 10]
@@ -36,10 +37,16 @@ class Minibatches:
     batch: int
     per_epoch: int
     steps: int
+    resamples: bool = False
+
+    @property
+    def per_order(self) -> int:
+        """The number of steps that take their batches from one order of the examples."""
+        return 1 if self.resamples else self.per_epoch
 
     def size(self, step: int) -> int:
         """Return the number of examples in the batch of ``step``."""
-        start = (step % self.per_epoch) * self.batch
+        start = (step % self.per_order) * self.batch
         return min(self.batch, self.examples - start)
 
     def sizes(self) -> list[int]:
@@ -54,8 +61,8 @@ class Minibatches:
     @property
     def total_examples(self) -> int:
         """The number of examples over all steps, with repetition."""
-        full_epochs, rest = divmod(self.steps, self.per_epoch)
-        epoch_examples = min(self.examples, self.per_epoch * self.batch)
+        full_epochs, rest = divmod(self.steps, self.per_order)
+        epoch_examples = min(self.examples, self.per_order * self.batch)
         return full_epochs * epoch_examples + min(rest * self.batch, epoch_examples)
 
 
@@ -83,7 +90,11 @@ def minibatches(
     else:
         total = epochs * per_epoch
 
-    return Minibatches(examples, batch, per_epoch, total)
+    if work.batches_per_step is None:
+        return Minibatches(examples, batch, per_epoch, total)
+
+    largest_disjoint_batch = max(1, examples // work.batches_per_step)
+    return Minibatches(examples, min(batch, largest_disjoint_batch), per_epoch, total, resamples=True)
 
 
 def choose_evaluation_batch_size(batch_size: int, inputs: int, activations: int) -> int:
@@ -115,6 +126,7 @@ def rates(optimizer: Optimizer, work: LocalWork, schedule: Minibatches) -> list[
 
 def batches(schedule: Minibatches, rng: Key) -> list[npt.NDArray[np.int64]]:
     """Return the example indices of each step."""
+    schedule = _without_resampling(schedule)
     orders = [rng.permutation(schedule.examples, epoch) for epoch in range(schedule.epochs)]
     indices = []
     for step in range(schedule.steps):
@@ -125,6 +137,30 @@ def batches(schedule: Minibatches, rng: Key) -> list[npt.NDArray[np.int64]]:
     return indices
 
 
+def draw_batch(schedule: Minibatches, rng: Key, step: int, draw: int) -> npt.NDArray[np.int64]:
+    """Return the example indices of the ``draw``-th new batch that a step rule asks for; 0 is the step's own batch.
+
+    New batches continue the step's order, and wrap around at its end. A step's batches are thus disjoint while the examples last.
+    """
+    order_index, batch_index = divmod(step, schedule.per_order)
+    order = rng.permutation(schedule.examples, order_index)
+
+    start = batch_index * schedule.batch
+    size = schedule.size(step)
+    if draw > 0:
+        start += size + (draw - 1) * schedule.batch
+        size = schedule.batch
+
+    return order.take(np.arange(start, start + size), mode="wrap")
+
+
+def _without_resampling(schedule: Minibatches) -> Minibatches:
+    """Return a schedule with the same batches, in which an epoch ends wherever a new order begins."""
+    if not schedule.resamples:
+        return schedule
+    return replace(schedule, per_epoch=1, resamples=False)
+
+
 def padded_batches(schedules: Sequence[Minibatches], rngs: Sequence[Key], width: int) -> npt.NDArray[np.int64]:
     """Stack the :func:`batches` of many parties into shape (parties, max steps, width), padded with -1.
 
@@ -132,7 +168,8 @@ def padded_batches(schedules: Sequence[Minibatches], rngs: Sequence[Key], width:
     """
     max_steps = max([schedule.steps for schedule in schedules])
     table = np.full((len(schedules), max_steps, width), -1, np.int64)
-    for schedule, members in _group_by_schedule(schedules).items():
+    for shared_schedule, members in _group_by_schedule(schedules).items():
+        schedule = _without_resampling(shared_schedule)
         keys = [rngs[index] for index in members]
         for epoch in range(schedule.epochs):
             # The last epoch may end early.

@@ -48,6 +48,7 @@ def require_features(learner: Learner, features: Collection[Feature], name: str 
     offered = Capabilities(
         features=capabilities.features,
         assumed=capabilities.assumed,
+        emulated=capabilities.emulated,
         limited_by=capabilities.limited_by,
         name=capabilities.name,
     )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple, final
+from typing import Any, Final, Literal, NamedTuple, final
 
 from hansa.core.capabilities.data_options import OPTIONS, DataDescription
 from hansa.core.capabilities.features import Feature
@@ -80,7 +80,8 @@ def find_conflicts(
 
 def _compare_features(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
     """Report the features that the learner lacks, and those that it is only assumed to have."""
-    undeclared = [feature for feature in Feature if feature in required.features and feature not in offered.features]
+    available = {*offered.features, *offered.emulated}
+    undeclared = [feature for feature in Feature if feature in required.features and feature not in available]
     assumed = [feature.value for feature in undeclared if feature in offered.assumed]
     missing = [feature.value for feature in undeclared if feature not in offered.assumed]
 
@@ -179,6 +180,16 @@ def _check_local_tensors(required: Sequence[Requirements], offered: Capabilities
         yield Conflict("error", "roles.unsupported", "learner.roles", message)
 
 
+def resolve_overrides(required: Requirements, offered: Capabilities) -> dict[str, Any]:
+    """Return an algorithm's ``overrides``, and those of its ``defaults`` for which the user chose nothing on the learner."""
+    chosen = {name for name, setting in offered.settings.items() if not setting.is_default}
+    if chosen & {"epochs", "steps"}:  # either one determines the length of training
+        chosen |= {"epochs", "steps"}
+
+    defaults = {name: value for name, value in required.defaults.items() if name not in chosen}
+    return {**defaults, **required.overrides}
+
+
 def list_overridden_settings(required: Sequence[Requirements], offered: Capabilities) -> dict[str, Override]:
     """Return the training settings that the algorithm determines, by name.
 
@@ -187,7 +198,7 @@ def list_overridden_settings(required: Sequence[Requirements], offered: Capabili
     """
     overrides = {}
     for requirements in required:
-        replaced = requirements.overrides
+        replaced = resolve_overrides(requirements, offered)
         unused = []
         if "steps" in replaced:
             unused.append("epochs")

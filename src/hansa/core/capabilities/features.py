@@ -24,7 +24,7 @@ class Feature(enum.Enum):
         STEP_SIZES: ``LocalWork.traces_sgd``.
         MEAN_GRADIENT: ``LocalWork.reports_gradient``.
         RETURNS_MODEL: ``LocalWork.returns_model``.
-        STEP_RULE: ``LocalWork.step_rule``, with the gradients of its ``StepContext``.
+        STEP_RULE: ``LocalWork.step_rule``, with the gradients of its ``StepContext``, and ``LocalWork.batches_per_step``.
         REPRESENTATIONS: the learner gives access to the input of the model's last layer, also in a ``StepContext``.
         LOSS_TERM: ``LocalWork.loss_term``.
         LOGIT_OFFSETS: ``LocalWork.logit_offsets``.
@@ -85,7 +85,7 @@ def list_features(work: LocalWork) -> list[Feature]:
         (Feature.STEP_SIZES, work.traces_sgd),
         (Feature.MEAN_GRADIENT, work.reports_gradient),
         (Feature.RETURNS_MODEL, work.returns_model),
-        (Feature.STEP_RULE, work.step_rule is not None),
+        (Feature.STEP_RULE, work.step_rule is not None or work.batches_per_step is not None),
         (Feature.LOSS_TERM, work.loss_term is not None),
         (Feature.LOGIT_OFFSETS, work.logit_offsets is not None),
     )

@@ -39,6 +39,7 @@ class Capabilities:
         limited_by: the setting without which it would support more, such as ``"dp_sgd"``; error messages name it.
         assumed: the features, data options and ``"lazy"`` of a learner that declares nothing. Earlier releases took them for
             granted, so using them gives a warning in place of an error.
+        emulated: the features that the engine provides on behalf of a learner that was written for an earlier release.
         name: the learner's name in messages; by default that of its class.
     """
 
@@ -51,6 +52,7 @@ class Capabilities:
     has_local_tensors: bool = False
     limited_by: str = ""
     assumed: Collection[Feature | str] = frozenset()
+    emulated: Collection[Feature] = frozenset()
     name: str = ""
 
     def get_setting(self, name: str, default: Any = None) -> Any:
@@ -70,6 +72,7 @@ class Requirements:
             SGD diverges if that is too large for the learning rate.
         overrides: the learner's settings that it replaces in the training whose update is sent, with their new values, such
             as ``{"steps": 1}``. The user is warned if they chose another value.
+        defaults: like ``overrides``, but each value applies only if the user left the learner's own at its default.
         rejects_dp_sgd: what it reveals that DP-SGD does not cover, as a predicate such as "reveals each client's loss"; empty
             if it reveals nothing of the kind.
         needs_arrays: why it cannot run on data that is read lazily, as a predicate such as "counts each party's labels"; empty
@@ -88,6 +91,7 @@ class Requirements:
     optimizer: OptimizerConstraint | None = None
     proximal_terms: Mapping[str, float] = field(default_factory=dict)
     overrides: Mapping[str, object] = field(default_factory=dict)
+    defaults: Mapping[str, object] = field(default_factory=dict)
     rejects_dp_sgd: str = ""
     needs_arrays: str = ""
     data_options: Collection[str] = ()
