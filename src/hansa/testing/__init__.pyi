@@ -1,5 +1,6 @@
 from hansa.testing import laws as laws
 from hansa.testing import schedules as schedules
+from hansa.testing.algorithm_checks import check_algorithm as check_algorithm
 from hansa.testing.contents import arrays as arrays
 from hansa.testing.contents import numbers as numbers
 from hansa.testing.contents import results as results
@@ -7,6 +8,7 @@ from hansa.testing.fake_party import FakeParty as FakeParty
 from hansa.testing.interception import Effect as Effect
 from hansa.testing.interception import Intercepted as Intercepted
 from hansa.testing.interception import Timeline as Timeline
+from hansa.testing.learner_checks import check_learner as check_learner
 from hansa.testing.small_data import LeastSquares as LeastSquares
 from hansa.testing.small_data import SmallData as SmallData
 from hansa.testing.small_data import regression as regression
