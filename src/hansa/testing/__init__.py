@@ -12,6 +12,11 @@ A typical conformance test::
     laws.survives_state_loss(plan, data)
     laws.runs_over_a_network(plan, data)
 
+A new learner or algorithm is checked against what it declares::
+
+    check_learner(learner, data)
+    check_algorithm(protocol)
+
 ``schedules`` is imported lazily because it needs Hypothesis (the ``testing`` extra).
 """
 

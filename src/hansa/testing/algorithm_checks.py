@@ -271,7 +271,8 @@ class _AlgorithmTrial:
         if not requests:  # the algorithm trains by itself, so only check_settings can judge it
             return
 
-        declared = {name: value for record in self.required for name, value in record.overrides.items()}
+        overrides = list_overridden_settings(self.required, get_capabilities(self.learner))
+        declared = {name: override.value for name, override in overrides.items()}
         for name in ("epochs", "steps", "batch_size"):
             values = [request.get(name) for request in requests]
             if name not in declared and None not in values:
@@ -306,8 +307,12 @@ class _AlgorithmTrial:
         """Return whether the user is told that the variant's setting cannot take effect."""
         if _find_rejection(self.protocol, variant.learner) is not None:
             return True
-        if variant.setting in list_overridden_settings(self.required, get_capabilities(variant.learner)):
+
+        overrides = list_overridden_settings(self.required, get_capabilities(variant.learner))
+        if variant.setting in overrides:
             return True  # also if the value happens to equal the algorithm's, so that there is no conflict
+        if variant.setting == "drop_last" and "steps" in overrides:
+            return True  # it concerns the end of an epoch, which the declared steps need not reach
 
         conflicts = compare_components(self.protocol, variant.learner)
         return any(conflict.setting.startswith(f"learner.{variant.setting}") for conflict in conflicts)

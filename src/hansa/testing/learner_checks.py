@@ -110,7 +110,7 @@ def _check_undeclared_features(learner: Learner) -> None:
     capabilities = get_capabilities(learner)
     accepted = []
     for feature in Feature:
-        if feature in capabilities.features:
+        if feature in capabilities.features or feature in capabilities.emulated:
             continue
         try:
             Plan(_NeedsFeature(rounds=1, cohort=1, feature=feature.name), learner)
