@@ -144,7 +144,9 @@ def test_personalized_models_stay_local_and_lower_loss(protocol: Any) -> None:
 def test_unsupported_configuration_is_rejected() -> None:
     with pytest.raises(RunError, match="'p0' has no personalized model"):
         run(hs.Scaffold(**SETTINGS), hs.learners.Softmax()).personal("p0")
-    with pytest.raises(PlanError, match=r"Ditto needs a custom starting point .* Softmax does not support with dp_sgd"):
+    with pytest.raises(
+        PlanError, match=r"Ditto needs a custom starting point, .* Softmax does not support with dp_sgd"
+    ):
         hs.Plan(hs.Ditto(**SETTINGS), hs.learners.Softmax(private=hs.learners.DPSGDConfig(1.0, bound=1.0)))
     for diverging, pattern in [
         (hs.Ditto(**SETTINGS, pull=30), r"Ditto diverges with lam 30 and learning rate 0\.1"),

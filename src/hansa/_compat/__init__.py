@@ -17,6 +17,9 @@ def install() -> None:
     for module in names.RENAMED:
         patches[module].append(names.attach_aliases)
 
+    for module in names.RESPELLED:
+        patches[module].append(names.attach_spellings)
+
     for package in names.PARENTS:
         patches[package].append(names.attach_submodules)
 

@@ -149,6 +149,17 @@ RENAMED: Final = {
 }
 """By current module, the successor of each former name."""
 
+RESPELLED: Final = {
+    "hansa.horizontal.fairness.afl": "AFL",
+    "hansa.horizontal.lora.rolora": "RoLoRA",
+    "hansa.horizontal.optimization.fedex": "FedEx",
+    "hansa.horizontal.optimization.fedexp": "FedExP",
+    "hansa.horizontal.personalization.apfl": "APFL",
+    "hansa.horizontal.personalization.ditto": "Ditto",
+    "hansa.horizontal.personalization.fedbabu": "FedBABU",
+}
+"""By module, the algorithm whose settings have former spellings. It has no decorator for them, since users copy its file."""
+
 PARENTS: Final = frozenset(path.rpartition(".")[0] for path in (*PUBLIC, *INTERNAL))
 """The packages that lost a submodule."""
 
@@ -159,6 +170,13 @@ def attach_aliases(module: ModuleType) -> None:
         setattr(module, old, getattr(module, new))
         if hasattr(module, "__all__"):  # a star import provides them too
             module.__all__.append(old)
+
+
+def attach_spellings(module: ModuleType) -> None:
+    """Make the algorithm of a module in :data:`RESPELLED` accept the former spellings of its settings."""
+    from hansa.config.aliases import accepts_former_spellings  # ``import hansa`` must not load the configuration
+
+    accepts_former_spellings(getattr(module, RESPELLED[module.__name__]))
 
 
 def attach_submodules(package: ModuleType) -> None:

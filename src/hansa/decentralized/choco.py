@@ -6,8 +6,6 @@ matrix W, consensus step size gamma and local update delta_i (trained from x_i),
     x_hat_i <- x_hat_i + Q(x_i - x_hat_i)          (only Q(...) is sent)
     x_i     <- x_i + gamma * sum_j W_ij (x_hat_j - x_hat_i) + delta_i
 
-Beyond the paper, peers acknowledge the version of each copy that they hold, so lost messages can be retransmitted.
-
 Source: Koloskova, Stich and Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
 Communication", ICML 2019, arXiv:1902.00340.
 """
@@ -100,6 +98,10 @@ class Choco(Gossip):
 
     *Guarantees*: without message loss, gossip preserves the mean of all models. With a lossless codec and ``gamma=1`` this
     is D-PSGD. Missed deltas are retransmitted, or the full model if that is smaller.
+
+    *Differences from the paper*: the paper takes one SGD step and then gossips its result. Here the local training and the
+    gossip start from the same model, as in D-PSGD. Peers also acknowledge the version of each copy that they hold, so lost
+    messages can be retransmitted. As in the paper, peers have equal weights, whatever their numbers of examples.
 
     >>> import hansa as hs
     >>> Choco(rounds=100, codec=hs.quantize(4), gamma=0.8).topology

@@ -45,6 +45,9 @@ class D2(Gossip):
 
     *Guarantees*: those of exact diffusion, on such graphs of at most 1,000 peers; other graphs are rejected.
 
+    *Differences from the paper*: the update of a whole local training takes the place of ``-rate * g``, which it equals for
+    one step of plain SGD. As in the paper, peers have equal weights, whatever their numbers of examples.
+
     >>> D2(rounds=100).topology
     Ring(neighbors_per_side=2)
     """

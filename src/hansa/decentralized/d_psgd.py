@@ -2,8 +2,8 @@
 
     x_i <- sum_j W_ij x_j + delta_i
 
-W is the mixing matrix and delta_i is the local update, trained from x_i. The paper takes one SGD step per round; here a
-round may have several, with any optimizer. :mod:`hansa.decentralized.robust_gossip` has the Byzantine-robust variants.
+W is the mixing matrix and delta_i is the local update, trained from x_i. :mod:`hansa.decentralized.robust_gossip` has
+the Byzantine-robust variants.
 
 Source: Lian, Zhang, Zhang, Hsieh, Zhang and Liu, "Can Decentralized Algorithms Outperform Centralized Algorithms? A
 Case Study for Decentralized Parallel Stochastic Gradient Descent", NeurIPS 2017.
@@ -75,6 +75,10 @@ class DecentralizedSGD(Gossip):
     *Guarantees*: a neighbour's model counts once, and only in its own round. If a neighbour times out, the peer
     substitutes its own model, and does not wait for that neighbour again until it hears from it or all neighbours have
     timed out. No wait exceeds ``deadline``.
+
+    *Differences from the paper*: the paper takes one SGD step per round; here a round may have several, with any optimizer.
+    As in the paper, peers have equal weights, whatever their numbers of examples, so the objective is the mean of the
+    peers' losses and not FedAvg's loss on the pooled data.
 
     >>> DecentralizedSGD(rounds=100).topology
     Ring(neighbors_per_side=1)

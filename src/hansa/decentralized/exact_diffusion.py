@@ -80,6 +80,10 @@ class ExactDiffusion(Gossip):
     *Guarantees*: without message loss, the only fixed points are those where all peers' local updates sum to zero. The
     topology may be any static undirected graph. After a lost message, the peers converge to a nearby point.
 
+    *Differences from the paper*: the update of a local training takes the place of the paper's exact gradient step. The
+    mixing matrix is symmetric, so peers have equal weights whatever their numbers of examples; the paper also allows other
+    weights.
+
     >>> ExactDiffusion(rounds=100).steps
     1
     """

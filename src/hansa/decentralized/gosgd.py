@@ -91,6 +91,10 @@ class GoSGD(Gossip):
     *Guarantees*: without training, the weighted mean of all models is invariant under lost, delayed or duplicated
     messages.
 
+    *Differences from the paper*: a peer pushes after each round in which it can, instead of with a fixed probability, and
+    sends running sums of the mass, so that message loss does not bias the mean. As in the paper, all peers start with equal
+    weights, whatever their numbers of examples.
+
     >>> GoSGD(rounds=100).topology
     RandomTargets(count=1, seed=0)
 

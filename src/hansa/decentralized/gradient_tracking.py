@@ -5,8 +5,6 @@ With mixing matrix W and the local step g_i (the negated local update), each pee
     y_i(k)     = sum_j W_ij y_j(k - 1) + g_i(k) - g_i(k - 1)
     x_i(k + 1) = sum_j W_ij x_j(k) - y_i(k)
 
-Unlike in the paper, the tracker follows steps and not gradients, so it includes the learning rate.
-
 Source: Nedic, Olshevsky and Shi, "Achieving Geometric Convergence for Distributed Optimization over Time-Varying
 Graphs", SIAM Journal on Optimization 2017, arXiv:1607.03218.
 """
@@ -78,6 +76,9 @@ class GradientTracking(Gossip):
 
     *Guarantees*: without message loss, the mean of the trackers equals the mean of the steps, so a consensus is a fixed
     point only if the steps sum to zero. After a lost message, the peers converge to a nearby point.
+
+    *Differences from the paper*: the tracker follows local steps instead of exact gradients, so it includes the learning
+    rate. As in the paper, peers have equal weights, whatever their numbers of examples.
 
     >>> GradientTracking(rounds=100).steps
     1

@@ -106,6 +106,9 @@ class PushSum(Gossip):
 
     The sums are sent in float64, which is twice the traffic of D-PSGD for a float32 model.
 
+    *Differences from the paper*: messages carry running sums of the mass, so that none is lost with a message, and a round
+    may have several local steps. As in the paper, peers have equal weights, whatever their numbers of examples.
+
     >>> from hansa.decentralized import RandomTargets
     >>> PushSum(rounds=100, topology=RandomTargets()).deadline
     600.0

@@ -1,8 +1,7 @@
 """FedDF: FedAvg followed by ensemble distillation at the server.
 
 In each round the server averages the client updates, then distils the clients' average logits on the public dataset
-into the averaged model. In the paper the server computes the logits from the client models. Here each client computes
-its own, so that secure aggregation can hide both.
+into the averaged model.
 
 Reference: Lin, Kong, Stich and Jaggi, "Ensemble Distillation for Robust Model Fusion in Federated Learning", arXiv
 2006.07242, 2020.
@@ -32,6 +31,11 @@ class FedDF(Distilling):
     A client sends its update and its logits as one vector, so the plan's clip norm bounds both together.
 
     *Guarantees*: with zero distillation epochs, this is FedAvg with full participation.
+
+    *Differences from the paper*: in the paper the server computes the logits from the client models. Here each client
+    computes its own, so that secure aggregation can hide both. Updates and logits therefore share their weights, by default
+    the numbers of examples, whereas the paper weights the models by examples and the logits equally. All clients train in
+    every round, with one architecture, and distillation runs for a fixed number of epochs instead of stopping early.
 
     >>> import hansa as hs
     >>> data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.Dirichlet(0.5), parties=3)

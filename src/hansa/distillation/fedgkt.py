@@ -9,8 +9,7 @@ that to logits. The server trains a large classifier on the features of all clie
 
 CE is the cross-entropy on the labels, and KD the distillation loss of :mod:`hansa.distillation.training`.
 
-Clients therefore need no hardware for a large network, and no weights are sent. Unlike in the paper, features are flat
-vectors, not feature maps.
+Clients therefore need no hardware for a large network, and no weights are sent.
 
 Reference: He, Annavaram and Avestimehr, "Group Knowledge Transfer: Federated Learning of Large CNNs at the Edge", arXiv
 2007.14513, 2020.
@@ -118,6 +117,10 @@ class FedGKT(Protocol):
 
     The plan's learner is the server's model, with ``width`` inputs. Both sides minimize the loss on the labels plus a
     distillation loss on the other side's logits. ``Run.personal(party)`` returns a client's body and head.
+
+    *Differences from the paper*: features are flat vectors instead of feature maps, and the server shuffles the features of
+    all clients together. No models are averaged, so each client has the weight of its number of examples in the server's
+    loss.
 
     >>> import hansa as hs
     >>> data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.IID(), parties=3)

@@ -1,7 +1,5 @@
 """FedMD: clients with heterogeneous architectures distil from their average logits on a public dataset.
 
-The paper first pretrains each model on labelled public data; here the public labels are never used.
-
 Reference: Li and Wang, "FedMD: Heterogenous Federated Learning via Model Distillation", arXiv 1910.03581, 2019.
 """
 
@@ -37,6 +35,10 @@ class FedMD(Distilling):
 
     *Guarantees*: with one client, this equals training that client alone. ``Run.personal(party)`` returns a client's
     model; the run's result is the last average.
+
+    *Differences from the paper*: the paper first pretrains each model on labelled public data, and draws a subset of it for
+    each round. Here the public labels are never used, and every round uses all public examples. The logits are weighted by
+    the clients' numbers of examples; the paper's plain average is ``mean("uniform")``.
 
     >>> import hansa as hs
     >>> data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.IID(), parties=3)

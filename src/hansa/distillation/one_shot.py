@@ -28,6 +28,10 @@ class OneShot(Distilling):
     Each client trains once, for its learner's epochs. The server's model starts from a random initialization and never
     sees a client's examples.
 
+    *Differences from the paper*: the paper's server receives the models and selects some of them for its ensemble. Here it
+    receives logits, and uses those of all clients. They are weighted by the clients' numbers of examples; the paper's plain
+    average is ``mean("uniform")``.
+
     >>> import hansa as hs
     >>> from hansa.distillation import Distillation
     >>> data = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.IID(), parties=3)

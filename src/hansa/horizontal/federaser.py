@@ -1,7 +1,5 @@
 """FedEraser: approximate client-level unlearning, at a fraction of the cost of retraining.
 
-In the paper the server stores all updates. Here each client stores the norms of its own, so secure aggregation applies.
-
 Source: Liu, Ma, Yang, Wang and Liu, "FedEraser: Enabling Efficient Client-Level Data Removal from Federated Learning
 Models", IWQoS 2021, arXiv:2012.13891.
 """
@@ -48,6 +46,10 @@ class FedEraser(Synchronous):
     *Guarantees*: without an input this is FedAvg. With one, the same training and no client removed, it reproduces the
     original run. No update of a removed client is used, but the other clients' norms derive from models that it
     influenced, so only retraining from scratch is exact unlearning.
+
+    *Differences from the paper*: in the paper the server stores all updates. Here each client stores the norms of its own,
+    so secure aggregation applies. Every round is calibrated, whereas the paper retains rounds only at an interval. As in
+    the paper, clients are weighted by their numbers of examples.
 
     >>> FedEraser(rounds=20, cohort=5, epochs=1).epochs
     1

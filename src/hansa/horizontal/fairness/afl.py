@@ -12,7 +12,6 @@ import numpy as np
 
 from hansa.algorithms import Algorithm, ClientRound, Feature, Learner, Requirements, Synchronous, ThreatModel
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.horizontal.fairness.tilted_average import make_tilted_average
 
 THREAT_MODEL: Final = ThreatModel(
@@ -26,16 +25,18 @@ _CUMULATIVE_LOSS: Final = "losses"
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class AFL(Synchronous):
     """AFL: minimize ``sum(lambda_i * F_i)`` over the model while maximizing it over the mixture weights ``lambda``.
 
     ``F_i`` is the global model's loss on client ``i``'s training data. The weights start as the aggregation weights,
     follow ``lambda_i <- lambda_i * exp(lambda_learning_rate * F_i)`` and are normalized every round. A client's weight is
-    unchanged in a round in which its update is not aggregated. The paper uses projected gradient ascent; with the
-    multiplicative update each client computes its own weight, which is compatible with secure aggregation. AFL is meant
-    for a few clients that take part in every round.
+    unchanged in a round in which its update is not aggregated. AFL is meant for a few clients that take part in every round.
+
+    *Differences from the paper*: the paper updates the weights by projected gradient ascent. With the multiplicative update
+    each client computes its own weight, which is compatible with secure aggregation. The weights start in proportion to the
+    numbers of examples, or equal with ``mean("uniform")``. A round is a whole local training instead of one gradient step,
+    and the result is the last model instead of the mean of all.
 
     >>> AFL(rounds=50, cohort=4).lambda_learning_rate
     0.1

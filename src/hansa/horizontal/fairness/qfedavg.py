@@ -52,12 +52,16 @@ class QFedAvg(Synchronous):
         h_i = F_i^q + q * F_i^(q - 1) * L * ||d_i||^2
         w <- w + sum(F_i^q * d_i) / sum(h_i)
 
-    Clients are weighted uniformly, as in the paper; ``q = 0`` is FedAvg with a uniform mean.
+    ``q = 0`` is FedAvg with a uniform mean.
 
     The fixed-point encoding of secure aggregation would round small values to 0, so clients divide ``F_i^q * d_i`` and
     ``h_i`` by the previous round's mean ``h_i``, which the server broadcasts. The first round has no such scale, so
     there ``F_i^q`` should exceed 1e-6. Clipping applies after this rescaling. DP aggregation stages do not release
     ``h_i``, so a plan that combines them with q-FedAvg is rejected.
+
+    *Differences from the paper*: apart from ``F_i^q``, the sampled clients have equal weights, as in the paper. The paper
+    samples them in proportion to their numbers of examples, which is :class:`~hansa.horizontal.engine.sampling.Weighted`;
+    the default sampling is uniform.
 
     >>> QFedAvg(rounds=50, cohort=10, q=2.0).q
     2.0

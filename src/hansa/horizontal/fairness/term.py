@@ -26,8 +26,11 @@ class TERM(Synchronous):
     """TERM: minimize the tilted loss ``log(mean(exp(tilt * F_i))) / tilt`` over the clients' training losses ``F_i``.
 
     The step is FedAvg's with each aggregation weight multiplied by ``exp(tilt * F_i)``, where ``F_i`` is taken at the
-    global model; ``mean("uniform")`` gives equal base weights. A large tilt follows only the worst client. Clipping
-    applies to the weighted update.
+    global model. A large tilt follows only the worst client. Clipping applies to the weighted update.
+
+    *Differences from the paper*: the tilt weights whole local updates and is normalized over the round's cohort, whereas
+    the paper's solvers weight gradients. Before the tilt, clients are weighted by their numbers of examples, as the groups
+    of the paper's hierarchical objective are; ``mean("uniform")`` makes them equal.
 
     >>> TERM(rounds=50, cohort=10, tilt=2.0).tilt
     2.0

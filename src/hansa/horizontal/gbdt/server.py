@@ -160,6 +160,10 @@ class FederatedGBDT(Protocol):
       :class:`~hansa.aggregation.dp.record_level.RecordLevelDP` against all other parties. With epsilon at most 10, secure
       aggregation is not required. The trees then depend on the noise.
 
+    *Differences from the paper*: the papers train on one machine's data. Histograms are summed, so every row has the weight
+    that it has there, whichever client holds it. The bins come from counts against the server's thresholds instead of a
+    quantile sketch.
+
     >>> import hansa as hs
     >>> x = np.random.default_rng(0).normal(size=(300, 2)).astype(np.float32)
     >>> data = hs.data.arrays(x, (x.sum(axis=1) > 0).astype(int)).partition(hs.data.IID(), parties=3)

@@ -1,8 +1,8 @@
 """HierFAVG: hierarchical federated averaging over clients, edge servers and a root server.
 
-Each edge runs FedAvg with the clients of its region, and the server runs FedAvg with the edges. The paper has one
-level of edges; here they can be nested. A *leaf edge* has clients as its children, which form its *region*, and an
-*inner edge* has other edges. To its parent, an edge looks like a client whose local training is some rounds of FedAvg.
+Each edge runs FedAvg with the clients of its region, and the server runs FedAvg with the edges. Edges can be nested. A
+*leaf edge* has clients as its children, which form its *region*, and an *inner edge* has other edges. To its parent, an
+edge looks like a client whose local training is some rounds of FedAvg.
 
 Source: Liu, Zhang, Song and Letaief, "Client-Edge-Cloud Hierarchical Federated Learning", ICC 2020, arXiv:1905.06641.
 """
@@ -72,6 +72,9 @@ class Hierarchical(Protocol):
     *Guarantees*: a single edge, or a chain of edges, is :class:`~hansa.horizontal.optimization.fedavg.FedAvg` with the
     leaf edge's number of rounds. If an edge fails or misses its quorum, the round loses only that edge's clients,
     provided that its parent still reaches ``edge_quorum``.
+
+    *Differences from the paper*: an edge may sample a cohort, whereas all of the paper's clients train in every round, and
+    edges may be nested. As in the paper, clients and edges are weighted by their numbers of examples.
 
     >>> protocol = Hierarchical(rounds=10, edges=3, cohort=5, edge_rounds=2)
     >>> protocol.regions([f"client-{i}" for i in range(18)])["edge-2"][:2]

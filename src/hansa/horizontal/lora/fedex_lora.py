@@ -1,8 +1,5 @@
 """FedEx-LoRA: exact aggregation of LoRA adapters, by adding the averaging residual to the base weights.
 
-In the paper the server computes the residual from each client's factors. Here each client sends the change in its
-product ``B A``, so the residual follows from averages alone and secure aggregation applies.
-
 Source: Singhal et al., "FedEx-LoRA", 2024 (arXiv 2410.09432).
 """
 
@@ -12,10 +9,10 @@ from dataclasses import dataclass
 from typing import Any, Final, final
 
 from hansa.algorithms import (
-    PARTIAL_TRAINING,
     Algorithm,
     Array,
     ClientRound,
+    Feature,
     Learner,
     LocalWork,
     Mean,
@@ -51,6 +48,11 @@ class FedExLoRA(Synchronous):
     A client also sends a delta for ``W``, of at most twice the adapter rank. ``powersgd`` at that rank before the mean
     sends it as two low-rank factors; secure aggregation needs it dense.
 
+    *Differences from the paper*: in the paper the server computes the residual from each client's factors. Here each client
+    sends the change in its product ``B A``, so the residual follows from averages alone and secure aggregation applies.
+    Clients are weighted by their numbers of examples, as in FedAvg over the adapters. The paper weights them equally, which
+    is ``mean("uniform")``.
+
     >>> import hansa as hs
     >>> FedExLoRA(rounds=20, cohort=4).scale is None
     True
@@ -75,7 +77,7 @@ class FedExLoRA(Synchronous):
             validation.positive("FedExLoRA.scale", self.scale)
 
     def requirements(self) -> Requirements:
-        return Requirements(features=PARTIAL_TRAINING)
+        return Requirements(features={Feature.FROZEN_TENSORS})
 
     def algorithm(self, learner: Learner) -> Algorithm:
         scale = resolve_scale(learner, self.scale, "FedExLoRA")

@@ -1,8 +1,5 @@
 """FLoRA: federated LoRA with heterogeneous ranks, merged into the base weights every round.
 
-In the paper the server stacks the clients' factors, and the product of the stacks is the mean of the products. Here
-each client sends its product, so the server needs no individual update.
-
 Source: Wang et al., "FLoRA", 2024 (arXiv 2409.05976).
 """
 
@@ -59,6 +56,10 @@ class FLoRA(Synchronous):
     *Guarantees*: the update to each effective weight is the mean of the clients' products, whatever their ranks, with
     or without secure aggregation. A product has at most the client's rank, so ``powersgd`` at the largest rank before
     the mean sends it losslessly as two low-rank factors.
+
+    *Differences from the paper*: in the paper the server stacks the clients' factors, and the product of the stacks is the
+    mean of the products. Here each client sends its product, so the server needs no individual update. As in the paper,
+    clients are weighted by their numbers of examples.
 
     >>> FLoRA(rounds=20, cohort=4, ranks={"rural-clinic": 2}).ranks["rural-clinic"]
     2

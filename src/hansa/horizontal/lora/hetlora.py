@@ -1,7 +1,5 @@
 """HetLoRA: federated LoRA with heterogeneous ranks, by zero-padding and norm-weighted averaging of the factors.
 
-Unlike in the paper, clients do not prune their own ranks: the plan fixes them.
-
 Source: Cho et al., "Heterogeneous LoRA for Federated Fine-tuning of On-Device Foundation Models", 2024
 (arXiv 2401.06432).
 """
@@ -15,10 +13,11 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.algorithms import (
-    PARTIAL_TRAINING,
     Algorithm,
     Array,
     ClientRound,
+    ClientWeights,
+    Feature,
     Learner,
     LocalWork,
     Mean,
@@ -53,12 +52,14 @@ THREAT_MODEL: Final = ThreatModel(
 class HetLoRA(Synchronous):
     """HetLoRA: a client of rank ``r`` trains the first ``r`` rows of ``A`` and columns of ``B``; the rest are 0.
 
-    Clients are weighted by the Frobenius norm of their products ``B A``, not by example counts.
-
     Only adapters are exchanged, and the aggregation of the products is inexact.
     :class:`~hansa.horizontal.lora.flora.FLoRA` is exact, at the cost of exchanging a larger model.
 
     *Guarantees*: with equal ranks and equal norms, the result is the plain mean of the adapters.
+
+    *Differences from the paper*: clients do not prune their own ranks, which the plan fixes. As in the paper, clients are
+    weighted by the Frobenius norm of their products ``B A``, and not by their numbers of examples. Here one norm covers all
+    of a client's adapters.
 
     >>> HetLoRA(rounds=20, cohort=4, ranks={"rural-clinic": 2}).ranks["rural-clinic"]
     2
@@ -83,7 +84,7 @@ class HetLoRA(Synchronous):
         return add_roster_check("HetLoRA", self.ranks, Synchronous.roles(self, learner, aggregation))
 
     def requirements(self) -> Requirements:
-        return Requirements(features=PARTIAL_TRAINING)
+        return Requirements(features={Feature.INITIAL_PARAMS}, weights=ClientWeights("uniform", "required"))
 
     def algorithm(self, learner: Learner) -> Algorithm:
         def truncate(local: ClientRound) -> Params:

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from typing import Any, Final, final
 
 from hansa.algorithms import (
-    PARTIAL_TRAINING,
     Algorithm,
     Array,
     ClientRound,
+    Feature,
     Layout,
     Learner,
     LocalWork,
@@ -25,20 +25,21 @@ from hansa.algorithms import (
     fedavg_step,
     match_tensors,
 )
-from hansa.config.aliases import accepts_former_spellings
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class RoLoRA(Synchronous):
     """RoLoRA: odd rounds train ``B`` and even rounds ``A``; other tensors, such as a classifier, train in every round.
 
     *Guarantees*: the aggregated ``B A`` is the mean of the clients' products, because they all share the frozen factor.
     DP noise on the aggregate does not change the frozen factor.
+
+    *Differences from the paper*: clients are weighted by their numbers of examples, as in FedAvg over the adapters. The
+    paper weights them equally, which is ``mean("uniform")``. The aggregation is exact with either.
 
     >>> RoLoRA(rounds=50, cohort=10).alternating_tensors
     ('*lora_B*', '*lora_A*')
@@ -63,7 +64,7 @@ class RoLoRA(Synchronous):
             )
 
     def requirements(self) -> Requirements:
-        return Requirements(features=PARTIAL_TRAINING)
+        return Requirements(features={Feature.FROZEN_TENSORS})
 
     def algorithm(self, learner: Learner) -> Algorithm:
         def work(local: ClientRound) -> LocalWork:

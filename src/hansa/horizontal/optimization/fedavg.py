@@ -23,6 +23,9 @@ class FedAvg(Synchronous):
     With the aggregation ``mean()``, the server step is ``w <- w + server_learning_rate * sum(n_k / n * (w_k - w))``. At
     a server learning rate of 1 this is the paper's ``w <- sum(n_k / n * w_k)``.
 
+    *Differences from the paper*: none at the default server learning rate. As in the paper, clients are weighted by their
+    numbers of examples.
+
     Args:
         server_learning_rate: the factor on the mean update.
 

@@ -48,6 +48,10 @@ class FedCM(Synchronous):
 
     DP aggregation stages do not release ``K``, so a plan that combines them with FedCM is rejected.
 
+    *Differences from the paper*: clients are weighted by their numbers of examples, so that ``alpha = 1`` is FedAvg. The
+    paper weights them equally, which is ``mean("uniform")``. Its clients all take the same number of steps, whereas ``K``
+    is a mean here.
+
     >>> FedCM(rounds=50, cohort=10).alpha
     0.1
 

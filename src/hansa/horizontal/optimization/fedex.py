@@ -39,7 +39,6 @@ from hansa.algorithms import (
     apply_mean_update,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Metrics
 from hansa.core.protocol import Aggregation, Role
 from hansa.core.rng import Key
@@ -78,7 +77,6 @@ class Setting:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedEx(Synchronous):
     """FedEx: each client samples a hyperparameter configuration, trains with it and reports its validation loss ratio.
@@ -90,13 +88,16 @@ class FedEx(Synchronous):
         eta_t   = policy_learning_rate * sqrt(2 log k) / sqrt(sum_s max_j g_sj^2)
         theta_j <- theta_j * exp(-eta_t * g_j), then normalized
 
-    The paper uses the loss minus a shared baseline. The ratio needs no baseline, is comparable across clients whose
-    losses differ in scale, and is capped at :data:`MAX_LOSS_RATIO`.
-
     Updates are averaged as in FedAvg, so the search costs one run plus each client's validation split. A client whose
     validation loss did not fall sends a zero update. Put ``clip`` before the mean if some learning rates may be far too
     high: a client with few classes does not see the damage to the others. The run reports the most probable
     configuration as ``setting`` (numbered from 1) and its probability as ``setting_chance``.
+
+    *Differences from the paper*: the paper scores a configuration by the validation loss minus a shared baseline, and
+    weights clients by their numbers of validation examples. The ratio needs no baseline, is comparable across clients whose
+    losses differ in scale, and is capped at :data:`MAX_LOSS_RATIO`. It is weighted like the updates, by the numbers of
+    training examples. The configurations form a grid, whereas the paper samples them around one point. The zero update is
+    not in the paper.
 
     >>> FedEx(rounds=50, cohort=10, learning_rates=(0.1, 1.0), local_epochs=(1, 5)).settings[1]
     Setting(learning_rate=0.1, epochs=5, proximal=0.0)

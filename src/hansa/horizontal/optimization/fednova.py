@@ -56,6 +56,9 @@ class FedNova(Synchronous):
 
     With equal step counts this is FedAvg. Clipping applies to the normalized update, which has the scale of one step.
 
+    *Differences from the paper*: with a proximal term, the authors' code takes ``tau_eff`` from the plain numbers of steps;
+    here it always follows the formula above. As in the paper, clients are weighted by their numbers of examples.
+
     >>> FedNova(rounds=50, cohort=10).mu
     0.0
 

@@ -38,6 +38,9 @@ class _FedOpt(Synchronous):
 class FedAvgM(_FedOpt):
     """FedAvg with server momentum: ``b <- momentum * b + delta; w <- w + server_learning_rate * b``.
 
+    *Differences from the paper*: the momentum is the heavy-ball form of the paper's formula, whereas its experiments use
+    Nesterov's. As in the paper, clients are weighted by their numbers of examples.
+
     >>> FedAvgM(rounds=50, cohort=10).momentum
     0.9
 
@@ -59,6 +62,9 @@ class FedAvgM(_FedOpt):
 @dataclass(frozen=True, kw_only=True)
 class FedAdagrad(_FedOpt):
     """FedAdagrad: FedAvg with Adagrad as the server optimizer.
+
+    *Differences from the paper*: clients are weighted by their numbers of examples, as in the paper's experiments. Its
+    Algorithm 2 weights them equally, which is ``mean("uniform")``.
 
     >>> FedAdagrad(rounds=50, cohort=10, server_learning_rate=0.1).tau
     0.001
@@ -104,6 +110,9 @@ class _AdamLike(_FedOpt):
 class FedAdam(_AdamLike):
     """FedAdam: FedAvg with Adam as the server optimizer, without bias correction as in the paper.
 
+    *Differences from the paper*: clients are weighted by their numbers of examples, as in the paper's experiments. Its
+    Algorithm 2 weights them equally, which is ``mean("uniform")``.
+
     >>> FedAdam(rounds=50, cohort=10, server_learning_rate=0.01).beta_2
     0.99
 
@@ -119,6 +128,9 @@ class FedAdam(_AdamLike):
 @dataclass(frozen=True, kw_only=True)
 class FedYogi(_AdamLike):
     """FedYogi: FedAvg with Yogi as the server optimizer.
+
+    *Differences from the paper*: clients are weighted by their numbers of examples, as in the paper's experiments. Its
+    Algorithm 2 weights them equally, which is ``mean("uniform")``.
 
     >>> FedYogi(rounds=50, cohort=10, server_learning_rate=0.01).beta_1
     0.9

@@ -30,9 +30,12 @@ THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 class FedProx(Synchronous):
     """FedProx: each client minimizes ``F_k(w) + mu / 2 * ||w - w_t||^2``, starting from the global model ``w_t``.
 
-    The server averages the local models. The learner's number of epochs determines the paper's inexactness. Client
-    sampling and weights come from the plan: ``mean("uniform")`` with
-    :class:`~hansa.horizontal.engine.sampling.Weighted` matches the paper.
+    The server averages the local models. The learner's number of epochs determines the paper's inexactness.
+
+    *Differences from the paper*: clients are sampled uniformly and weighted by their numbers of examples, as in the paper's
+    experiments. Its Algorithm 2 samples them by size and weights them equally, which is
+    :class:`~hansa.horizontal.engine.sampling.Weighted` with ``mean("uniform")``. A client that misses the deadline is left
+    out, whereas the paper aggregates a straggler's partial work.
 
     >>> FedProx(rounds=50, cohort=10, mu=0.1).mu
     0.1

@@ -42,6 +42,8 @@ class FedSGD(Synchronous):
     With the aggregation ``mean()``, the step is ``w <- w - lr * sum(n_k / n * grad F_k(w))``, using the learner's
     learning rate and its per-round schedule. The learner's batch size and epochs are ignored.
 
+    *Differences from the paper*: none with plain SGD. As in the paper, clients are weighted by their numbers of examples.
+
     >>> FedSGD(rounds=100, cohort=10).rounds
     100
 

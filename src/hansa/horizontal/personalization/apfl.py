@@ -12,7 +12,6 @@ from typing import Final, final
 import numpy as np
 
 from hansa.algorithms import (
-    PARTIAL_TRAINING,
     Algorithm,
     Array,
     ClientRound,
@@ -29,7 +28,6 @@ from hansa.algorithms import (
     fedavg_step,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 
 THREAT_MODEL: Final = ThreatModel(
     "The local model and the mixing weight never leave their client.",
@@ -44,13 +42,18 @@ _MIN_ALPHA: Final = 0.01
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class APFL(Synchronous):
     """APFL: each client mixes a local model ``v`` with the global ``w``: ``u = alpha * v + (1 - alpha) * w``.
 
     The global model is bit-identical to FedAvg's. A local step is ``v <- v - lr * alpha * g(u)``, with ``w`` fixed at
     the received model. ``Run.personal`` returns a client's ``u``. Each client trains twice per round.
+
+    *Differences from the paper*: the global model weights clients by their numbers of examples, so that it is FedAvg's. The
+    paper weights them equally, which is ``mean("uniform")``. In the paper ``w``, ``v`` and ``alpha`` all move in every
+    local step. Here ``v`` trains in a pass of its own against the received ``w``, and an adaptive ``alpha`` moves once per
+    round and stays at or above 0.01. That pass trains ``u`` at ``alpha^2`` times the learning rate, which is the step above
+    for SGD without weight decay.
 
     >>> APFL(rounds=50, cohort=10).alpha
     0.5
@@ -74,7 +77,7 @@ class APFL(Synchronous):
         validation.in_unit("APFL.alpha", self.alpha, zero=False)
 
     def requirements(self) -> Requirements:
-        features = PARTIAL_TRAINING | {Feature.LR_SCALE}
+        features = {Feature.INITIAL_PARAMS, Feature.LR_SCALE}
         if not self.adaptive:
             return Requirements(features=features)
 

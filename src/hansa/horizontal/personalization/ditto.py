@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.algorithms import (
-    PARTIAL_TRAINING,
     Algorithm,
     Array,
     ClientRound,
@@ -26,7 +25,6 @@ from hansa.algorithms import (
     fedavg_step,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 
 THREAT_MODEL: Final = ThreatModel(
     "A personalized model never leaves its client.",
@@ -37,13 +35,16 @@ _PERSONAL = "personal"
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Ditto(Synchronous):
     """Ditto: each client also trains a personalized model ``v`` on ``F_k(v) + lam / 2 * ||v - w||^2``.
 
     The global model ``w`` is bit-identical to FedAvg's. ``v`` is initialized from the first model that the client
     receives, and ``Run.personal`` returns it. Each client trains twice per round.
+
+    *Differences from the paper*: the global model weights clients by their numbers of examples, so that it is FedAvg's. The
+    authors' code weights them equally, which is ``mean("uniform")``. All clients share one ``lam``, whereas in the paper
+    each may select its own.
 
     >>> Ditto(rounds=50, cohort=10, lam=0.1).lam
     0.1
@@ -65,7 +66,7 @@ class Ditto(Synchronous):
         validation.not_negative("Ditto.lam", self.lam)
 
     def requirements(self) -> Requirements:
-        features = PARTIAL_TRAINING | {Feature.PROXIMAL_TERM} if self.lam else PARTIAL_TRAINING
+        features = {Feature.INITIAL_PARAMS, Feature.PROXIMAL_TERM} if self.lam else {Feature.INITIAL_PARAMS}
         return Requirements(features=features, proximal_terms={"lam": self.lam})
 
     def algorithm(self, learner: Learner) -> Algorithm:

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.algorithms import (
-    PARTIAL_TRAINING,
     Algorithm,
     ClientRound,
     Feature,
@@ -22,7 +21,6 @@ from hansa.algorithms import (
     select_head,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 
 THREAT_MODEL: Final = ThreatModel(
     "A fine-tuned head never leaves its client.",
@@ -31,13 +29,15 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedBABU(Synchronous):
     """FedBABU: the head stays frozen at its initialization in every round; clients fine-tune it before they evaluate.
 
     The run's model still has the initial head, so fine-tune it on your data before use. ``Run.personal`` does so on a
     client's examples.
+
+    *Differences from the paper*: clients fine-tune only the head, whereas the paper also evaluates fine-tuning of the whole
+    model. As in the paper, clients are weighted by their numbers of examples.
 
     >>> FedBABU(rounds=50, cohort=10).finetune_epochs
     5
@@ -60,7 +60,7 @@ class FedBABU(Synchronous):
         validation.count("FedBABU.finetune_epochs", self.finetune_epochs)
 
     def requirements(self) -> Requirements:
-        return Requirements(features=PARTIAL_TRAINING | {Feature.EPOCHS})
+        return Requirements(features={Feature.FROZEN_TENSORS, Feature.EPOCHS})
 
     def algorithm(self, learner: Learner) -> Algorithm:
         def work(local: ClientRound) -> LocalWork:

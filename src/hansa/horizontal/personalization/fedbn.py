@@ -7,15 +7,19 @@ ICLR 2021.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, final
+from typing import Final, Literal, final
 
 from hansa.algorithms import (
-    PARTIAL_TRAINING,
     Algorithm,
+    ClientRound,
+    ClientWeights,
+    Feature,
     Learner,
     Requirements,
+    Slots,
     Synchronous,
     ThreatModel,
+    Update,
     fedavg_step,
     select_batch_norm,
 )
@@ -35,17 +39,29 @@ class FedBN(Synchronous):
     and DP noise work without replacing them. ``Run.personal`` returns a client's full model. The central test set is
     not evaluated, because no client's normalization layers match it.
 
+    *Differences from the paper*: none by default. As in the paper, clients have equal weights.
+
     >>> FedBN(rounds=50, cohort=10).rounds
     50
 
-    The arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
+    Args:
+        weights: ``"uniform"`` as in the paper, or ``"examples"``; the plan's mean must weight by examples, its default.
+
+    The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
     Raises:
         PlanError: the learner does not support personalization.
     """
 
+    weights: Literal["uniform", "examples"] = "uniform"
+
     def requirements(self) -> Requirements:
-        return Requirements(features=PARTIAL_TRAINING)
+        weights = ClientWeights(self.weights, "chosen" if self.weights == "examples" else "default")
+        return Requirements(features={Feature.INITIAL_PARAMS}, weights=weights)
 
     def algorithm(self, learner: Learner) -> Algorithm:
-        return Algorithm(fedavg_step, personal_layers=select_batch_norm, groups=("batch_norm",))
+        def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
+            weight = update.weight if self.weights == "examples" else 1.0
+            return Update(update.delta, weight, update.scalars), local.client_state
+
+        return Algorithm(fedavg_step, report=report, personal_layers=select_batch_norm, groups=("batch_norm",))

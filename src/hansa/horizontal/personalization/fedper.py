@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.algorithms import (
-    PARTIAL_TRAINING,
     Algorithm,
+    Feature,
     Learner,
     Requirements,
     Synchronous,
@@ -33,6 +33,9 @@ class FedPer(Synchronous):
     Heads start from the initial model. ``Run.personal`` returns a client's full model. The global model's head is
     untrained, so the central test set is not evaluated.
 
+    *Differences from the paper*: all heads start from the same values, whereas each of the paper's clients draws its own.
+    As in the paper, clients are weighted by their numbers of examples.
+
     >>> FedPer(rounds=50, cohort=10, head=("classifier.*",)).head
     ('classifier.*',)
 
@@ -48,7 +51,7 @@ class FedPer(Synchronous):
     head: tuple[str, ...] = ()
 
     def requirements(self) -> Requirements:
-        return Requirements(features=PARTIAL_TRAINING)
+        return Requirements(features={Feature.INITIAL_PARAMS})
 
     def algorithm(self, learner: Learner) -> Algorithm:
         return Algorithm(

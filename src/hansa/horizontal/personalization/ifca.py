@@ -6,15 +6,15 @@ Source: Ghosh, Chung, Yin and Ramchandran, "An Efficient Framework for Clustered
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Final, final
+from typing import Any, Final, Literal, final
 
 import numpy as np
 
 from hansa.algorithms import (
-    PARTIAL_TRAINING,
     Algorithm,
     Array,
     ClientRound,
+    ClientWeights,
     Feature,
     Learner,
     LocalWork,
@@ -28,7 +28,7 @@ from hansa.algorithms import (
     Update,
 )
 from hansa.config import validation
-from hansa.horizontal.engine.gradient_steps import forbid_running_statistics
+from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
     "In addition, a contribution reveals the client's cluster. Secure aggregation is rejected, because it would reveal"
@@ -49,11 +49,16 @@ class IFCA(Synchronous):
     clusters. The run's model is that of cluster 0, so use the clients' metrics and ``Run.personal``. A node holds its
     cluster's model as it last trained it. A round costs ``clusters`` times the traffic of FedAvg.
 
+    *Differences from the paper*: the clients of a cluster have equal weights by default, as in the paper. The paper
+    initializes the cluster models independently, and also has variants that average gradients or share layers between the
+    clusters.
+
     >>> IFCA(rounds=50, cohort=10, clusters=3).clusters
     3
 
     Args:
-        clusters: the number of cluster models; 1 is FedAvg.
+        clusters: the number of cluster models; 1 is FedAvg with the same weights.
+        weights: ``"uniform"`` as in the paper, or ``"examples"``; the plan's mean must weight by examples, its default.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
@@ -62,22 +67,31 @@ class IFCA(Synchronous):
     """
 
     clusters: int = 2
+    weights: Literal["uniform", "examples"] = "uniform"
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.count("IFCA.clusters", self.clusters)
 
     def requirements(self) -> Requirements:
-        return Requirements(features=PARTIAL_TRAINING | {Feature.TRAINING_LOSS})
+        return Requirements(
+            features={Feature.INITIAL_PARAMS, Feature.TRAINING_LOSS},
+            rejects_dp_sgd="reveals which model has each client's lowest loss" if self.clusters > 1 else "",
+            weights=ClientWeights(self.weights, "chosen" if self.weights == "examples" else "default"),
+        )
 
     def algorithm(self, learner: Learner) -> Algorithm:
         # Cluster 0's model is the run's global model. The other clusters' models are server state.
         others = [f"cluster_{number}" for number in range(1, self.clusters)]
         names = ["cluster_0", *others]
-        refuse_statistics = forbid_running_statistics("IFCA")
 
         def slots(params: Params) -> Slots:
-            return {**refuse_statistics(params), **dict.fromkeys(others, params.flat)}
+            if params.layout.buffers:  # an update has room for only one model's statistics
+                raise ConfigError(
+                    "IFCA cannot train a model with running statistics, such as batch normalization;"
+                    " use group or layer normalization"
+                )
+            return dict.fromkeys(others, params.flat)
 
         def models(local: ClientRound) -> list[Array]:
             return [local.params.flat, *(local.server_state[name] for name in others)]
@@ -90,7 +104,8 @@ class IFCA(Synchronous):
             blocks = np.zeros((self.clusters, local.params.size), local.params.flat.dtype)
             blocks[cluster] = update.delta.array
             one_hot = {name: float(number == cluster) for number, name in enumerate(names)}
-            contribution = Update(Tensor(blocks.reshape(-1)), update.weight, {**update.scalars, **one_hot})
+            weight = update.weight if self.weights == "examples" else 1.0
+            contribution = Update(Tensor(blocks.reshape(-1)), weight, {**update.scalars, **one_hot})
 
             trained_model = models(local)[cluster] + update.delta.array
             return contribution, {"cluster": np.array([cluster]), _LAST_TRAINED: trained_model}

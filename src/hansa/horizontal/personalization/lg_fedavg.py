@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.algorithms import (
-    PARTIAL_TRAINING,
     Algorithm,
+    Feature,
     Learner,
     Requirements,
     Synchronous,
@@ -34,6 +34,10 @@ class LGFedAvg(Synchronous):
     This is the reverse of FedPer. Bodies start from the initial model. ``Run.personal`` returns a client's full model.
     The global model's body is untrained, so the central test set is not evaluated.
 
+    *Differences from the paper*: the paper's experiments first train the whole model with FedAvg; to do so, pass such a run
+    as the input ``model``. Its ensemble of all bodies for new clients is not built, because no body leaves its client. As
+    in the paper, clients are weighted by their numbers of examples.
+
     >>> LGFedAvg(rounds=50, cohort=10, head=("classifier.*",)).head
     ('classifier.*',)
 
@@ -49,7 +53,7 @@ class LGFedAvg(Synchronous):
     head: tuple[str, ...] = ()
 
     def requirements(self) -> Requirements:
-        return Requirements(features=PARTIAL_TRAINING)
+        return Requirements(features={Feature.INITIAL_PARAMS})
 
     def algorithm(self, learner: Learner) -> Algorithm:
         return Algorithm(
