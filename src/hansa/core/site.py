@@ -1,4 +1,4 @@
-"""A party's identity and durable storage, for learners that run the user's own code.
+"""A party's identity and durable storage, for learners that run the user's own code or keep their optimizer's state.
 
 The runtime attaches a :class:`Site` to a party's examples, so it reaches the learner in every protocol. State is a
 folder per round, committed by an atomic rename. A round that is replayed after a crash therefore starts from the same
@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,6 +28,7 @@ EXCHANGE_FOLDER: Final = "exchange"
 """The folder in a node's home through which running scripts exchange models with it."""
 _COMMITTED = "round-"
 _PENDING = "pending-"
+_PINNED = "pinned"
 
 
 @final
@@ -76,6 +77,8 @@ class Site:
         partition: in a simulation, the party's index and the number of parties; None on a node.
         held_out: the party's test ``Examples``, for trainers that monitor a validation metric; or None.
         run: the machine's programs, for learners that launch one.
+        checkpoint_marker: in a simulation with checkpoints, a file whose text changes with each of them. A party may be rounds
+            behind the one that triggers a checkpoint, so the round numbers alone do not tell which state a resumed run needs.
     """
 
     name: str
@@ -86,6 +89,7 @@ class Site:
     partition: tuple[int, int] | None = None
     held_out: Any = field(default=None, repr=False, compare=False)
     run: RunContext = field(default_factory=RunContext, repr=False, compare=False)
+    checkpoint_marker: Path | None = field(default=None, kw_only=True, repr=False, compare=False)
 
     @property
     def log(self) -> Path:
@@ -127,10 +131,31 @@ class Site:
 
         # A replay of this round starts from the latest earlier state, and a resumed run from the latest checkpointed one.
         needed = {*earlier[-1:], *checkpointed[-1:]}
+        pinned = self._pin_checkpointed_state(earlier)
+        if pinned in earlier:
+            needed.add(pinned)
+
         for other in set(rounds) - needed:
             shutil.rmtree(self._get_path(other))
 
         os.rename(pending, self._get_path(round))
+
+    def _pin_checkpointed_state(self, rounds: Sequence[int]) -> int:
+        """Return which of ``rounds`` was the latest when the simulation's last checkpoint was taken; 0 if none was."""
+        if self.checkpoint_marker is None or not self.checkpoint_marker.exists():
+            return 0
+
+        checkpoint = self.checkpoint_marker.read_text()
+        pin_file = self.folder / _PINNED
+        if pin_file.exists():
+            pinned_for, _, pinned_round = pin_file.read_text().partition(" ")
+            if pinned_for == checkpoint and pinned_round:
+                return int(pinned_round)
+
+        # This is the first commit since the checkpoint.
+        latest = max(rounds, default=0)
+        pin_file.write_text(f"{checkpoint} {latest}")
+        return latest
 
     def _list_rounds(self) -> list[int]:
         return sorted(int(path.name.removeprefix(_COMMITTED)) for path in self.folder.glob(f"{_COMMITTED}*"))
@@ -150,7 +175,7 @@ def get_site_folder(root: Path, party: str) -> Path:
 
 @runtime_checkable
 class SupportsSite(Protocol):
-    """A learner that needs :attr:`~hansa.core.examples.Examples.site`. Only for it does a runtime attach one."""
+    """A learner that runs the user's own code, and needs :attr:`~hansa.core.examples.Examples.site` for it."""
 
     def close(self) -> None:
         """Release what the learner holds for a run, such as processes. A simulation calls this when it ends.

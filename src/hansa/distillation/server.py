@@ -134,6 +134,7 @@ class Distilling(Protocol):
             Requirements(
                 data_options=(*TRAINING_OPTIONS, "test", "public"),
                 needs_arrays="computes logits of individual examples",
+                further_learners={f"learners.{party}": learner for party, learner in self.method.learners.items()},
             )
         ]
 

@@ -1,7 +1,7 @@
 """Local optimizers, as values that every learner can apply.
 
-Each follows the formula that PyTorch documents for the class of the same name, so that learners agree. A party keeps no
-optimizer state between rounds: momentum and moments start at zero in every local training.
+Each follows the formula that PyTorch documents for the class of the same name, so that learners agree. Momentum and
+moments start at zero in every local training, unless the learner has ``keep_optimizer``.
 """
 
 from __future__ import annotations

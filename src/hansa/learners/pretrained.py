@@ -261,7 +261,9 @@ class Pretrained:
 
     def _with_features(self, data: Examples) -> Examples:
         """Return the examples with cached features in place of their inputs."""
-        return data.read_by(self._cached_features)
+        with_features = data.read_by(self._cached_features)
+        with_features.site = data.site  # where the head keeps its optimizer's state
+        return with_features
 
     def _base(self, shape: tuple[int, ...]) -> FrozenNetwork:
         try:

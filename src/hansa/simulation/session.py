@@ -137,6 +137,7 @@ class Session:
         # The setup assigns these before the scheduler runs.
         self.resumption: Resumption | None = None
         self.scheduler: Scheduler | None = None
+        self.sites: Sites | None = None
         self.provenance = Provenance()
 
         # The scheduler's callbacks update these during the run.
@@ -153,6 +154,7 @@ class Session:
 
         path = None if self.folder is None else self.folder.path
         with open_sites(self.plan, self.settings, path, resume) as sites:
+            self.sites = sites
             return self._run(resume, sites)
 
     def _run(self, resume: bool, sites: Sites | None) -> Run:
@@ -452,6 +454,8 @@ class Session:
         keep_every = self.settings.keep_checkpoints
         keep = keep_every > 0 and round % keep_every == 0
         self.folder.write_checkpoint(snapshot, self.history, keep=keep)
+        if self.sites is not None:
+            self.sites.mark_checkpoint()
 
     def _on_failure(self, failure: Failure) -> None:
         """Record that a party's program raised, and stop the run if the settings say so."""

@@ -1,7 +1,7 @@
 """The sites of a simulated run's parties: where their learner keeps state between rounds.
 
 Some learners run the user's own code, such as a training script, which keeps files and may be launched as a separate
-program. A :class:`~hansa.core.site.Site` gives it a party's folder and the run's programs. It reaches the learner
+program. Others keep their optimizer's state. A :class:`~hansa.core.site.Site` gives it a party's folder and the run's programs. It reaches the learner
 attached to that party's examples, which :class:`SitedData` arranges.
 
 A plan may also carry its code as a *bundle*. The *launcher* is the program that runs the bundle.
@@ -10,16 +10,18 @@ A plan may also carry its code as a *bundle*. The *launcher* is the program that
 from __future__ import annotations
 
 import tempfile
+import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import final
+from typing import Final, final
 
 import numpy as np
 import numpy.typing as npt
 
 from hansa.config.programs import ENTRY, LAUNCHER, Program, read_program
+from hansa.core.capabilities import needs_sites
 from hansa.core.examples import Examples, LocalData, Shard, attach_site
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.params import Params
@@ -29,6 +31,8 @@ from hansa.data import FederatedData
 from hansa.errors import ConfigError
 from hansa.plan import Plan
 from hansa.simulation.settings import Simulation
+
+_CHECKPOINT_MARKER: Final = "checkpoint"
 
 
 @final
@@ -43,7 +47,21 @@ class Sites:
 
     def make_site(self, party: str) -> Site:
         """Return a party's site."""
-        return Site(party, get_site_folder(self.root, party), self.checkpoint_every, rounds=self.rounds, run=self.run)
+        return Site(
+            name=party,
+            folder=get_site_folder(self.root, party),
+            checkpoint_every=self.checkpoint_every,
+            rounds=self.rounds,
+            run=self.run,
+            checkpoint_marker=self.root / _CHECKPOINT_MARKER,
+        )
+
+    def mark_checkpoint(self) -> None:
+        """Make each site keep its current state until the next checkpoint, because the run can resume from it."""
+        self.root.mkdir(parents=True, exist_ok=True)
+        pending = self.root / f"{_CHECKPOINT_MARKER}.pending"
+        pending.write_text(uuid.uuid4().hex)
+        pending.replace(self.root / _CHECKPOINT_MARKER)
 
 
 @final
@@ -82,7 +100,7 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
     The state is kept in the run folder, for a later resume. Without one it is temporary.
     """
     learner = plan.learner
-    if not (isinstance(learner, SupportsSite) and learner.uses_site):
+    if not needs_sites(plan.protocol, learner):
         yield None
         return
 
@@ -97,7 +115,8 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
                 for stale in root.glob("party-*"):
                     remove_tree(stale)
 
-        stack.callback(learner.close)
+        if isinstance(learner, SupportsSite):
+            stack.callback(learner.close)
 
         programs = _resolve_programs(plan, settings)
         bundle = b"" if plan.bundle is None else plan.bundle.encoded

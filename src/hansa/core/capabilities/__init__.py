@@ -9,7 +9,7 @@ from hansa.core.capabilities.checks import check_components, check_work, compare
 from hansa.core.capabilities.conflicts import Conflict, find_conflicts, list_overridden_settings
 from hansa.core.capabilities.data_options import ALIGNMENT_OPTIONS, OPTIONS, TRAINING_OPTIONS, DataDescription
 from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature, list_features
-from hansa.core.capabilities.lookup import get_capabilities, list_requirements
+from hansa.core.capabilities.lookup import get_capabilities, list_requirements, needs_sites
 from hansa.core.capabilities.optimizer import OptimizerConstraint, OptimizerInfo
 from hansa.core.capabilities.records import FULL_BATCH, Capabilities, Requirements, TrainingSetting
 from hansa.core.capabilities.weights import ClientWeights, WeightHandling
@@ -39,5 +39,6 @@ __all__ = [
     "list_features",
     "list_overridden_settings",
     "list_requirements",
+    "needs_sites",
     "require_features",
 ]

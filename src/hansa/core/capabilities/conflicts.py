@@ -68,6 +68,7 @@ def find_conflicts(
         conflicts += _check_local_tensors(required, offered)
         conflicts += _compare_settings(required, offered)
         conflicts += _check_single_step(required, offered)
+        conflicts += _check_kept_state(offered)
 
     if data is not None:
         for name in sorted(data.options):
@@ -127,7 +128,7 @@ def _list_violations(constraint: OptimizerConstraint, offered: Capabilities) -> 
 
     if optimizer.momentum and not constraint.allows_momentum:
         yield "optimizer.momentum", f"needs SGD without momentum, not {optimizer.momentum}", "remove the momentum"
-    elif optimizer.momentum and optimizer.keeps_state:
+    elif optimizer.momentum and optimizer.keeps_state and not constraint.allows_kept_momentum:
         yield "keep_optimizer", "needs momentum that starts at 0 in each round", "remove keep_optimizer"
 
     if optimizer.weight_decay and not constraint.allows_weight_decay:
@@ -261,6 +262,16 @@ def _check_single_step(required: Sequence[Requirements], offered: Capabilities) 
             " schedule restarts in each; use one over rounds"
         )
         yield Conflict("warning", "optimizer.schedule_unused", "learner.optimizer.schedule", message)
+
+
+def _check_kept_state(offered: Capabilities) -> Iterator[Conflict]:
+    """Report a learner that is asked to keep the state of an optimizer which has none."""
+    optimizer = offered.optimizer
+    if optimizer is not None and optimizer.keeps_state and not optimizer.has_state:
+        message = (
+            "keep_optimizer has no effect, because SGD without momentum has no state; set a momentum, or remove it"
+        )
+        yield Conflict("warning", "optimizer.stateless", "learner.keep_optimizer", message)
 
 
 def _compare_data_option(

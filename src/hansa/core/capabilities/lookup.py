@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from hansa.core.capabilities.records import Capabilities, Requirements
+from hansa.core.site import uses_site
 
 
 def get_capabilities(learner: Any) -> Capabilities:
@@ -35,6 +36,20 @@ def list_requirements(protocol: Any, stages: Iterable[Any] = ()) -> list[Require
         named.append(replace(record, name=record.name or type(stage).__name__))
 
     return named
+
+
+def needs_sites(protocol: Any, learner: Any) -> bool:
+    """Return whether the parties need a :class:`~hansa.core.site.Site`, for a learner's own code or its optimizer's state."""
+    learners = [learner]
+    for record in list_requirements(protocol):
+        learners += record.further_learners.values()
+
+    return any(uses_site(candidate) or _keeps_optimizer_state(candidate) for candidate in learners)
+
+
+def _keeps_optimizer_state(learner: Any) -> bool:
+    optimizer = get_capabilities(learner).optimizer
+    return optimizer is not None and optimizer.keeps_state and optimizer.has_state
 
 
 def _get_requirements(component: Any) -> Requirements:

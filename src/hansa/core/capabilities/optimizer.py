@@ -68,6 +68,7 @@ class OptimizerConstraint:
     Args:
         reason: why the algorithm needs SGD, as a clause such as "its momentum is the server's".
         allows_momentum: whether SGD may have momentum within a local training.
+        allows_kept_momentum: whether that momentum may also carry over between local trainings.
         allows_weight_decay: whether it may have weight decay.
         schedule_units: what a learning-rate schedule may count.
         waived_by: a feature with which a learner measures what the algorithm would otherwise derive from the hyperparameters.
@@ -76,6 +77,7 @@ class OptimizerConstraint:
 
     reason: str
     allows_momentum: bool = False
+    allows_kept_momentum: bool = False
     allows_weight_decay: bool = True
     schedule_units: tuple[ScheduleUnit, ...] = ("rounds",)
     waived_by: Feature | None = None

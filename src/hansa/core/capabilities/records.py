@@ -82,6 +82,8 @@ class Requirements:
         allows_local_tensors: whether its clients store the tensors whose role is local.
         weights: how an algorithm weights its clients. A synchronous algorithm that leaves this None weights them by examples.
         weight_handling: what a stage does with those weights; None if it passes them on.
+        further_learners: the protocol's own learners by the setting that holds them, such as ``"learners.north"``. They must
+            meet its requirements too.
         remedy: what to do if the learner lacks a feature; by default, to choose another algorithm or learner.
         assumed: the data options and ``"lazy"`` of a protocol that declares nothing; see :attr:`Capabilities.assumed`.
         name: the component's name in messages; by default that of its class.
@@ -98,6 +100,7 @@ class Requirements:
     allows_local_tensors: bool = False
     weights: ClientWeights | None = None
     weight_handling: WeightHandling | None = None
+    further_learners: Mapping[str, Any] = field(default_factory=dict)
     remedy: str = ""
     assumed: Collection[str] = frozenset()
     name: str = ""

@@ -292,14 +292,16 @@ def _fit(
     learner: Learner, validation_fraction: float, params: Params, data: Examples, work: LocalWork, rng: Key
 ) -> Update:
     """Train on a client's training split; return the update with the loss ratio on its validation split."""
+    site = data.site  # a subset has none, but the learner keeps its state there
     data = data.drop_zero_weights()
     order = _SPLIT_KEY.permutation(len(data))  # fixed across rounds, so validation examples are never trained on
     n_validation = min(len(data) - 1, math.ceil(validation_fraction * len(data)))
     if n_validation < 1:
-        return _attach_ratio(learner.fit(params, data, work, rng), 1.0)
+        return _attach_ratio(learner.fit(params, data if site is None else data.at(site), work, rng), 1.0)
 
     validation_split = data.subset(order[:n_validation])
     training_split = data.subset(order[n_validation:])
+    training_split.site = site
     update = learner.fit(params, training_split, work, rng)
     before = float(learner.evaluate(params, validation_split)["loss"])
     after = math.inf

@@ -40,7 +40,8 @@ class FedSGD(Synchronous):
     """FedSGD: each sampled client takes one full-batch gradient step, and the server averages the results.
 
     With the aggregation ``mean()``, the step is ``w <- w - lr * sum(n_k / n * grad F_k(w))``, using the learner's
-    learning rate and its per-round schedule. The learner's batch size and epochs are ignored.
+    learning rate and its per-round schedule. The learner's batch size and epochs are overridden. Its momentum
+    acts only with ``keep_optimizer``; with full participation, the run then equals centralized gradient descent with momentum.
 
     *Differences from the paper*: none with plain SGD. As in the paper, clients are weighted by their numbers of examples.
 
@@ -57,7 +58,7 @@ class FedSGD(Synchronous):
         reason = "its one local step must be the gradient times the learning rate"
         return Requirements(
             features={Feature.STEPS, Feature.FULL_BATCH},
-            optimizer=OptimizerConstraint(reason=reason, allows_momentum=True),
+            optimizer=OptimizerConstraint(reason=reason, allows_momentum=True, allows_kept_momentum=True),
             overrides={"steps": 1, "batch_size": FULL_BATCH},
         )
 

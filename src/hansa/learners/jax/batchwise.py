@@ -16,12 +16,13 @@ from hansa.core.tensor import Array
 from hansa.learners.jax.training import Batch, Traced, TrainConfig, take_optimizer_step
 
 
-def train(config: TrainConfig, start: Array, batch: Batch) -> tuple[Array, Array]:
+def train(config: TrainConfig, start: Array, batch: Batch) -> tuple[Array, Array, list[Array] | None]:
     """Return what :func:`hansa.learners.jax.training.train` returns."""
     layout = config.structure.layout
     parties = len(batch.x)
     deltas = np.zeros((parties, layout.size), layout.dtype)
     losses = np.zeros(parties)
+    moments = None if batch.kept is None else [moment.copy() for moment in batch.kept.moments]
     for party in range(parties):
         origin = start if start.ndim == 1 else start[party]
         zeros = np.zeros(layout.size, layout.dtype)
@@ -30,18 +31,22 @@ def train(config: TrainConfig, start: Array, batch: Batch) -> tuple[Array, Array
 
         terms = jax.device_put((origin, batch.proximal[party], linear, frozen))
         flat = origin
-        state = (zeros, zeros)
+        state = (zeros, zeros) if moments is None else (moments[0][party], moments[1][party])
+        earlier_steps = 0 if batch.kept is None else batch.kept.steps[party]
         for index in range(batch.steps[party]):
             padded_rows = batch.indices[party, index]
             rows = padded_rows[padded_rows >= 0]
             key = None if batch.keys is None else jax.random.fold_in(batch.keys[party], index)
             examples = (batch.x[party, rows], batch.y[party, rows], batch.weights[party, rows])
-            flat, state, loss = _step(config, flat, state, terms, examples, key, batch.rates[party, index], index)
+            rate = batch.rates[party, index]
+            flat, state, loss = _step(config, flat, state, terms, examples, key, rate, earlier_steps + index)
             losses[party] += float(loss) * len(rows)
 
         deltas[party] = flat - origin
+        if moments is not None:
+            moments[0][party], moments[1][party] = state
 
-    return deltas, losses
+    return deltas, losses, moments
 
 
 def compute_loss(config: TrainConfig, flat: Traced, examples: Traced, key: Traced = None) -> tuple[Traced, Traced]:

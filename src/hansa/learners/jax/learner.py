@@ -39,11 +39,13 @@ from hansa.learners.jax.model import (
     to_jax_keys,
     unflatten_names,
 )
+from hansa.learners.jax.optimizer_state import pack_optimizer_states, unpack_optimizer_states
 from hansa.learners.jax.training import Batch, TrainConfig, bucket_size, pad_and_stack
 from hansa.learners.loss_checks import double_activation_error
 from hansa.learners.minibatches import minibatches, padded_batches, rate_table
 from hansa.learners.numpy.inputs import check_finite
 from hansa.learners.numpy.training import Pool
+from hansa.learners.optimizer_state import fit_with_kept_state, is_state_loaded
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 
 _CHUNK_BYTES = 160 * 2**20
@@ -84,13 +86,14 @@ class Jax:
             backend; a pair ``(init, apply)`` with ``init(key, x) -> variables`` and ``apply(variables, x) -> outputs`` for
             a batch ``x``; or an import path ``"package.module:Name"``. Wrap Flax NNX modules in ``nnx.bridge.ToLinen``.
         loss: ``cross_entropy``, ``bce_with_logits``, ``mse``, or a per-example function ``(output, target) -> number``.
-        optimizer: the local optimizer; its state is reset for each local training.
+        optimizer: the local optimizer; without ``keep_optimizer``, its state is reset for each local training.
         batch_size: examples per step; an epoch's last batch may be smaller.
         epochs: local epochs.
         training: extra keyword arguments of ``apply`` in training, such as ``{"train": True}``. It then also receives
             ``rngs={"dropout": key}``.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``accuracy``, or ``mse`` and ``mae``, depending on the loss.
+        keep_optimizer: whether each party keeps its optimizer's momentum or moments, and its step count, between rounds.
 
     Raises:
         ConfigError: a setting is invalid, or the model does not accept the examples.
@@ -104,11 +107,12 @@ class Jax:
     epochs: int = 1
     training: Mapping[str, Any] = field(default_factory=dict, hash=False)
     metrics: tuple[measures.MetricSpec, ...] | None = None
+    keep_optimizer: bool = False
     resolved_model: Model = field(init=False, repr=False, compare=False)
     resolved_loss: Loss = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "batch_size", "epochs")
+        coerce_fields(self, "batch_size", "epochs", "keep_optimizer")
         if not isinstance(self.optimizer, SGD | Adam | AdamW):
             raise ConfigError(f"Jax.optimizer must be SGD, Adam or AdamW, not {self.optimizer!r}")
 
@@ -132,8 +136,8 @@ class Jax:
         data_options = ("weight", "missing") if isinstance(self.loss, str) else ("weight", "missing", "event")
         return Capabilities(
             features=BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS},
-            optimizer=self.optimizer.describe(),
-            settings=read_settings(self, "optimizer", "batch_size", "epochs"),
+            optimizer=replace(self.optimizer.describe(), keeps_state=self.keep_optimizer),
+            settings=read_settings(self, "optimizer", "batch_size", "epochs", "keep_optimizer"),
             data_options=data_options,
         )
 
@@ -175,6 +179,9 @@ class Jax:
         if not datas:
             return []
 
+        if self.keep_optimizer and not is_state_loaded(works):
+            return fit_with_kept_state(self.fit_many, self.optimizer, params, datas, works, rngs)
+
         model, start = get_initial_values(params)
         matrix = np.zeros((len(datas), model.size), model.flat.dtype)
         scalars = [{"loss": 0.0, "steps": 0.0}] * len(datas)
@@ -205,7 +212,8 @@ class Jax:
             start = pad_and_stack([start], 1, len(batch.x))[0]
 
         train = batchwise.train if config.structure.is_batchwise else training.train
-        padded_deltas, padded_losses = train(config, start, batch)
+        padded_deltas, padded_losses, moments = train(config, start, batch)
+        unpack_optimizer_states(works, moments)
         deltas = np.asarray(padded_deltas)[: len(datas)]
         losses = np.asarray(padded_losses)[: len(datas)]
         if not (np.isfinite(deltas).all() and np.isfinite(losses).all()):
@@ -449,6 +457,7 @@ class Jax:
             linear=_stack_rows(corrections, np.zeros(layout.size, layout.dtype), parties),
             frozen=_stack_rows(frozen, np.zeros(layout.size, np.bool_), parties),
             keys=to_jax_keys(padded_rngs) if self._training else None,
+            kept=pack_optimizer_states(works, layout, parties),
         )
 
 

@@ -19,6 +19,7 @@ import numpy.typing as npt
 from hansa.core.tensor import Array
 from hansa.learners.jax.losses import Loss
 from hansa.learners.jax.model import Form, Model
+from hansa.learners.jax.optimizer_state import KeptStates
 from hansa.learners.optimizers import SGD, AdamW, Optimizer
 
 Traced: TypeAlias = Any
@@ -70,6 +71,7 @@ class Batch:
         linear: the algorithm's corrections, which are added to each gradient, (parties, size); None if no party has one.
         frozen: the mask of frozen parameters, (parties, size); None if all are trained.
         keys: dropout keys, (parties,); None for a deterministic model.
+        kept: the optimizer states from earlier rounds; None to start new optimizers and discard them.
     """
 
     x: Array
@@ -82,14 +84,15 @@ class Batch:
     linear: Array | None
     frozen: npt.NDArray[np.bool_] | None
     keys: Any
+    kept: KeptStates | None = None
 
 
 jax.tree_util.register_dataclass(Batch)
 
 
 @partial(jax.jit, static_argnums=0)
-def train(config: TrainConfig, start: Traced, batch: Batch) -> tuple[Traced, Traced]:
-    """Return each party's parameter delta, shape (parties, size), and its summed training loss.
+def train(config: TrainConfig, start: Traced, batch: Batch) -> tuple[Traced, Traced, Traced]:
+    """Return each party's parameter delta, shape (parties, size), its summed training loss, and its moments if it keeps them.
 
     ``start`` is shared, shape (size,), or per party, shape (parties, size).
     """
@@ -105,16 +108,17 @@ class _LoopState(NamedTuple):
     loss_sum: Traced
 
 
-def _train_party(config: TrainConfig, start: Traced, batch: Batch) -> tuple[Traced, Traced]:
-    """Return one party's delta and summed loss. Under ``vmap``, the arrays of ``batch`` lack their axis of parties."""
+def _train_party(config: TrainConfig, start: Traced, batch: Batch) -> tuple[Traced, Traced, Traced]:
+    """Return one party's part of :func:`train`. Under ``vmap``, the arrays of ``batch`` lack their axis of parties."""
 
     def step(index: Traced, state: _LoopState) -> _LoopState:
         grad, batch_loss = _compute_step_gradient(config, state.flat, batch, index)
         correction = 0 if batch.linear is None else batch.linear
         grad += batch.proximal * (state.flat - start) + correction
 
+        steps_taken = index if batch.kept is None else index + batch.kept.steps
         updated, optimizer_state = take_optimizer_step(
-            config.optimizer, state.flat, grad, state.optimizer_state, batch.rates[index], index
+            config.optimizer, state.flat, grad, state.optimizer_state, batch.rates[index], steps_taken
         )
         if batch.frozen is not None:
             updated = jnp.where(batch.frozen, start, updated)
@@ -122,10 +126,12 @@ def _train_party(config: TrainConfig, start: Traced, batch: Batch) -> tuple[Trac
 
     is_stateless = isinstance(config.optimizer, SGD) and not config.optimizer.momentum
     moments = 0 if is_stateless else jnp.zeros_like(start)
-    initial = _LoopState(flat=start, optimizer_state=(moments, moments), loss_sum=jnp.zeros((), start.dtype))
+    optimizer_state = (moments, moments) if batch.kept is None else batch.kept.moments
+    initial = _LoopState(flat=start, optimizer_state=optimizer_state, loss_sum=jnp.zeros((), start.dtype))
 
     trained = jax.lax.fori_loop(0, batch.steps, step, initial)
-    return trained.flat - start, trained.loss_sum
+    final_moments = None if batch.kept is None else trained.optimizer_state
+    return trained.flat - start, trained.loss_sum, final_moments
 
 
 def _compute_step_gradient(config: TrainConfig, flat: Traced, batch: Batch, step: Traced) -> tuple[Traced, Traced]:

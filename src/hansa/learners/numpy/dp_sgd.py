@@ -130,7 +130,7 @@ def _train_party(
 
     # ``layers`` are views of ``flat``, which each step changes in place.
     flat = start.copy()
-    state = optimizer_step.start(config.optimizer, flat[None])
+    state, earlier_steps = optimizer_step.resume(config.optimizer, flat[None], [work])
     layers = config.network.layers(flat[None])
     per_epoch = math.ceil(len(rows) / config.batch_size)
     clip_norm = private_steps.privacy.max_grad_norm
@@ -152,7 +152,8 @@ def _train_party(
             gradient += work.gradient_correction
 
         rate = learning_rate(config.optimizer, work, step // per_epoch, step)
-        optimizer_step.step(config.optimizer, flat[None], gradient[None], state, rate, step)
+        steps_taken = step if earlier_steps is None else step + earlier_steps
+        optimizer_step.step(config.optimizer, flat[None], gradient[None], state, rate, steps_taken)
 
     return flat - start
 

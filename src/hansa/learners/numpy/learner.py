@@ -28,6 +28,7 @@ from hansa.learners.numpy.evaluation import backpropagate, evaluate_parties, mea
 from hansa.learners.numpy.initializers import init_params
 from hansa.learners.numpy.network import Network
 from hansa.learners.numpy.training import TrainConfig, gradients, train
+from hansa.learners.optimizer_state import fit_with_kept_state, is_state_loaded
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, refuse_private, require_noise
 
@@ -51,6 +52,7 @@ class NetworkLearner(ABC):
     dtype: Precision
     metrics: tuple[MetricSpec, ...] | None
     dp_sgd: DPSGDConfig | None
+    keep_optimizer: bool
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -72,8 +74,8 @@ class NetworkLearner(ABC):
         is_private = self.dp_sgd is not None
         return Capabilities(
             features=DP_SGD_FEATURES if is_private else BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS},
-            optimizer=self.optimizer.describe(),
-            settings=read_settings(self, "optimizer", "batch_size", "epochs"),
+            optimizer=replace(self.optimizer.describe(), keeps_state=self.keep_optimizer),
+            settings=read_settings(self, "optimizer", "batch_size", "epochs", "keep_optimizer"),
             data_options=("weight",),
             uses_dp_sgd=is_private,
             limited_by="dp_sgd" if is_private else "",
@@ -97,6 +99,9 @@ class NetworkLearner(ABC):
         """Train many parties together, all from one model or each from its own."""
         if not datas:
             return []
+
+        if self.keep_optimizer and not is_state_loaded(works):
+            return fit_with_kept_state(self.fit_many, self.optimizer, params, datas, works, rngs)
 
         if self.dp_sgd is not None or self.engine == "book":
             params, works = apply_start_values(params, works)

@@ -51,6 +51,7 @@ class Linear(NetworkLearner):
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``mse`` and ``mae``.
         dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
+        keep_optimizer: whether each party keeps its optimizer's momentum or moments, and its step count, between rounds.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -65,6 +66,7 @@ class Linear(NetworkLearner):
     dtype: Precision = "float32"
     metrics: tuple[MetricSpec, ...] | None = None
     dp_sgd: DPSGDConfig | None = None
+    keep_optimizer: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
@@ -110,6 +112,7 @@ class Softmax(NetworkLearner):
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``accuracy``.
         dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
+        keep_optimizer: whether each party keeps its optimizer's momentum or moments, and its step count, between rounds.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -126,6 +129,7 @@ class Softmax(NetworkLearner):
     metrics: tuple[MetricSpec, ...] | None = None
     class_weights: ClassWeights = None
     dp_sgd: DPSGDConfig | None = None
+    keep_optimizer: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
@@ -181,6 +185,7 @@ class MLP(NetworkLearner):
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``accuracy``, or ``mse`` and ``mae``.
         dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
+        keep_optimizer: whether each party keeps its optimizer's momentum or moments, and its step count, between rounds.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -199,6 +204,7 @@ class MLP(NetworkLearner):
     metrics: tuple[MetricSpec, ...] | None = None
     class_weights: ClassWeights = None
     dp_sgd: DPSGDConfig | None = None
+    keep_optimizer: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)

@@ -43,7 +43,7 @@ def train(
     steps = steps_per_epoch * epochs if work.steps is None else work.steps
 
     flat = start.copy()
-    state = optimizer_step.start(config.optimizer, flat[None])
+    state, earlier_steps = optimizer_step.resume(config.optimizer, flat[None], [work])
     loss_sum = 0.0
     examples_seen = 0
     for index in range(steps):
@@ -58,7 +58,8 @@ def train(
 
         # The optimizer works on a stack of parties. flat[None] is a stack of one and a view, so flat changes in place.
         rate = learning_rate(config.optimizer, work, epoch, index)
-        optimizer_step.step(config.optimizer, flat[None], grad.astype(flat.dtype)[None], state, rate, index)
+        steps_taken = index if earlier_steps is None else index + earlier_steps
+        optimizer_step.step(config.optimizer, flat[None], grad.astype(flat.dtype)[None], state, rate, steps_taken)
         if frozen is not None:
             flat[frozen] = start[frozen]
 

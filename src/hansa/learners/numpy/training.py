@@ -116,7 +116,7 @@ def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWor
     start = _starts(centre, sorted_works)
     weights = start.copy()
     grads = np.empty_like(weights)
-    state = optimizer_step.start(optimizer, weights)
+    state, earlier_steps = optimizer_step.resume(optimizer, weights, sorted_works)
     terms = _Terms(sorted_works, centre)
     is_plain_sgd = optimizer_step.is_plain(optimizer)
     frozen = _frozen_mask(sorted_works, config.network, flat.dtype.name)
@@ -168,7 +168,8 @@ def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWor
                     terms.add(block, block_grad, rows)
 
                 block_state = tuple(buffer[rows] for buffer in state)
-                optimizer_step.step(optimizer, block, block_grad, block_state, block_rate, step)
+                index = step if earlier_steps is None else step + earlier_steps[rows]
+                optimizer_step.step(optimizer, block, block_grad, block_state, block_rate, index)
                 if frozen is not None:
                     np.copyto(block, start[rows], where=frozen[rows])
 

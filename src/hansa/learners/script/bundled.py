@@ -325,6 +325,13 @@ def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) ->
     if isinstance(learner, TreeLearner) or has_local_tensors(learner) or getattr(learner, "keeps_statistics", False):
         raise ConfigError("a code bundle supports neither trees nor tensors that stay local; use the learner script")
 
+    optimizer = get_capabilities(learner).optimizer
+    if optimizer is not None and optimizer.keeps_state:
+        raise ConfigError(
+            "the learner of a code bundle has no storage between rounds; remove keep_optimizer, use the learner script, or"
+            " install the model at the nodes"
+        )
+
     # Learners cache models by their factory. Two bundles may use the same name for it, but never the same object.
     objects = {}
     for key, value in _list_settings(learner).items():

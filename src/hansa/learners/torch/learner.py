@@ -37,6 +37,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.learners.metrics import MetricSpec
 from hansa.learners.minibatches import Minibatches, minibatches
+from hansa.learners.optimizer_state import fit_with_kept_state, is_state_loaded
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.dispatch import Dispatcher
@@ -99,6 +100,7 @@ _TRAINING_SETTINGS = (
     "unfreeze_at_round",
     "precision",
     "buffers",
+    "keep_optimizer",
 )
 _PRECISIONS = {"float32": None, "bfloat16": torch.bfloat16, "float16": torch.float16}
 _CHUNK_BYTES = 160 * 2**20
@@ -147,7 +149,7 @@ class Torch:
             as ``nn.CrossEntropyLoss(weight=torch.tensor([1.0, 50.0]))`` or
             ``{"name": "cross_entropy", "weight": [1.0, 50.0]}``, whose settings the plan stores; or a callable
             ``(output, target) -> scalar``.
-        optimizer: the local optimizer; its state is reset for each local training.
+        optimizer: the local optimizer; without ``keep_optimizer``, its state is reset for each local training.
         batch_size: examples per batch; an epoch's last batch may be smaller.
         accumulate_grad_batches: batches per optimizer step. A step equals one on their union, unless the model or the loss mixes the
             examples of a batch, as BatchNorm does. ``steps`` and schedules count optimizer steps.
@@ -173,6 +175,8 @@ class Torch:
         dp_sgd: DP-SGD settings for example-level differential privacy; None disables it. The model and the loss then
             see one example at a time, and whatever they write to the module or to the loss object is discarded.
         roles: overrides tensor roles by name or glob pattern, such as ``{"head.*": "local"}``.
+        keep_optimizer: whether each party keeps its optimizer's momentum or moments, and its step count, between rounds.
+            Only the sequential engine can do so.
 
     Raises:
         ConfigError: a setting is invalid.
@@ -198,12 +202,13 @@ class Torch:
     accumulate_grad_batches: int = 1
     evaluation_batch_size: int | None = None
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
+    keep_optimizer: bool = False
     resolved_loss: Loss = field(init=False, repr=False, compare=False)
     resolved_metrics: tuple[Metric, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs", "steps", "max_grad_norm", "drop_last", "device", "expected_fits")
-        coerce_fields(self, "accumulate_grad_batches", "evaluation_batch_size")
+        coerce_fields(self, "accumulate_grad_batches", "evaluation_batch_size", "keep_optimizer")
         if not (isinstance(self.model, str | nn.Module) or callable(self.model)):
             raise ConfigError(
                 f"Torch.model must be a module, a module factory or 'package.module:Name', not {self.model!r}"
@@ -244,6 +249,9 @@ class Torch:
                 " batch_size by it"
             )
 
+        if self.keep_optimizer and self.engine not in ("auto", "sequential"):
+            raise ConfigError(f"Torch.engine {self.engine!r} cannot keep the optimizer's state; use engine='auto'")
+
         check_layers(self.layer_lr_scales, self.unfreeze_at_round)
         check_roles("Torch.roles", self.roles)
         if self.dp_sgd is not None and (self.layer_lr_scales or self.unfreeze_at_round):
@@ -273,7 +281,9 @@ class Torch:
         data_options = ("weight", "missing") if isinstance(self.loss, str) else ("weight", "missing", "event")
         return Capabilities(
             features=DP_SGD_FEATURES if is_private else _FEATURES,
-            optimizer=replace(self.optimizer.describe(), has_layer_rates=has_layer_rates),
+            optimizer=replace(
+                self.optimizer.describe(), has_layer_rates=has_layer_rates, keeps_state=self.keep_optimizer
+            ),
             settings=read_settings(self, *_TRAINING_SETTINGS),
             data_options=data_options,
             lazy_data="unsupported" if self._array_setting else "supported",
@@ -380,6 +390,9 @@ class Torch:
         model = get_initial_values(models)[0]
         (work,) = apply_unfreezing(works, model.layout, self.layer_lr_scales, self.unfreeze_at_round)
         make_frozen_mask(model.layout, work.trainable)  # only to validate the names
+        if self.keep_optimizer and not is_state_loaded([work]):
+            return self._fit_with_kept_state(model, [data], [work], [rng])[0]
+
         config = self._make_config(training=True)
         cached = get_cached_module(config, model, data.shape)
         exchanged = cached.extract_exchanged(model)
@@ -432,6 +445,9 @@ class Torch:
         works = apply_unfreezing(
             works, get_initial_values(params)[0].layout, self.layer_lr_scales, self.unfreeze_at_round
         )
+        if self.keep_optimizer and not is_state_loaded(works):
+            return self._fit_with_kept_state(params, datas, works, rngs)
+
         if len({work.trainable for work in works}) > 1:  # an engine needs one trainable set for all parties
             return self._fit_by_trainable_set(params, datas, works, rngs)
 
@@ -478,6 +494,24 @@ class Torch:
             updates = [Update(u.delta, weight, u.scalars) for u, weight in zip(updates, weights, strict=True)]
 
         return pad_updates(updates, exchanged, model)
+
+    def _fit_with_kept_state(
+        self,
+        params: Params | Sequence[Params],
+        datas: Sequence[Examples],
+        works: Sequence[LocalWork],
+        rngs: Sequence[Key],
+    ) -> list[Update]:
+        """Train each party from its optimizer's state. The works must already name the tensors that are trained."""
+        return fit_with_kept_state(
+            self.fit_many,
+            self.optimizer,
+            params,
+            datas,
+            works,
+            rngs,
+            to_array=lambda moment: array_of(torch.as_tensor(moment)),
+        )
 
     def _fit_by_trainable_set(
         self,

@@ -13,7 +13,8 @@ vectorized  models that ``torch.func.vmap`` takes, without buffers, without rand
 compiled    the same in fixed shapes, so no full batch; needs a C++ compiler
 ==========  ===========================================================================================================
 
-No engine but ``sequential`` trains a model with hooks. Before its first use for a model, an engine trains a few real
+No engine but ``sequential`` trains a model with hooks, or keeps the optimizer's state between rounds.
+Before its first use for a model, an engine trains a few real
 examples and must equal the plain module; see :mod:`hansa.learners.torch.engines.equivalence_check`.
 
 With ``"auto"`` on a CPU:
@@ -39,6 +40,7 @@ from typing import Literal, TypeAlias, get_args
 from hansa.core.learner import LocalWork
 from hansa.errors import ConfigError
 from hansa.learners.minibatches import Minibatches
+from hansa.learners.optimizer_state import get_optimizer_state
 from hansa.learners.torch.engines.dense_chain import Chain
 from hansa.learners.torch.engines.layerwise.graph import Graph
 
@@ -91,6 +93,9 @@ class ModelTraits:
 
 def unsupported_reason(engine: EngineName, traits: ModelTraits, work: LocalWork) -> str:
     """Return why ``engine`` does not support ``work``; empty if it does."""
+    if engine != "sequential" and get_optimizer_state(work) is not None:
+        return "the learner keeps its optimizer's state"
+
     if engine in ("low_rank", "layerwise"):
         model_reason = traits.no_low_rank if engine == "low_rank" else traits.no_layerwise
         if model_reason:
@@ -132,7 +137,7 @@ def select_engine(
             return "low_rank"
 
     max_vectorized_size = GPU_SIZE if traits.gpu else SMALL_MODEL_SIZE
-    is_vectorizable = traits.size <= max_vectorized_size and not traits.no_vmap
+    is_vectorizable = traits.size <= max_vectorized_size and not unsupported_reason("vectorized", traits, work)
     worth_merging = parties >= MIN_VECTORIZED_PARTIES and schedule.batch * traits.activation <= MAX_LAYERWISE_ACTIVATION
     prefers_layerwise = traits.has_convolution or not is_vectorizable
     if worth_merging and prefers_layerwise and not unsupported_reason("layerwise", traits, work):

@@ -19,6 +19,7 @@ from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Dense, rounded
 from hansa.learners.minibatches import Minibatches, batches, padded_batches, rates
+from hansa.learners.optimizer_state import OptimizerState, get_optimizer_state
 from hansa.learners.optimizers import SGD, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.global_rng import forked, seed_from
@@ -262,7 +263,10 @@ class _FlatOptimizerStep:
 
         self.first_moment: torch.Tensor | None = None
         self.second_moment: torch.Tensor | None = None
-        self.count = 0
+        self.count: int | torch.Tensor = 0
+        kept = get_optimizer_state(work)
+        if kept is not None:
+            self._resume(kept)
 
         # Each element's multiplier on the learning rate, if layers have their own.
         self.factors: torch.Tensor | None = None
@@ -273,6 +277,19 @@ class _FlatOptimizerStep:
                 torch.full((part.numel(),), factors[name]) for name, part in zip(names, cached.trained, strict=True)
             ]
             self.factors = torch.cat(multipliers).to(self.weights)
+
+    def _resume(self, kept: OptimizerState) -> None:
+        """Continue from a party's kept state, which from then on refers to the moments that each step changes in place."""
+        size = len(self.weights)
+        kept.moments = [torch.as_tensor(moment[:size]).to(self.weights) for moment in kept.moments]
+        self.first_moment = kept.moments[0]
+        if not isinstance(self.optimizer, SGD):
+            self.second_moment = kept.moments[1]
+
+        if isinstance(kept.steps, int):
+            self.count = kept.steps
+        else:
+            self.count = torch.from_numpy(kept.steps[:size]).to(self.weights.device)
 
     def __call__(self, gradients: tuple[torch.Tensor, ...], rate: float) -> None:
         g = self.gradient
@@ -338,7 +355,12 @@ class _FlatOptimizerStep:
         first_correction = 1.0 - beta_1**self.count
         second_correction = 1.0 - beta_2**self.count
         denominator = self.second_moment.sqrt().div_(second_correction**0.5).add_(adam.eps)
-        self.weights.addcdiv_(self.first_moment, denominator, value=-rate / first_correction)
+        if isinstance(
+            first_correction, torch.Tensor
+        ):  # a tensor that was frozen in earlier rounds has taken fewer steps
+            self.weights.addcdiv_(self.first_moment, denominator.mul_(first_correction), value=-rate)
+        else:
+            self.weights.addcdiv_(self.first_moment, denominator, value=-rate / first_correction)
 
 
 class _PlainSGDStep:
