@@ -90,8 +90,16 @@ class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK
 
     @property
     def plain(self) -> bool:
-        """Whether no field is an array, so that the value can be compared and hashed."""
-        return self.gradient_correction is None and self.initial_params is None and self.logit_offsets is None
+        """Whether no field is an array or a function, so that the value can be compared and hashed."""
+        has_arrays = not (
+            self.gradient_correction is None and self.initial_params is None and self.logit_offsets is None
+        )
+        return not has_arrays and not self.has_callables
+
+    @property
+    def has_callables(self) -> bool:
+        """Whether the algorithm's own code runs inside the training, as a step rule or a loss term."""
+        return self.step_rule is not None or self.loss_term is not None
 
 
 @runtime_checkable

@@ -101,6 +101,10 @@ class TrainingBatch(ForwardPass, Protocol):
     def targets(self) -> Any:
         """The labels or regression targets."""
 
+    @property
+    def example_weights(self) -> Any:
+        """The share of each example in the batch's mean loss, by sample and class weights: shape (n,), with the sum 1."""
+
     def reference(self, model: Array) -> ForwardPass:
         """Run a frozen model of shape (size,), such as the global one, on this batch: in evaluation mode, without gradients."""
 

@@ -20,10 +20,20 @@ def forked() -> Iterator[Seeding]:
         np.random.seed(number % 2**32)  # noqa: NPY002 - the user's code draws from this very generator
         random.seed(number)
 
-    numpy_state = np.random.get_state()  # noqa: NPY002
-    python_state = random.getstate()
+    restore = save_states()
     try:
         yield seed
     finally:
+        restore()
+
+
+def save_states() -> Callable[[], None]:
+    """Return a function that sets both global RNGs back to their current states."""
+    numpy_state = np.random.get_state()  # noqa: NPY002
+    python_state = random.getstate()
+
+    def restore() -> None:
         np.random.set_state(numpy_state)  # noqa: NPY002
         random.setstate(python_state)
+
+    return restore

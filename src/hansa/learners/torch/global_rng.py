@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import final
 
 import torch
 
@@ -51,3 +52,21 @@ def forked(device: torch.device, user_code: bool) -> Iterator[Seeding]:
                 seed_others(number)
 
             yield seed_all
+
+
+@final
+class RNGState:
+    """The current state of the global torch, NumPy and Python RNGs, to which they can be set back."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._cpu = torch.get_rng_state()
+        self._accelerator = None if device.type == "cpu" else torch.get_device_module(device.type).get_rng_state(device)
+        self._restore_others = global_rng.save_states()
+
+    def restore(self) -> None:
+        """Set the RNGs back, so that they draw the same numbers again."""
+        torch.set_rng_state(self._cpu)
+        if self._accelerator is not None:
+            torch.get_device_module(self._device.type).set_rng_state(self._accelerator, self._device)
+        self._restore_others()

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 import numpy as np
 import torch
-from torch import nn
 
 from hansa.core.examples import Examples
 from hansa.core.rng import Key
@@ -20,6 +19,7 @@ from hansa.learners.torch.losses.named import Loss, count_terms
 from hansa.learners.torch.model.dataflow import find_layers
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule, array_of, tensor_of
+from hansa.learners.torch.model.representation import capture_representation, get_last_layer
 
 
 def compute_gradient(config: TrainConfig, cached: CachedModule, loss: Loss, data: Examples) -> Array:
@@ -91,26 +91,12 @@ def _represent(config: TrainConfig, cached: CachedModule, x: Array) -> torch.Ten
     Raises:
         ConfigError: that layer is not linear, or has no part in the output.
     """
-    head = find_layers(cached, "head", x.shape[1:])
-    trained = cached.layout.names[: len(cached.trained)]
-    name = [name for name in trained if head is None or name in head][-1].rpartition(".")[0]
-    layer = cached.module.get_submodule(name)
-    captured = list[torch.Tensor]()
-
+    layer = get_last_layer(cached, find_layers(cached, "head", x.shape[1:]))
     features = cached.features(x)
-    handle = layer.register_forward_pre_hook(lambda _, inputs: captured.append(inputs[0]))
-    try:
-        with config.make_autocast():
-            cached.module(features)
-    finally:
-        handle.remove()
+    with capture_representation(cached, layer) as get_representation, config.make_autocast():
+        cached.module(features)
 
-    if not (isinstance(layer, nn.Linear) and captured):
-        raise ConfigError(
-            f"the last layer of model {type(cached.module).__name__} is not linear, so its input cannot be used as a representation"
-        )
-
-    return captured[-1].flatten(1).to(cached.loss_dtype)
+    return get_representation()
 
 
 def forward_segment(config: TrainConfig, cached: CachedModule, x: torch.Tensor, rng: Key) -> torch.Tensor:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, final
 
+import msgspec
 import numpy as np
 import torch
 from torch import nn
@@ -87,7 +88,8 @@ from hansa.learners.torch.model.padding import make_zero_update, pad_gradient, p
 from hansa.learners.torch.model.roles import check_lora_roles, list_module_tensors
 from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, PrivateSteps, refuse_private, require_noise
 
-_FEATURES = BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS, Feature.REPRESENTATIONS}
+_STEP_FEATURES = {Feature.BATCH_SIZE, Feature.STEP_RULE, Feature.LOSS_TERM, Feature.LOGIT_OFFSETS}
+_FEATURES = BASIC_FEATURES | PARTIAL_TRAINING | _STEP_FEATURES | {Feature.TRAINING_LOSS, Feature.REPRESENTATIONS}
 _TRAINING_SETTINGS = (
     "optimizer",
     "batch_size",
@@ -393,7 +395,7 @@ class Torch:
         if self.keep_optimizer and not is_state_loaded([work]):
             return self._fit_with_kept_state(model, [data], [work], [rng])[0]
 
-        config = self._make_config(training=True)
+        config = self._make_config(training=True, batch_size=work.batch_size)
         cached = get_cached_module(config, model, data.shape)
         exchanged = cached.extract_exchanged(model)
         origin = tensor_of(exchanged.flat).to(cached.device)
@@ -448,7 +450,7 @@ class Torch:
         if self.keep_optimizer and not is_state_loaded(works):
             return self._fit_with_kept_state(params, datas, works, rngs)
 
-        if len({work.trainable for work in works}) > 1:  # an engine needs one trainable set for all parties
+        if len({(work.trainable, work.batch_size) for work in works}) > 1:
             return self._fit_by_trainable_set(params, datas, works, rngs)
 
         counts = list(map(len, datas))
@@ -458,7 +460,7 @@ class Torch:
             return [make_zero_update(model, self.dp_sgd is not None) for _ in datas]
 
         example = datas[next(index for index, count in enumerate(counts) if count)]
-        config = self._make_config(training=True)
+        config = self._make_config(training=True, batch_size=works[0].batch_size)
         cached = get_cached_module(config, model, example.shape)
         exchanged = cached.extract_exchanged(model)
         if self.dp_sgd is None:  # both depend on the examples, which DP-SGD allows only for the clipped gradient
@@ -522,8 +524,8 @@ class Torch:
     ) -> list[Update]:
         """Group the parties by their set of trainable tensors, and train each group in one call."""
         by_party: dict[int, Update] = {}
-        for trains in dict.fromkeys(work.trainable for work in works):
-            members = [index for index, work in enumerate(works) if work.trainable == trains]
+        for trains in dict.fromkeys((work.trainable, work.batch_size) for work in works):
+            members = [index for index, work in enumerate(works) if (work.trainable, work.batch_size) == trains]
             models = params if isinstance(params, Params) else [params[index] for index in members]
             updates = self.fit_many(
                 models, [datas[i] for i in members], [works[i] for i in members], [rngs[i] for i in members]
@@ -533,6 +535,9 @@ class Torch:
         return [by_party[index] for index in range(len(datas))]
 
     def _minibatches(self, count: int, work: LocalWork) -> Minibatches:
+        if work.batch_size is not None:  # like the learner's own, it is the size of each accumulated batch
+            work = msgspec.structs.replace(work, batch_size=work.batch_size * self.accumulate_grad_batches)
+
         return minibatches(
             count,
             work,
@@ -689,7 +694,7 @@ class Torch:
         cached.load(tensor_of(cached.extract_exchanged(params).flat).to(cached.device))
         return config, cached
 
-    def _make_config(self, training: bool = False) -> TrainConfig:
+    def _make_config(self, training: bool = False, batch_size: int | None = None) -> TrainConfig:
         # A factor of 1 changes nothing, and a factor of 0 freezes the layer, which the trainable set expresses.
         needs_layer_rates = bool(set(self.layer_lr_scales.values()) - {0, 1})
 
@@ -698,7 +703,7 @@ class Torch:
             device=resolve_device("Torch", self.device, required=training),
             loss=self.resolved_loss,
             optimizer=self.optimizer,
-            batch_size=self.batch_size,
+            batch_size=batch_size or self.batch_size,
             clip_gradient=self.max_grad_norm,
             autocast=_PRECISIONS[self.precision],
             buffers=self.buffers,

@@ -104,7 +104,7 @@ class WorkerPool:
         self._calls: deque[_Call] = deque()
 
     def submit(self, batch: Batch) -> bool:
-        """Start a batch; return False if workers cannot reference its examples or model, so that it must run locally."""
+        """Start a batch; return False if workers cannot get its examples, model or work, so that it must run locally."""
         examples = [call[0] for call in batch.calls]
         refs = [data.ref for data in examples]
         if any(ref is None for ref in refs) or batch.params is None or batch.params.layout != self.layout:
@@ -113,7 +113,12 @@ class WorkerPool:
         works = []
         keys = []
         if batch.name == "fit":
-            works = serialize_works([work for _, work, _ in batch.calls])
+            # A step rule or loss term is a closure, and the algorithm may read what it recorded during the training.
+            local_works = [work for _, work, _ in batch.calls]
+            if any(work.has_callables for work in local_works):
+                return False
+
+            works = serialize_works(local_works)
             keys = [key.digest for _, _, key in batch.calls]
 
         sites = [(str(data.site.folder), data.site.round) for data in examples if data.site]

@@ -35,7 +35,7 @@ class Population(Protocol):
 
 
 class Work(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The serializable form of :class:`~hansa.core.learner.LocalWork`."""
+    """The serializable form of :class:`~hansa.core.learner.LocalWork`, which must not have callables."""
 
     round: int
     proximal: float
@@ -50,6 +50,9 @@ class Work(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     traces_sgd: bool = False
     returns_model: bool = False
     reports_gradient: bool = False
+    batch_size: int | None = None
+    logit_offsets: Tensor | None = None
+    batches_per_step: int | None = None
 
 
 class Run(Message, frozen=True):
@@ -209,6 +212,9 @@ def serialize_works(works: Sequence[LocalWork]) -> list[Work]:
             traces_sgd=work.traces_sgd,
             returns_model=work.returns_model,
             reports_gradient=work.reports_gradient,
+            batch_size=work.batch_size,
+            logit_offsets=None if work.logit_offsets is None else Tensor(work.logit_offsets),
+            batches_per_step=work.batches_per_step,
         )
         for work in works
     ]
@@ -230,6 +236,9 @@ def _deserialize_work(work: Work) -> LocalWork:
         traces_sgd=work.traces_sgd,
         returns_model=work.returns_model,
         reports_gradient=work.reports_gradient,
+        batch_size=work.batch_size,
+        logit_offsets=None if work.logit_offsets is None else work.logit_offsets.array,
+        batches_per_step=work.batches_per_step,
     )
 
 

@@ -101,7 +101,7 @@ class Dispatcher:
         self, analysis: ModelAnalysis | None, shared: bool, work: LocalWork, schedule: Minibatches, parties: int
     ) -> EngineName:
         """Return an engine that supports the work and passes its trial; ``shared`` if all parties start from one model."""
-        if analysis is None:
+        if analysis is None or work.step_rule is not None or work.logit_offsets is not None:
             return "sequential"
 
         traits = analysis.traits

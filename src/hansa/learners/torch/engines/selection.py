@@ -93,8 +93,15 @@ class ModelTraits:
 
 def unsupported_reason(engine: EngineName, traits: ModelTraits, work: LocalWork) -> str:
     """Return why ``engine`` does not support ``work``; empty if it does."""
-    if engine != "sequential" and get_optimizer_state(work) is not None:
-        return "the learner keeps its optimizer's state"
+    if engine != "sequential":
+        if get_optimizer_state(work) is not None:
+            return "the learner keeps its optimizer's state"
+        if work.step_rule is not None:
+            return "the algorithm has a step rule"
+        if work.loss_term is not None:
+            return "the algorithm adds a loss term"
+        if work.logit_offsets is not None:
+            return "the algorithm adds offsets to the logits"
 
     if engine in ("low_rank", "layerwise"):
         model_reason = traits.no_low_rank if engine == "low_rank" else traits.no_layerwise

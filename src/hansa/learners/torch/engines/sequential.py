@@ -6,7 +6,7 @@ over between parties. Plain SGD uses one ``foreach`` call; other optimizers work
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import final
 
@@ -18,20 +18,18 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Dense, rounded
-from hansa.learners.minibatches import Minibatches, batches, padded_batches, rates
+from hansa.learners.minibatches import Minibatches, batches, draw_batch, padded_batches, rates
 from hansa.learners.optimizer_state import OptimizerState, get_optimizer_state
 from hansa.learners.optimizers import SGD, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.global_rng import forked, seed_from
-from hansa.learners.torch.losses.named import count_terms
-from hansa.learners.torch.losses.sample_weights import weighted
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.layer_groups import resolve_per_tensor
 from hansa.learners.torch.model.module import CachedModule, tensor_of
+from hansa.learners.torch.step.batch import ArrayCaller, Batch
+from hansa.learners.torch.step.objective import Objective
+from hansa.learners.torch.step.rule import StepGradients
 
-_MIN_LOSS_SCALE = 1.0
-_INITIAL_LOSS_SCALE = 65536.0
-_LOSS_SCALE_BACKOFF = 16.0
 _CLIP_EPSILON = 1e-6
 """Added to the gradient's norm before dividing by it, as in ``torch.nn.utils.clip_grad_norm_``."""
 
@@ -61,7 +59,7 @@ def fit_sequential(
         orders = [np.concatenate(batches(schedule, rng)) for schedule, rng in zip(schedules, rngs, strict=True)]
 
     trainable = cached.select_trainable(works[0].trainable)
-    runs_user_code = cached.runs_user_code or config.loss.each is None
+    runs_user_code = cached.runs_user_code or config.loss.each is None or any(work.has_callables for work in works)
     with (
         forked(cached.device, runs_user_code) as seed,
         cached.track_gradients(trainable),
@@ -72,7 +70,7 @@ def fit_sequential(
         ):
             cached.load(origin)
             seed(seed_from(rng.child("torch")))
-            losses.append(_train(config, cached, origin, data, work, schedule, order[order >= 0]))
+            losses.append(_train(config, cached, origin, data, work, schedule, order[order >= 0], rng))
 
             # The buffers follow the trained parameters in the flat buffer. Local ones get a delta of zero.
             if config.buffers == "local" and not work.statistics:
@@ -95,50 +93,24 @@ def _train(
     work: LocalWork,
     schedule: Minibatches,
     order: npt.NDArray[np.int64],
+    rng: Key,
 ) -> float:
     """Train the loaded module on the examples in ``order``, and return the mean training loss."""
-    loss = config.loss
-    x_all = cached.features(data.x)
-    y_all = cached.targets(loss, tuple(x_all.shape[1:]), data.y)
+    examples = _TensorExamples(config, cached, data)
+    caller = ArrayCaller(cached, config.loss, counts_terms=config.accumulate > 1)
+    objective = Objective(config, cached, caller, origin, work)
+    gradients = StepGradients(objective, work.step_rule, partial(examples.draw_batches, schedule, rng), rng)
     step = make_optimizer_step(config, cached, origin, work)
-    trainable = cached.select_trainable(work.trainable)
-    indices = torch.from_numpy(order).to(cached.device)
+
     sizes = schedule.sizes()
-    normalized_weights = data.normalized_weights()
-    sample_weights = None if normalized_weights is None else torch.from_numpy(normalized_weights)
-
-    def compute_loss(x: torch.Tensor, y: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
-        mean = loss.mean if sample_weights is None else weighted(loss, sample_weights[rows.cpu()])
-        return mean(cached.module(x).to(cached.loss_dtype), y)
-
-    def accumulate_gradients(
-        x: torch.Tensor, y: torch.Tensor, rows: torch.Tensor
-    ) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
-        """Return the loss and the gradients of one step's examples, from a pass for each microbatch."""
-        accumulator = GradientAccumulator(loss.is_sum)
-        microbatches = [torch.split(tensor, config.batch_size) for tensor in (x, y, rows)]
-        for micro_x, micro_y, micro_rows in zip(*microbatches, strict=True):
-            compute_micro_loss = partial(compute_loss, micro_x, micro_y, micro_rows)
-            value, gradients = compute_gradients(config, cached, trainable, compute_micro_loss)
-            accumulator.add(value, gradients, count_terms(loss, micro_y))
-        return accumulator.compute_mean()
-
-    batches_x = torch.split(x_all[indices], sizes)
-    batches_y = torch.split(y_all[indices], sizes)
-    batches_rows = torch.split(indices, sizes)
     step_rates = rates(config.optimizer, work, schedule)
-
     losses = []
-    for rate, x, y, rows in zip(step_rates, batches_x, batches_y, batches_rows, strict=True):
-        if config.accumulate == 1:
-            value, gradients = compute_gradients(config, cached, trainable, partial(compute_loss, x, y, rows))
-        else:
-            value, gradients = accumulate_gradients(x, y, rows)
-
-        if trainable:
-            step(gradients, rate)
-
-        losses.append(value)
+    for index, batches_of_step in enumerate(examples.split_steps(order, sizes)):
+        rate = step_rates[index]
+        result = gradients.compute(index, batches_of_step, rate)
+        if objective.trainable:
+            step(result.gradients, rate)
+        losses.append(result.loss)
 
     # On a GPU, one transfer of all losses avoids a synchronization for each.
     values = torch.stack(losses).tolist() if cached.device.type != "cpu" else [value.item() for value in losses]
@@ -147,87 +119,45 @@ def _train(
 
 
 @final
-class GradientAccumulator:
-    """Combines the losses and gradients of several batches into those of their union.
+class _TensorExamples:
+    """A party's examples as tensors on the model's device, from which the batches of its steps are cut."""
 
-    Args:
-        is_sum: whether the loss is a sum over examples instead of a mean.
+    def __init__(self, config: TrainConfig, cached: CachedModule, data: Examples) -> None:
+        self._config = config
+        self._x = cached.features(data.x)
+        self._y = cached.targets(config.loss, tuple(self._x.shape[1:]), data.y)
+        self._sample_weights = data.normalized_weights()
 
-    Attributes:
-        batches: the number of batches added.
-    """
+    def split_steps(self, order: npt.NDArray[np.int64], sizes: list[int]) -> list[list[Batch]]:
+        """Return the batches of each step, which takes as many of the examples in ``order`` as ``sizes`` says."""
+        indices = torch.from_numpy(order).to(self._x.device)
+        features = torch.split(self._x[indices], sizes)
+        targets = torch.split(self._y[indices], sizes)
 
-    def __init__(self, is_sum: bool) -> None:
-        self.batches = 0
-        self._is_sum = is_sum
-        self._terms = 0.0
-        self._mean: list[torch.Tensor] = []  # the loss, followed by the gradients
+        weights: Sequence[torch.Tensor | None] = [None] * len(sizes)
+        if self._sample_weights is not None:
+            weights = torch.split(torch.from_numpy(self._sample_weights[order]), sizes)
 
-    def add(self, value: torch.Tensor, gradients: tuple[torch.Tensor, ...], terms: float) -> None:
-        """Add a batch whose loss is a mean over ``terms`` terms."""
-        self.batches += 1
-        self._terms += terms
+        steps = zip(features, targets, sizes, weights, strict=True)
+        whole_batches = [Batch((x,), {}, y, size, sample_weights) for x, y, size, sample_weights in steps]
+        if self._config.accumulate == 1:
+            return [[batch] for batch in whole_batches]
+        return [self._split_for_accumulation(batch) for batch in whole_batches]
 
-        parts = [value, *gradients]
-        if not self._mean:
-            self._mean = parts
-        elif self._is_sum:
-            self._mean = [total + part for total, part in zip(self._mean, parts, strict=True)]
-        elif terms:  # a running mean, because a sum weighted by token counts could overflow 16 bits
-            share = terms / self._terms
-            for index, part in enumerate(parts):  # not in place: autograd may return one tensor for two parameters
-                self._mean[index] = (self._mean[index] * (1.0 - share)).add_(part, alpha=share)
+    def draw_batches(self, schedule: Minibatches, rng: Key, step: int, draw: int) -> list[Batch]:
+        """Return a new batch for a step rule, split for accumulation."""
+        rows = draw_batch(schedule, rng, step, draw)
+        (batches_of_step,) = self.split_steps(rows, [len(rows)])
+        return batches_of_step
 
-    def compute_mean(self) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
-        """Return the loss and the gradients of all batches."""
-        return self._mean[0], tuple(self._mean[1:])
-
-
-def compute_gradients(
-    config: TrainConfig,
-    cached: CachedModule,
-    trainable: Sequence[torch.Tensor],
-    compute_loss: Callable[[], torch.Tensor],
-) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
-    """Return a batch's loss and its gradients with respect to ``trainable``, with dynamic loss scaling for float16."""
-    if config.autocast is None:
-        value = compute_loss()
-        return value.detach(), _differentiate(cached, value, trainable)
-
-    scale = _INITIAL_LOSS_SCALE if config.autocast == torch.float16 else 1.0
-    while True:
-        with config.make_autocast():
-            value = compute_loss()
-
-        gradients = _differentiate(cached, value * scale, trainable)
-        if scale == 1.0 or not trainable:
-            return value.detach(), gradients
-
-        norm = torch.linalg.vector_norm(torch.stack(torch._foreach_norm(gradients)))
-        if torch.isfinite(norm) or scale <= _MIN_LOSS_SCALE:
-            torch._foreach_div_(gradients, scale)
-            return value.detach(), gradients
-
-        # The half-precision gradient overflowed, so the batch is run again with a smaller scale.
-        scale = max(scale / _LOSS_SCALE_BACKOFF, _MIN_LOSS_SCALE)
-
-
-def _differentiate(
-    cached: CachedModule, value: torch.Tensor, trainable: Sequence[torch.Tensor]
-) -> tuple[torch.Tensor, ...]:
-    """Return the gradients of ``value`` with respect to ``trainable``; zeros for a subset that it does not depend on.
-
-    Raises:
-        RuntimeError: ``value`` depends on none of the model's parameters.
-    """
-    trains_subset = not trainable or len(trainable) < len(cached.trained)
-    if trains_subset and not value.requires_grad:
-        gradients = tuple(torch.zeros_like(part) for part in trainable)
-    else:
-        gradients = torch.autograd.grad(value, trainable, materialize_grads=True)
-
-    cached.sync_storage()
-    return gradients
+    def _split_for_accumulation(self, batch: Batch) -> list[Batch]:
+        (x,) = batch.args
+        parts = []
+        for first in range(0, batch.size, self._config.batch_size):
+            rows = slice(first, first + self._config.batch_size)
+            weights = None if batch.sample_weights is None else batch.sample_weights[rows]
+            parts.append(Batch((x[rows],), {}, batch.target[rows], len(x[rows]), weights))
+        return parts
 
 
 class _FlatOptimizerStep:

@@ -22,7 +22,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any, Final, final
 
 import numpy as np
@@ -34,42 +33,16 @@ from torch.utils._pytree import tree_leaves
 from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.loop.batches import get_input_dtype
 from hansa.learners.torch.loop.pairs import PairDict
+from hansa.learners.torch.losses.logit_offsets import LogitOffsets
 from hansa.learners.torch.losses.named import LOSSES, Loss, check_last_layer, count_terms, prepare_target
 from hansa.learners.torch.model.adapted import Adapted
 from hansa.learners.torch.model.loading import name_of
 from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.torch.step.batch import Batch, Prediction
 
 _TARGET_KEYS: Final = ("labels", "label", "targets", "target", "y")
 _DEFAULT_LOSS: Final = LOSSES["cross_entropy"]
 _REMEDY: Final = "change the batches or the model, or use TorchLoop with your own train and test functions"
-
-
-@final
-@dataclass(frozen=True)
-class Batch:
-    """The arguments of one forward pass and its targets, on the model's device, and the number of examples."""
-
-    args: tuple[Any, ...]
-    kwargs: Mapping[str, Any]
-    target: Any
-    size: int
-
-
-@final
-@dataclass(frozen=True)
-class Prediction:
-    """The result of one forward pass.
-
-    Args:
-        loss: the batch's loss.
-        terms: the weight of that loss among batches; see :func:`~hansa.learners.torch.losses.named.count_terms`.
-        pair: the logits, with the classes on axis 1, and their targets; None if the model computes its own loss and
-            ``Torch.loss`` does not apply to them.
-    """
-
-    loss: torch.Tensor
-    terms: float
-    pair: tuple[torch.Tensor, torch.Tensor] | None
 
 
 @final
@@ -226,8 +199,8 @@ class ModelCaller:
             return (), kwargs | target
         return tuple(tensors.values()), target
 
-    def run(self, batch: Batch) -> Prediction:
-        """Run the forward pass and compute the loss.
+    def run(self, batch: Batch, offsets: LogitOffsets | None = None) -> Prediction:
+        """Run the forward pass and compute the loss, with ``offsets`` added to the logits.
 
         Raises:
             ConfigError: the model does not take the batch, or neither returns a loss nor gets targets.
@@ -236,11 +209,7 @@ class ModelCaller:
         own_loss, logits = self.call(batch)
         prefers_own_loss = self.loss == _DEFAULT_LOSS or logits is None or batch.target is None
         if own_loss is not None and prefers_own_loss:
-            pair = None if logits is None else self._try_to_align(logits, batch.target, own_loss)
-            if pair is None:
-                return Prediction(own_loss, batch.size, None)
-            _, aligned_target = pair
-            return Prediction(own_loss, count_terms(self.loss, aligned_target), pair)
+            return self._use_own_loss(batch, own_loss, logits, offsets)
 
         if logits is None or not torch.is_tensor(batch.target):
             missing = "returns no logits" if logits is None else "gets batches without a target tensor"
@@ -252,8 +221,34 @@ class ModelCaller:
             self._is_checked = True
 
         terms = count_terms(self.loss, target)
-        loss = self.loss.mean(output, target) if terms else 0.0 * output.sum()  # a mean over no labels is NaN
-        return Prediction(loss, terms, (output, target))
+        if not terms:  # a mean over no labels is NaN
+            return Prediction(0.0 * output.sum(), terms, (output, target), logits)
+
+        adjusted = output if offsets is None else offsets.add_to(output)
+        return Prediction(self.loss.mean(adjusted, target), terms, (output, target), logits)
+
+    def _use_own_loss(
+        self, batch: Batch, own_loss: torch.Tensor, logits: torch.Tensor | None, offsets: LogitOffsets | None
+    ) -> Prediction:
+        """Return the prediction of a model that computes its own loss."""
+        pair = None if logits is None else self._try_to_align(logits, batch.target, own_loss)
+        if pair is None:
+            if offsets is not None:
+                raise ConfigError(
+                    f"the algorithm adds offsets to the logits, but model {name_of(self.module)} computes its own loss, and"
+                    " its outputs and targets are not those of a classifier; return the logits, and set Torch.loss"
+                )
+            return Prediction(own_loss, batch.size, None, logits)
+
+        output, target = pair
+        terms = count_terms(self.loss, target)
+        if not terms:  # the model's mean over no labels is NaN
+            return Prediction(0.0 * output.sum(), terms, pair, logits)
+
+        # The model's loss may have further parts, such as a regularizer, so only the offsets' effect is added to it.
+        if offsets is not None:
+            own_loss = own_loss + (self.loss.mean(offsets.add_to(output), target) - self.loss.mean(output, target))
+        return Prediction(own_loss, terms, pair, logits)
 
     def call(self, batch: Batch) -> tuple[torch.Tensor | None, torch.Tensor | None]:
         """Return the model's own loss and its logits, each None if it returns none."""
@@ -286,7 +281,7 @@ class ModelCaller:
         if not torch.is_tensor(target) or (self.loss == _DEFAULT_LOSS and target.is_floating_point()):
             return None
         try:
-            return self._align(logits.detach(), target, own_loss)
+            return self._align(logits, target, own_loss)
         except (ConfigError, DataError):  # the model's loss is of another kind, such as CTC
             return None
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import count
+from itertools import chain, count, islice
 from typing import Any, final
 
 import torch
+from torch.utils.data import DataLoader
 
 from hansa.core.examples import LocalData
 from hansa.core.learner import LocalWork
@@ -17,12 +19,15 @@ from hansa.core.update import Update
 from hansa.errors import DataError
 from hansa.learners.optimizers import learning_rate
 from hansa.learners.torch.engines.config import TrainConfig
-from hansa.learners.torch.engines.sequential import GradientAccumulator, compute_gradients, make_optimizer_step
+from hansa.learners.torch.engines.sequential import make_optimizer_step
 from hansa.learners.torch.global_rng import forked, seed_from
-from hansa.learners.torch.lazy.forward import Batch, ModelCaller
+from hansa.learners.torch.lazy.forward import ModelCaller
 from hansa.learners.torch.loop.batches import open_batches
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule, array_of
+from hansa.learners.torch.step.batch import Batch
+from hansa.learners.torch.step.objective import Objective
+from hansa.learners.torch.step.rule import StepGradients
 
 
 @final
@@ -51,7 +56,7 @@ def fit_lazy(
     cached.load(origin)
     cached.set_training(True)
 
-    training = _Training(config, cached, origin, work)
+    training = _Training(config, cached, origin, data, work, rng)
 
     with (
         torch.enable_grad(),
@@ -132,13 +137,25 @@ class _Training:
         loss_sum: the sum over the steps of the loss times the number of examples.
     """
 
-    def __init__(self, config: TrainConfig, cached: CachedModule, origin: torch.Tensor, work: LocalWork) -> None:
+    def __init__(
+        self,
+        config: TrainConfig,
+        cached: CachedModule,
+        origin: torch.Tensor,
+        data: LocalData,
+        work: LocalWork,
+        rng: Key,
+    ) -> None:
         self._config = config
         self._cached = cached
         self._work = work
         self._step = make_optimizer_step(config, cached, origin, work)
         self.caller = ModelCaller(cached, config.loss)
-        self.trainable = cached.select_trainable(work.trainable)
+
+        objective = Objective(config, cached, self.caller, origin, work)
+        self.trainable = objective.trainable
+        extra_steps = self._iter_extra_steps(data)
+        self._gradients = StepGradients(objective, work.step_rule, lambda _step, _draw: next(extra_steps), rng)
 
         self.steps = 0
         self.examples = 0
@@ -146,57 +163,62 @@ class _Training:
         self.terms = 0.0
         self.loss_sum: torch.Tensor | float = 0.0
 
-    def run_epoch(self, batches: Iterable[Batch], epoch: int, max_steps: int | None) -> int:
+    def run_epoch(self, batches: Iterator[Batch], epoch: int, max_steps: int | None) -> int:
         """Train on ``batches`` until they or the steps run out; return the number of examples read."""
         before = self.examples
-        is_sum = self._config.loss.is_sum
-        accumulator = GradientAccumulator(is_sum)
-        pending = 0  # the examples that the accumulator holds
-        for batch in batches:
-            self._accumulate(accumulator, batch)
-            pending += batch.size
-            if accumulator.batches == self._config.accumulate and not self._work.full_batch:
-                self._take_step(accumulator, pending, epoch)
-                accumulator = GradientAccumulator(is_sum)
-                pending = 0
-                if self.steps == max_steps:
-                    break
+        for batches_of_step in self._group_into_steps(batches):
+            rate = learning_rate(self._config.optimizer, self._work, epoch, self.steps)
+            result = self._gradients.compute(self.steps, batches_of_step, rate)
+            if self.trainable:
+                self._step(result.gradients, rate)
 
-        if pending:
-            self._take_step(accumulator, pending, epoch)
+            self.loss_sum = self.loss_sum + result.loss * result.examples
+            self.steps += 1
+            self.examples += result.examples
+            self.terms += result.terms
+            self.labels += result.labels
+            if self.steps == max_steps:
+                break
 
         return self.examples - before
 
-    def _accumulate(self, accumulator: GradientAccumulator, batch: Batch) -> None:
-        """Run the forward and backward pass on a batch, and add its loss and gradients to ``accumulator``."""
-        # Loss scaling may call compute_loss several times, so the counters are updated only afterwards.
-        terms = 0.0
-        labels = 0
-
-        def compute_loss() -> torch.Tensor:
-            nonlocal terms, labels
-            prediction = self.caller.run(batch)
-            terms = prediction.terms
-            if prediction.pair is None:
-                labels = batch.size
+    def _group_into_steps(self, batches: Iterator[Batch]) -> Iterator[Iterable[Batch]]:
+        """Yield the batches of each step. Several are read on demand, so that only one has to be in memory."""
+        further_batches = None if self._work.full_batch else self._config.accumulate - 1
+        for first in batches:
+            if further_batches == 0:
+                yield [first]
             else:
-                _, target = prediction.pair
-                labels = target.numel()
-            return prediction.loss
+                yield chain([first], islice(batches, further_batches))
 
-        value, gradients = compute_gradients(self._config, self._cached, self.trainable, compute_loss)
-        if not terms:  # a model's own mean over no labels is NaN
-            value = torch.zeros_like(value)
-            gradients = tuple(map(torch.zeros_like, gradients))
+    def _iter_extra_steps(self, data: LocalData) -> Iterator[list[Batch]]:
+        """Yield the batches that a step rule draws besides those of the epochs, from a second reader of the data."""
+        reader, _ = open_batches(self._cached.module, data.derive(_copy_loader), self._config.batch_size, shuffle=True)
 
-        accumulator.add(value, gradients, terms)
-        self.terms += terms
-        self.labels += labels
+        # A loader that does not shuffle would repeat each step's own batch, so this reader stays one step ahead.
+        is_ahead = False
+        while True:
+            epoch = _iter_epoch(self.caller, reader, drop_last=not self._work.full_batch)
+            is_empty = True
+            for batches_of_step in map(list, self._group_into_steps(epoch)):
+                is_empty = False
+                if is_ahead:
+                    yield batches_of_step
+                is_ahead = True
 
-    def _take_step(self, accumulator: GradientAccumulator, examples: int, epoch: int) -> None:
-        value, gradients = accumulator.compute_mean()
-        if self.trainable:
-            self._step(gradients, learning_rate(self._config.optimizer, self._work, epoch, self.steps))
-        self.loss_sum = self.loss_sum + value * examples
-        self.steps += 1
-        self.examples += examples
+            if is_empty:
+                raise DataError(
+                    "the loader yields no batches when it is opened again; return a new iterator in each call"
+                )
+
+
+def _copy_loader(source: Any) -> Any:
+    """Return a ``DataLoader`` with its own sampler, generator and workers, so that reading it leaves ``source`` as it is."""
+    if not isinstance(source, DataLoader):
+        return source
+
+    # deepcopy takes the objects in its memo from there. The iterator is that of persistent workers.
+    shared = (source.dataset, source.collate_fn, source.worker_init_fn, source.multiprocessing_context)
+    memo: dict[int, Any] = {id(part): part for part in shared}
+    memo[id(source._iterator)] = None
+    return copy.deepcopy(source, memo)

@@ -218,7 +218,7 @@ def check_last_layer(loss: Loss, output: torch.Tensor) -> None:
     Raises:
         ConfigError: the model ends in the softmax or sigmoid that the loss applies, or ``nll`` gets no log-probabilities.
     """
-    last = _last_autograd_node(output)
+    last = name_last_operation(output)
     if loss.kind == "binary" and last.startswith("SigmoidBackward"):
         raise double_activation_error("Torch.loss", loss.name, "sigmoid")
     if loss.kind == "classes" and loss.name.startswith("cross_entropy") and last.startswith("SoftmaxBackward"):
@@ -252,12 +252,12 @@ def infer_scale(loss: Loss | None, output: torch.Tensor) -> Scale:
         if outputs != "classes":
             return outputs
 
-    if _last_autograd_node(output).startswith(("SoftmaxBackward", "SigmoidBackward")):
+    if name_last_operation(output).startswith(("SoftmaxBackward", "SigmoidBackward")):
         return "probabilities"
     return "logits"
 
 
-def _last_autograd_node(output: torch.Tensor) -> str:
+def name_last_operation(output: torch.Tensor) -> str:
     """Return the name of the last autograd node that changed the output's values; empty without a graph."""
     step = output.grad_fn
     while step is not None and step.name().startswith(_VIEW_NODES):
@@ -298,6 +298,20 @@ def count_terms(loss: Loss, target: torch.Tensor) -> float:
     if not loss.normalizing_weights:
         return float(labelled.sum())
     return float(torch.tensor(loss.normalizing_weights)[target[labelled].cpu()].sum())
+
+
+def weigh_examples(loss: Loss, target: torch.Tensor) -> torch.Tensor:
+    """Return each example's part of :func:`count_terms`: shape (n,), float64."""
+    if loss.kind != "classes" or target.is_floating_point():
+        return torch.ones(len(target), dtype=torch.float64)
+
+    labels = target.reshape(len(target), -1).long()
+    is_labelled = labels != loss.ignore_index
+    weights = is_labelled.double()
+    if loss.normalizing_weights:
+        class_weights = torch.tensor(loss.normalizing_weights, dtype=torch.float64)
+        weights[is_labelled] = class_weights[labels[is_labelled]]
+    return weights.sum(1)
 
 
 @lru_cache(maxsize=16)

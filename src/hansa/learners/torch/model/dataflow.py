@@ -157,20 +157,27 @@ def _merge_operands(operands: list[Flow], operation: str, matrices: Set[str]) ->
 
 def _trace_forward(cached: CachedModule, shape: tuple[int, ...]) -> _Trace:
     """Run the module on zeros in evaluation mode under a :class:`_Trace`, and return that; its weights stay unchanged."""
+    x = cached.features(np.zeros((2, *shape), np.int64))
+    return _trace_call(cached, x, lambda: cached.module(x))
+
+
+def trace_head(cached: CachedModule, inputs: Any, forward: Callable[[], Any]) -> frozenset[str] | None:
+    """Return the output layer's exchanged tensors, from a call ``forward`` of the module on ``inputs``; None if unknown."""
+    return _trace_call(cached, inputs, forward).head or None
+
+
+def _trace_call(cached: CachedModule, inputs: Any, forward: Callable[[], Any]) -> _Trace:
+    """Trace a call of the module in evaluation mode, which leaves the module and the global RNGs as they were."""
     module = cached.module
     is_scripted = any(isinstance(part, torch.jit.ScriptModule) for part in module.modules())
-    x = cached.features(np.zeros((2, *shape), np.int64))
-    start = cached.flat.clone()
     tensors = dict((*module.named_parameters(), *module.named_buffers()))
-    trace = _Trace(x, {name: tensors[name] for name in cached.layout.names})
+    trace = _Trace(inputs, {name: tensors[name] for name in cached.layout.names})
     mode = _ScriptTrace(trace) if is_scripted else trace
-    cached.set_training(False)
 
-    try:
-        with torch.no_grad(), forked(cached.device, user_code=True), mode:
-            output = module(x)
-    finally:
-        cached.load(start)
+    with cached.preserve_state(), torch.no_grad(), forked(cached.device, user_code=True):
+        cached.set_training(False)
+        with mode:
+            output = forward()
 
     trace.finish(output)
     return trace
@@ -181,7 +188,7 @@ class _Trace(TorchFunctionMode):
     """Propagates a :class:`Flow` through every operation of a forward pass.
 
     Args:
-        x: the model's input.
+        inputs: the model's input tensors, possibly in lists and dicts.
         tensors: the model's exchanged tensors, by name.
 
     Attributes:
@@ -189,12 +196,14 @@ class _Trace(TorchFunctionMode):
         dense_weights: the weights of the dense layers, in the order of their use.
     """
 
-    def __init__(self, x: torch.Tensor, tensors: Mapping[str, torch.Tensor]) -> None:
+    def __init__(self, inputs: Any, tensors: Mapping[str, torch.Tensor]) -> None:
         super().__init__()
 
         # Holding each tensor keeps its id from being reused.
         self._flows = {id(tensor): (tensor, Flow(last=frozenset({name}))) for name, tensor in tensors.items()}
-        self._flows[id(x)] = x, Flow(is_activation=True)
+        for x in _iter_tensors(inputs):
+            self._flows[id(x)] = x, Flow(is_activation=True)
+
         self._matrices = {name for name, tensor in tensors.items() if tensor.ndim > 1 and tensor.requires_grad}
         self._names = {id(tensor): name for name, tensor in tensors.items()}
         self.head = frozenset[str]()

@@ -80,6 +80,7 @@ class CachedModule:
         embeds: whether the model has an embedding layer.
         mode_note: a note for the user on the training modes of the model's layers; empty if there is none.
         mixes_rows_cache: whether an example's output in evaluation depends on others, by the shape of an example.
+        frozen_values: what follows the flat buffer's values in the latest model; empty unless that is a full model.
         steps: a cache of compiled steps and trial results, which hold only for this instance.
     """
 
@@ -105,6 +106,7 @@ class CachedModule:
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
         self._frozen_backup: list[torch.Tensor] | None = None
         """A backup of the frozen parameters while a full model's values replace them."""
+        self.frozen_values: Array = np.zeros(0, np.float32)
 
         self.layout = Layout(
             names=tuple(exchanged),
@@ -212,6 +214,46 @@ class CachedModule:
                 buffer.copy_(current.detach())
                 buffers[name] = buffer
 
+    @contextmanager
+    def preserve_state(self) -> Iterator[None]:
+        """Undo on exit what the context did to the parameters, the buffers, the attributes' bindings and the mode.
+
+        This may happen between another forward pass and its backward pass. Values are therefore written through
+        ``flat`` and ``data``, which autograd does not count as changes to the tensors that it saved.
+        """
+        was_training = self.module.training
+        flat = self.flat.clone()
+        constants = [buffer.clone() for buffer, _ in self._constants]
+
+        # Only user code rebinds attributes, buffers or the data of parameters.
+        namespaces = []
+        storages = []
+        if self.runs_user_code:
+            namespaces = [(vars(part), vars(part).copy()) for part in self.module.modules()]
+            storages = [(parameter, parameter.data) for parameter in self.trained]
+            for parameter, view, _ in self._views:
+                parameter.data = view
+
+        bindings = [(buffers, name, buffers[name]) for buffers, name, _ in self._buffer_bindings]
+        for buffers, name, buffer in self._buffer_bindings:
+            buffers[name] = buffer
+
+        try:
+            yield
+        finally:
+            self.set_training(was_training)
+            self.flat.copy_(flat)
+            for (buffer, _), value in zip(self._constants, constants, strict=True):
+                buffer.data.copy_(value)
+
+            for namespace, attributes in namespaces:
+                namespace.clear()
+                namespace.update(attributes)
+            for parameter, storage in storages:
+                parameter.data = storage
+            for buffers, name, bound in bindings:
+                buffers[name] = bound
+
     def check_reproducible(self, data: Examples) -> None:
         """Check once, on a few examples, that the forward pass is reproducible.
 
@@ -274,14 +316,15 @@ class CachedModule:
                 self._frozen_backup = [p.detach().clone() for _, p in self._frozen]
 
             size = self.layout.size
-            frozen_values = torch.split(tensor_of(full_model.flat[size:]), [p.numel() for _, p in self._frozen])
-            self._load_frozen(frozen_values)
+            self.frozen_values = full_model.flat[size:]
+            self._load_frozen(torch.split(tensor_of(self.frozen_values), [p.numel() for _, p in self._frozen]))
             return Params(full_model.flat[:size], self.layout)
 
         self._check_layout(params)
         if self._frozen_backup is not None:
             self._load_frozen(self._frozen_backup)
             self._frozen_backup = None
+            self.frozen_values = np.zeros(0, np.float32)
 
         return params
 

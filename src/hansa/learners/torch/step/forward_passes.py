@@ -1,0 +1,157 @@
+"""Forward passes whose outputs and representation an algorithm reads: of the trained model, and of frozen references."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any, final
+
+import numpy as np
+import torch
+
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError
+from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.global_rng import forked
+from hansa.learners.torch.model.dataflow import trace_head
+from hansa.learners.torch.model.loading import name_of
+from hansa.learners.torch.model.module import CachedModule, tensor_of
+from hansa.learners.torch.model.representation import capture_representation, get_last_layer
+from hansa.learners.torch.step.batch import Batch, Caller, Prediction, compute_example_shares
+
+
+@final
+@dataclass(frozen=True)
+class ModelResults:
+    """The :class:`~hansa.core.local_step.ForwardPass` of one model on a batch."""
+
+    _cached: CachedModule
+    _outputs: torch.Tensor | None
+    _get_representation: Callable[[], torch.Tensor]
+
+    @property
+    def outputs(self) -> torch.Tensor:
+        if self._outputs is None:
+            raise ConfigError(
+                f"the algorithm needs the outputs of model {name_of(self._cached.module)}, which returns only a loss;"
+                " return the logits too"
+            )
+        return self._outputs
+
+    @property
+    def representation(self) -> torch.Tensor:
+        return self._get_representation()
+
+
+@final
+@dataclass(frozen=True)
+class ForwardPasses:
+    """Runs the module of a local training on its batches, and captures the representation.
+
+    Args:
+        config, cached, caller: the training settings, the module and how to call it.
+        origin: the flat buffer at the start of the training.
+    """
+
+    config: TrainConfig
+    cached: CachedModule
+    caller: Caller
+    origin: torch.Tensor
+
+    def capture_representation(self, batch: Batch) -> AbstractContextManager[Callable[[], torch.Tensor]]:
+        """Return a context that records the representation of a forward pass; the first ``batch`` shows which layer that is."""
+        cached = self.cached
+
+        def forward() -> torch.Tensor | None:
+            own_loss, logits = self.caller.call(batch)
+            return own_loss if logits is None else logits
+
+        head = cached.steps.get("head of a batch", lambda: trace_head(cached, (batch.args, batch.kwargs), forward))
+        return capture_representation(cached, get_last_layer(cached, head))
+
+    def run(self, batch: Batch) -> ModelResults:
+        """Run the module as it is."""
+        with self.capture_representation(batch) as get_representation, self.config.make_autocast():
+            _, outputs = self.caller.call(batch)
+        return ModelResults(self.cached, outputs, get_representation)
+
+    def run_reference(self, batch: Batch, model: Array) -> ModelResults:
+        """Run ``model`` in evaluation mode and without gradients; the module and the global RNGs stay as they were."""
+        cached = self.cached
+        values = self.to_tensor(model, "a reference model")
+        if self.config.buffers == "local":  # no model but the party's own has statistics of its data
+            values = torch.cat([values[: cached.trained_size], self.origin[cached.trained_size :]])
+
+        # Autocast keeps its casts of the parameters while any of its contexts is open, as the loss term's is.
+        torch.clear_autocast_cache()
+        try:
+            with cached.preserve_state(), torch.no_grad(), forked(cached.device, cached.runs_user_code):
+                cached.flat.copy_(values)
+                cached.set_training(False)
+                return self.run(batch)
+        finally:
+            torch.clear_autocast_cache()
+
+    def to_tensor(self, vector: Array, description: str) -> torch.Tensor:
+        """Return the part of an algorithm's vector that belongs in the flat buffer, with that buffer's device and dtype.
+
+        Raises:
+            ConfigError: the vector does not have the model's size.
+        """
+        cached = self.cached
+        expected_shape = (cached.layout.size + len(cached.frozen_values),)
+        if np.shape(vector) != expected_shape:
+            raise ConfigError(
+                f"{description} must be a flat array of shape {expected_shape}, like Params.flat, but it is a"
+                f" {type(vector).__name__} of shape {np.shape(vector)}"
+            )
+
+        return tensor_of(np.asarray(vector)[: cached.layout.size]).to(cached.device, cached.dtype)
+
+
+@final
+@dataclass(frozen=True)
+class LossTermBatch:
+    """The :class:`~hansa.core.local_step.TrainingBatch` that a loss term receives."""
+
+    _passes: ForwardPasses
+    _batch: Batch
+    _prediction: Prediction
+    _results: ModelResults
+
+    @property
+    def inputs(self) -> Any:
+        """The only argument of ``forward``, a tuple of several, or the dict of its keyword arguments."""
+        args = self._batch.args
+        if not args:
+            return self._batch.kwargs
+        return args[0] if len(args) == 1 else args
+
+    @property
+    def targets(self) -> Any:
+        """The targets in the dtype and shape of the loss, unless they had to be realigned with a sequence's logits."""
+        pair = self._prediction.pair
+        if pair is not None:
+            aligned_outputs, aligned_targets = pair
+            if aligned_outputs is self._prediction.outputs:
+                return aligned_targets
+
+        return self._batch.target
+
+    @property
+    def example_weights(self) -> torch.Tensor:
+        cached = self._passes.cached
+        shares = compute_example_shares(self._passes.config.loss, [self._batch])
+        return shares.to(cached.loss_dtype).to(cached.device)
+
+    @property
+    def outputs(self) -> torch.Tensor:
+        return self._results.outputs
+
+    @property
+    def representation(self) -> torch.Tensor:
+        return self._results.representation
+
+    def reference(self, model: Array) -> ModelResults:
+        return self._passes.run_reference(self._batch, model)

@@ -1,0 +1,162 @@
+"""The objective that a local step differentiates: the learner's loss, with an algorithm's logit offsets and loss term."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import final
+
+import torch
+
+from hansa.core.learner import LocalWork
+from hansa.core.local_step import LossTerm
+from hansa.errors import ConfigError
+from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.losses.logit_offsets import LogitOffsets
+from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.torch.step.autograd import GradientAccumulator, Gradients, compute_gradients
+from hansa.learners.torch.step.batch import Batch, Caller, Prediction
+from hansa.learners.torch.step.forward_passes import ForwardPasses, LossTermBatch, ModelResults
+
+
+@final
+@dataclass(slots=True)
+class StepResult:
+    """The gradient of one step, and the figures of its batches.
+
+    Args:
+        gradients: for the trainable parameters.
+        loss: the learner's loss. It leaves out the algorithm's loss term, as it does the proximal term.
+        examples: the number of examples.
+        terms: the denominator of the mean loss; with class weights, the sum of the labels' weights.
+        labels: the number of target elements.
+    """
+
+    gradients: Gradients
+    loss: torch.Tensor
+    examples: int
+    terms: float
+    labels: int
+
+
+@final
+class Objective:
+    """Computes the gradient of one local training's objective, at the module's current parameters.
+
+    Args:
+        config, cached, caller: the training settings, the module and how to call it.
+        origin: the flat buffer at the start of the training.
+        work: the algorithm's settings.
+
+    Attributes:
+        passes: runs the module for the algorithm.
+        trainable: the parameters that the work trains.
+    """
+
+    def __init__(
+        self, config: TrainConfig, cached: CachedModule, caller: Caller, origin: torch.Tensor, work: LocalWork
+    ) -> None:
+        self.config = config
+        self.cached = cached
+        self.passes = ForwardPasses(config, cached, caller, origin)
+        self.trainable = cached.select_trainable(work.trainable)
+
+        self._caller = caller
+        self._loss_term = work.loss_term
+        self._offsets = None if work.logit_offsets is None else LogitOffsets(work.logit_offsets, config.loss)
+
+    def differentiate(self, batches: Iterable[Batch], before_pass: Callable[[Batch], None] | None = None) -> StepResult:
+        """Return the gradient on the union of one step's batches.
+
+        Args:
+            batches: a list, or an iterator that reads them on demand.
+            before_pass: is called before each forward pass, of which loss scaling may need several for one batch.
+        """
+        if isinstance(batches, list) and len(batches) == 1:
+            (batch,) = batches
+            prediction, (gradients,) = self._differentiate_batch(batch, before_pass, separates_term=False)
+            loss = prediction.loss.detach()
+            return StepResult(gradients, loss, batch.size, prediction.terms, _count_labels(batch, prediction))
+
+        return self._accumulate(batches, before_pass)
+
+    def _accumulate(self, batches: Iterable[Batch], before_pass: Callable[[Batch], None] | None) -> StepResult:
+        # A loss term is a mean over examples. The loss may weight the batches otherwise, by their labels, or sum them.
+        loss_accumulator = GradientAccumulator(self.config.loss.is_sum)
+        term_accumulator = GradientAccumulator(is_sum=False)
+        examples = 0
+        terms = 0.0
+        labels = 0
+        for batch in batches:
+            prediction, results = self._differentiate_batch(batch, before_pass, separates_term=True)
+            loss = prediction.loss.detach()
+            loss_accumulator.add(loss, results[0], prediction.terms)
+            if self._loss_term is not None:
+                term_accumulator.add(loss, results[1], batch.size)
+
+            examples += batch.size
+            terms += prediction.terms
+            labels += _count_labels(batch, prediction)
+
+        loss, gradients = loss_accumulator.compute_mean()
+        if self._loss_term is not None and self.trainable:
+            _, term_gradients = term_accumulator.compute_mean()
+            gradients = tuple(torch._foreach_add(gradients, term_gradients))
+
+        return StepResult(gradients, loss, examples, terms, labels)
+
+    def _differentiate_batch(
+        self, batch: Batch, before_pass: Callable[[Batch], None] | None, *, separates_term: bool
+    ) -> tuple[Prediction, list[Gradients]]:
+        """Return a batch's prediction, and the gradients of its objective: as a whole, or of the loss and of the term."""
+        predictions = []
+
+        def compute_values() -> list[torch.Tensor]:
+            if before_pass is not None:
+                before_pass(batch)
+
+            if self._loss_term is None:
+                prediction = self._caller.run(batch, self._offsets)
+                values = [prediction.loss]
+            else:
+                prediction, term = self._run_with_term(batch, self._loss_term)
+                values = [prediction.loss, term] if separates_term else [prediction.loss + term]
+
+            predictions[:] = [prediction]
+            return values
+
+        results = compute_gradients(self.config, self.cached, self.trainable, compute_values)
+        return predictions[0], results
+
+    def _run_with_term(self, batch: Batch, loss_term: LossTerm) -> tuple[Prediction, torch.Tensor]:
+        """Run the forward pass, and return its prediction and the value of the loss term.
+
+        Raises:
+            ConfigError: the term is not a scalar.
+        """
+        with self.passes.capture_representation(batch) as get_representation:
+            prediction = self._caller.run(batch, self._offsets)
+
+        results = ModelResults(self.cached, prediction.outputs, get_representation)
+        term = loss_term(LossTermBatch(self.passes, batch, prediction, results))
+        if isinstance(term, int | float) and term == 0:  # such as a sum over no prototypes
+            term = torch.zeros_like(prediction.loss)
+
+        if not isinstance(term, torch.Tensor):
+            raise ConfigError(
+                f"the algorithm's loss term must return a tensor that PyTorch can differentiate, not a {type(term).__name__}"
+            )
+        if term.numel() != 1:
+            raise ConfigError(
+                f"the algorithm's loss term must return a scalar, not the shape {tuple(term.shape)}; take the mean"
+            )
+
+        return prediction, term.reshape(())
+
+
+def _count_labels(batch: Batch, prediction: Prediction) -> int:
+    if prediction.pair is None:
+        return batch.size
+
+    _, target = prediction.pair
+    return target.numel()
