@@ -19,10 +19,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
+from types import MappingProxyType
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
+import msgspec
 import numpy as np
 
+from hansa.aggregation.extra_tensors import read_extra
+from hansa.core.extra_tensors import WithExtras
 from hansa.core.message import MAX_SCALAR_NAME_LENGTH, MAX_SCALARS, check_scalar_count
 from hansa.core.params import Layout
 from hansa.core.party import Party
@@ -70,14 +74,52 @@ class Coded(Numbered, frozen=True):
     scalars: Mapping[str, float]
 
 
+class EncodedExtra(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One extra tensor in a message, with the client's number of examples if its mean is weighted, and otherwise 1."""
+
+    parts: dict[str, Tensor]
+    weight: float
+
+
+class ContributionWithExtras(Numbered, frozen=True):
+    """One client's update and extra tensors. The update is ``parts`` if the plan has a codec, and otherwise ``delta``."""
+
+    tag = "hansa.contribution-with-extras/1"
+    discloses = "one party's model update and extra tensors, its number of examples and its training metrics"
+
+    delta: Tensor | None
+    parts: dict[str, Tensor]
+    weight: float
+    scalars: Mapping[str, float]
+    extras: dict[str, EncodedExtra]
+
+    def without_extras(self) -> Contribution | Coded:
+        """Return the message that would carry the update alone."""
+        if self.delta is None:
+            return Coded(self.round, self.parts, self.weight, self.scalars)
+        return Contribution(self.round, self.delta, self.weight, self.scalars)
+
+
 async def send_contribution(
-    me: Party, to: str, context: RoundContext, value: Update | Bounded | Randomized | Encoded[Any]
+    me: Party, to: str, context: RoundContext, value: Update | Bounded | Randomized | Encoded[Any] | WithExtras
 ) -> None:
     """Send a client's update: the client's side of :func:`collect_contributions`."""
-    if isinstance(value, Encoded):
+    if isinstance(value, WithExtras):
+        await me.send(to, _make_contribution_with_extras(context, value))
+    elif isinstance(value, Encoded):
         await me.send(to, Coded(context.round, dict(value.parts), value.weight, value.scalars))
     else:
         await me.send(to, make_contribution(context.round, context.params.layout, value))
+
+
+def _make_contribution_with_extras(context: RoundContext, contributed: WithExtras) -> ContributionWithExtras:
+    extras = {sent.extra.name: EncodedExtra(dict(sent.parts), sent.weight) for sent in contributed.extras}
+    value = contributed.value
+    if isinstance(value, Encoded):
+        return ContributionWithExtras(context.round, None, dict(value.parts), value.weight, value.scalars, extras)
+
+    plain = make_contribution(context.round, context.params.layout, value)
+    return ContributionWithExtras(context.round, plain.delta, {}, plain.weight, plain.scalars, extras)
 
 
 def make_contribution(round: int, layout: Layout, value: Update | Bounded | Randomized) -> Contribution:
@@ -135,6 +177,7 @@ async def collect_contributions(
     sink: ContributionSink,
     *,
     add_rows: Callable[[Sequence[Contribution], Sequence[float]], None] | None = None,
+    extra_sinks: Mapping[str, ContributionSink] = MappingProxyType({}),
 ) -> Arrived:
     """Add each valid contribution to ``sink`` as it arrives; return the contributors and the rejection reasons.
 
@@ -145,6 +188,7 @@ async def collect_contributions(
         sink: the consumer of the valid contributions.
         add_rows: a fast path that adds a whole simulator batch with its weights, in place of the calls to ``sink``.
             It is used only if every row of the batch is valid.
+        extra_sinks: the consumer of each of the request's extras, by name. A client reaches all sinks or none.
 
     Raises:
         QuorumNotReached: fewer clients than the quorum contributed by the deadline.
@@ -155,10 +199,14 @@ async def collect_contributions(
     required = () if request.occasion is None else request.occasion.scalars
     diverged = False  # `take` sets this when it rejects NaN or infinity, so that a quorum error can name the cause.
 
-    def take(sender: str, message: Contribution | Coded) -> str | None:
+    def take(sender: str, message: Contribution | Coded | ContributionWithExtras) -> str | None:
         """Validate one contribution and add it to the sink; return the reason if it is rejected."""
         nonlocal diverged
+        extras = None
         try:
+            if isinstance(message, ContributionWithExtras):
+                extras = _read_extras(message, request)
+                message = message.without_extras()
             if codec is not None or isinstance(message, Coded):
                 message = _decode(message, request)
             _check_scalars(message, required)
@@ -173,6 +221,9 @@ async def collect_contributions(
 
         factor = 1.0 if request.factor is None else request.factor(message.round)
         sink.add(sender, message, weight, factor)
+        if extras:
+            for name, extra in extras.items():
+                extra_sinks[name].add(sender, extra, extra.weight, 1.0)
         if request.seen is not None:
             request.seen[sender,] = (message.delta.array, weight)
 
@@ -197,7 +248,14 @@ async def collect_contributions(
         add_rows(messages, row_weights)
         return True
 
+    def settle_all(sender: str, used: bool) -> None:
+        for each in (sink, *extra_sinks.values()):
+            each.settled(sender, used)
+
     kind: Any = Contribution if codec is None else Coded
+    if request.extras:
+        kind = ContributionWithExtras
+
     arrived = await gather(
         me,
         kind,
@@ -206,9 +264,9 @@ async def collect_contributions(
         until=request.deadline,
         take=take,
         enough=request.enough,
-        after=sink.settled,
+        after=settle_all if request.extras else sink.settled,
         has_quorum=at_least(request.quorum),
-        take_all=take_all,
+        take_all=None if request.extras else take_all,
     )
 
     # The mean of no updates is undefined, unless the sum is divided by a fixed cohort size.
@@ -253,6 +311,29 @@ def _decode(message: Contribution | Coded, request: CollectRequest) -> Contribut
         raise MessageError(f"a coded update that cannot be read: {error}") from None
 
     return Contribution(message.round, delta, message.weight, message.scalars)
+
+
+def _read_extras(message: ContributionWithExtras, request: CollectRequest) -> dict[str, Contribution]:
+    """Validate a client's extras, and return each as a contribution of its own.
+
+    Raises:
+        MessageError: an extra is missing, not declared or invalid.
+    """
+    expected = [extra.name for extra in request.extras]
+    if message.extras.keys() != set(expected):
+        raise MessageError(f"other extras than the algorithm's ({', '.join(expected)})")
+
+    contributions = {}
+    for extra in request.extras:
+        encoded = message.extras[extra.name]
+        weight = encoded.weight if extra.declared.is_weighted else 1.0
+        if not 0 < weight <= MAX_WEIGHT:
+            raise MessageError(f"a weight of {weight} for the extra {extra.name!r}")
+
+        values = read_extra(extra, encoded.parts, message.round)
+        contributions[extra.name] = Contribution(message.round, Tensor(values), weight, {})
+
+    return contributions
 
 
 def _check_scalars(message: Contribution, required: Sequence[str]) -> None:

@@ -23,6 +23,7 @@ from hansa.aggregation.contributions import (
     send_contribution,
 )
 from hansa.config.settings import coerce_fields
+from hansa.core.extra_tensors import SizedExtra
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.pipeline import Stage
@@ -89,6 +90,10 @@ class WeightedMean(Stage, Aggregation[U, Mean[U]]):
         """Whether all clients have equal weight."""
         return self.weights == "uniform"
 
+    @property
+    def carries_extras(self) -> bool:
+        return True
+
     def admit(self, parties: Sequence[str]) -> None:
         if isinstance(self.weights, str):
             return
@@ -109,7 +114,10 @@ class WeightedMean(Stage, Aggregation[U, Mean[U]]):
         client_weight = 1.0 / request.cohort if request.fixed and self.uniform else None
 
         summation = Summation(request.invited)
-        arrived = await collect_contributions(me, request, self.weights, summation, add_rows=summation.add_rows)
+        extra_sums = {extra.name: Summation(request.invited) for extra in request.extras}
+        arrived = await collect_contributions(
+            me, request, self.weights, summation, add_rows=summation.add_rows, extra_sinks=extra_sums
+        )
         if summation.model is not None:
             return Collected(summation.model, list(arrived.parties), arrived.refused)
 
@@ -122,7 +130,14 @@ class WeightedMean(Stage, Aggregation[U, Mean[U]]):
 
         fixed_cohort = request.cohort if request.fixed else None
         average: Mean[U] = summation.mean(request.bound, fixed_cohort)
-        return Collected(replace(average, share=client_weight), list(arrived.parties), arrived.refused)
+        extras = {extra.name: _reduce_extra(extra, extra_sums[extra.name]) for extra in request.extras}
+        return Collected(replace(average, share=client_weight, extras=extras), list(arrived.parties), arrived.refused)
+
+
+def _reduce_extra(extra: SizedExtra, summation: Summation) -> Array:
+    """Return the sum or mean of an extra tensor, in its shape."""
+    divisor = 1 if extra.declared.reduce == "sum" else None  # None divides by the total weight
+    return summation.mean(bound=None, cohort=divisor).delta.reshape(extra.shape)
 
 
 def mean(weights: Weights = "examples") -> Aggregation[U, Mean[U]]:

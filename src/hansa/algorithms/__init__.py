@@ -39,6 +39,7 @@ from hansa.core.capabilities import (
     Requirements,
 )
 from hansa.core.examples import Examples
+from hansa.core.extra_tensors import Extra
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.local_step import ForwardPass, LossTerm, StepContext, StepRule, TrainingBatch
 from hansa.core.params import Layout, Params
@@ -70,6 +71,7 @@ __all__ = [
     "OptimizerInfo",
     "Requirements",
     "Examples",
+    "Extra",
     "Learner",
     "LocalWork",
     "ForwardPass",

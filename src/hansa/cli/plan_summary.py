@@ -22,6 +22,7 @@ from hansa.data import FederatedData
 from hansa.data.forms import check_support
 from hansa.errors import ConfigError
 from hansa.plan import Plan
+from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.statement import Disclosure, Statement, models_in, statement
 from hansa.simulation.plan_data import load_data, require_stable_preprocessing, select_form, split_for_plan
 from hansa.simulation.provenance import fingerprint_data
@@ -258,6 +259,11 @@ def _describe_round(plan: Plan, terms: Terms, population: int | None, model_byte
         lines.append(
             f"cohort {cohort_size} and quorum {quorum} per aggregate; an aggregate below the quorum is dropped"
         )
+
+    payload = find_payload(plan.protocol.roles(plan.learner, plan.aggregation))
+    if payload is not None and not payload.has_model:
+        lines.append(f"uplink: only {' and '.join(payload.extras)}; downlink: the model once, then the broadcast state")
+        return lines
 
     updates = [kind.__name__ for kind in plan.aggregation.messages if models_in(kind, plan)]
     if model_bytes is not None and updates:

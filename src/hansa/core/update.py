@@ -126,6 +126,7 @@ class Mean(Generic[U]):
         share: the maximum weight of one party in the mean, derived from the plan and never from received messages;
             None if unbounded.
         is_model: whether ``delta`` is the trained model of a run's only client, not an update.
+        extras: the sum or mean of each of the algorithm's extra tensors by name, in float64.
     """
 
     delta: Array
@@ -135,6 +136,7 @@ class Mean(Generic[U]):
     bound: float | None = None
     share: float | None = None
     is_model: bool = field(default=False, kw_only=True)
+    extras: Mapping[str, Array] = field(default_factory=dict, kw_only=True)
 
     @property
     def divisor(self) -> int:

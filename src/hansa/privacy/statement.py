@@ -21,6 +21,7 @@ from hansa._compat import statements as former_statements
 from hansa.config import catalog, registry, schema
 from hansa.config.maturity import find_key_level
 from hansa.config.spellings import renames_of
+from hansa.core.extra_tensors import Payload
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.patterns.progress import PooledProgress
@@ -29,13 +30,14 @@ from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.construction import MATURITY_LABELS, Construction
 from hansa.core.privacy.events import Mechanism
-from hansa.core.protocol import OBSERVER, Progress
+from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.plan import Plan, plain
 from hansa.privacy import phrases
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.claims import list_claims, needs_client_metrics
+from hansa.privacy.extra_tensors import describe_extras, describe_message, find_payload
 from hansa.privacy.guarantee_text import describe_guarantee, describe_visibility, qualify_claims
 from hansa.privacy.lineage import (
     Ancestor,
@@ -93,7 +95,7 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     Args:
         method, model: short descriptions of the protocol and the learner; ``model`` is empty without a learner.
         disclosures: every message class, by receiver.
-        protections: the stages that an update passes through, each with its effect.
+        protections: the stages that an update passes through, each with its effect, and then the extra tensors.
         guarantee: the guarantee against the participating parties, in prose.
         threats: the threat models of the protocol and the stages.
         settings: the plan with all defaults filled in.
@@ -133,6 +135,16 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     def shows_updates(self) -> bool:
         """Whether the aggregating party sees every single update."""
         return phrases.SEES_UPDATES in self.visibility
+
+    @property
+    def sends_extras(self) -> bool:
+        """Whether the parties send extra tensors, which ``protections`` then lists."""
+        return any(effect.startswith(phrases.SENDS_EXTRA) for _, effect in self.protections)
+
+    @property
+    def sends_model(self) -> bool:
+        """Whether the parties send model updates, given that they train a model."""
+        return all(effect != phrases.NO_MODEL_UPDATE for _, effect in self.protections)
 
     @property
     def has_former_replace_one_claim(self) -> bool:
@@ -300,7 +312,8 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     terms = accounting_terms(plan.protocol.terms(), plan.aggregation)
     parts = _list_stages(plan)
     claims = list_claims(plan, population, sizes)
-    disclosures = _list_disclosures(plan)
+    roles = plan.protocol.roles(plan.learner, plan.aggregation)
+    disclosures = _list_disclosures(plan, roles)
 
     guarantee = describe_guarantee(plan, terms, parts, population, sizes)
     sentences = [guarantee, *qualify_claims(claims)]
@@ -317,7 +330,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
         method=_summarize(plan.protocol, "protocols"),
         model=_summarize(plan.learner, "learners") if "learner" in plan.protocol.uses else "",
         disclosures=disclosures,
-        protections=_list_protections(plan, parts, population),
+        protections=_list_protections(plan, parts, population, find_payload(roles)),
         guarantee=". ".join(sentences),
         threats=tuple(threats),
         settings=plain(plan, defaults=True),
@@ -332,8 +345,10 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     return _flag_toy_keys(result, plan).with_lineage(inputs, fingerprints=())
 
 
-def _list_protections(plan: Plan, parts: Sequence[Any], population: int | None) -> tuple[tuple[str, str], ...]:
-    """Return the name of each stage, and what it does to an update."""
+def _list_protections(
+    plan: Plan, parts: Sequence[Any], population: int | None, payload: Payload | None
+) -> tuple[tuple[str, str], ...]:
+    """Return the name of each stage, and what it does to an update; then the same for each extra tensor."""
     has_noise = any(isinstance(stage, Mechanism) for stage in parts)
     has_fixed_point_sums = plan.protocol.sums and plan.aggregation.is_secure and not has_noise
 
@@ -344,8 +359,15 @@ def _list_protections(plan: Plan, parts: Sequence[Any], population: int | None) 
             template = stage.effect_on_sums
 
         name = schema.type_name(type(stage)) or type(stage).__name__
-        effect = template.format(**_format_settings(stage)) + _describe_fidelity(plan, stage, population)
+        effect = template.format(**_format_settings(stage))
+        if payload is None or payload.has_model:
+            effect += _describe_fidelity(plan, stage, population)
+        elif not (isinstance(stage, Aggregation) and stage.is_secure):
+            effect = phrases.NO_MODEL_UPDATE
         protections.append((name, effect or "not said"))
+
+    if payload is not None:
+        protections += describe_extras(payload, plan.aggregation.is_secure)
 
     return tuple(protections)
 
@@ -395,8 +417,10 @@ def _flag_toy_keys(result: Statement, plan: Plan) -> Statement:
     )
 
 
-def disclosed(kind: type[Message], plan: Plan) -> str:
-    """Return what the receiver learns from a message class under ``plan``."""
+def disclosed(kind: type[Message], plan: Plan, *, payload: Payload | None = None) -> str:
+    """Return what the receiver learns from a message class under ``plan``, whose clients contribute ``payload``."""
+    if payload is not None:
+        return describe_message(kind.discloses, payload)
     if plan.protocol.sums:  # its contributions carry neither an update nor a weight or metrics
         return re.sub("model update(, its number of examples and its training metrics)?", "local sums", kind.discloses)
     return kind.discloses.replace("model update", plan.protocol.contributes)
@@ -471,9 +495,10 @@ def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
     return "".join(f". {text[0].upper()}{text[1:]}" for text in sentences if text)
 
 
-def _list_disclosures(plan: Plan) -> tuple[Disclosure, ...]:
+def _list_disclosures(plan: Plan, roles: Mapping[str, Role]) -> tuple[Disclosure, ...]:
     """Return what each role, and the run's owner, learns from each class of message that it receives."""
-    roles = plan.protocol.roles(plan.learner, plan.aggregation)
+    payload = find_payload(roles)
+    omits_model = payload is not None and not payload.has_model
 
     disclosures = []
     for name, role in roles.items():
@@ -483,8 +508,8 @@ def _list_disclosures(plan: Plan) -> tuple[Disclosure, ...]:
                 receiver=name,
                 senders=" or ".join(sender_names),
                 message=kind.__name__,
-                discloses=disclosed(kind, plan),
-                models=models_in(kind, plan),
+                discloses=disclosed(kind, plan, payload=payload),
+                models=0 if omits_model else models_in(kind, plan),
                 several=role.multi_party,
                 tag=kind.tag,
                 small=not _has_tensors(kind),

@@ -90,9 +90,11 @@ class Broadcast(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def apply_changes(
-    codec: DownlinkCodec, model: Params | None, round: int, changes: Sequence[Change], digest: bytes
+    codec: DownlinkCodec | None, model: Params | None, round: int, changes: Sequence[Change], digest: bytes
 ) -> Params:
     """Apply the deltas newer than ``round`` to a party's ``model``, and return the broadcast model.
+
+    Without a codec the model cannot change, so it is only checked against ``digest``.
 
     Raises:
         MessageRefused: a delta is malformed, or the result does not match ``digest``.
@@ -100,7 +102,7 @@ def apply_changes(
     if model is not None:
         try:
             for change in changes:
-                if change.round > round:
+                if codec is not None and change.round > round:
                     model = _apply_change(codec, model, change)
         except ValueError as error:
             raise MessageRefused(f"malformed model delta from the server: {error}") from None

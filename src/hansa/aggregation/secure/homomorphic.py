@@ -40,6 +40,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     ClientInbox,
     EncodedInput,
     S,
+    SecureInput,
     SecureSumBase,
     ServerRound,
     check_consistency,
@@ -54,7 +55,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Collected, Excused, Numbered, RoundContext, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
-from hansa.core.update import Bounded, Discretized, Mean
+from hansa.core.update import Mean
 from hansa.crypto.he.rlwe import MAX_MODULUS_BITS, Level, decrypt, draw_key, encrypt, ring_dimension
 from hansa.crypto.primitives.key_agreement import public_key
 from hansa.crypto.primitives.prg import keystream, subkey
@@ -185,6 +186,10 @@ class EncryptedSum(SecureSumBase[S]):
             )
 
     @property
+    def carries_extras(self) -> bool:
+        return True
+
+    @property
     def messages(self) -> tuple[type[Message], ...]:
         """The message classes that the clients send to the aggregator."""
         return (SealingKey, Encrypted, Witnessed, KeySum, Withdraw)
@@ -212,9 +217,7 @@ class EncryptedSum(SecureSumBase[S]):
                 f" {count_corrupt(cohort, self.max_colluding_fraction) + 1} or more"
             )
 
-    async def take_part(
-        self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
-    ) -> None:
+    async def take_part(self, me: Party, answers: ClientInbox, occasion: RoundContext, value: SecureInput) -> None:
         """Run a client's side of one round."""
         round = occasion.round
         to = answers.aggregator
@@ -331,7 +334,7 @@ def encrypt_input(
     holders: KeyHolders,
     me: str,
     secrets: Secrets,
-    value: Bounded | Discretized,
+    value: SecureInput,
     scalars: Sequence[str],
     layout: Layout | None = None,
 ) -> tuple[Tensor, dict[str, bytes]]:

@@ -53,6 +53,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     EncodedInput,
     M,
     S,
+    SecureInput,
     SecureSumBase,
     ServerRound,
     Take,
@@ -68,7 +69,7 @@ from hansa.core.party import Party, broadcast
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Collected, CollectRequest, Excused, RoundContext, StageState, Withdraw
 from hansa.core.tensor import Array, Tensor
-from hansa.core.update import Bounded, Discretized, Mean
+from hansa.core.update import Discretized, Mean
 from hansa.crypto.primitives.key_agreement import public_key
 from hansa.crypto.secagg.pairwise_masks import (
     DealtShares,
@@ -157,6 +158,10 @@ class SecureSum(SecureSumBase[S]):
             )
 
     @property
+    def carries_extras(self) -> bool:
+        return True
+
+    @property
     def messages(self) -> tuple[type[Message], ...]:
         """The message classes that the clients send to the aggregator."""
         return (Keys, Shares, Masked, Witnessed, Opened, Withdraw)
@@ -171,7 +176,7 @@ class SecureSum(SecureSumBase[S]):
         return min(cohort, MAX_GROUP_SIZE)
 
     async def take_part(
-        self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized | Integers
+        self, me: Party, answers: ClientInbox, occasion: RoundContext, value: SecureInput | Integers
     ) -> None:
         """Run a client's side of one round."""
         n_groups = _count_groups(occasion.cohort)
@@ -194,7 +199,7 @@ class SecureSum(SecureSumBase[S]):
         me: Party,
         answers: ClientInbox,
         occasion: RoundContext,
-        value: Bounded | Discretized | Integers,
+        value: SecureInput | Integers,
         least: int,
         group: Collection[str] | None = None,
     ) -> None:
@@ -272,7 +277,7 @@ class SecureSum(SecureSumBase[S]):
         graph: MaskingGroup,
         secrets: Secrets,
         dealers: Sequence[str],
-        value: Bounded | Discretized | Integers,
+        value: SecureInput | Integers,
     ) -> Masked:
         """Return a client's message of the third phase."""
         rounding = me.secret("rounding", context.round)
@@ -330,7 +335,7 @@ class SecureSum(SecureSumBase[S]):
         me: str,
         secrets: Secrets,
         dealers: Sequence[str],
-        value: Bounded | Discretized | Integers,
+        value: SecureInput | Integers,
         scalars: Sequence[str],
         rounding: bytes,
         layout: Layout | None,

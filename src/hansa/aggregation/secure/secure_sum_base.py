@@ -3,7 +3,8 @@
 Client i contributes two integer vectors, which the protocol sums without revealing them:
 
     codes   w_i * delta_i / C in fixed point, modulo 2^bits (C is the clip norm, w_i <= 1 the client's weight)
-    words   1, w_i in fixed point, and the :mod:`side values <hansa.aggregation.secure.side_values>`, modulo 2^64
+    words   1, w_i in fixed point, the :mod:`side values <hansa.aggregation.secure.side_values>`, and the
+            :mod:`extra tensors <hansa.aggregation.secure.extra_words>`, modulo 2^64
 
 The first word of the sum must equal the number of summands, which detects masks that failed to cancel.
 
@@ -30,6 +31,7 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple, NoReturn, TypeAlia
 import numpy as np
 
 from hansa.aggregation.contributions import make_quorum_error
+from hansa.aggregation.secure.extra_words import count_extra_words, decode_extra_words, encode_extra_words
 from hansa.aggregation.secure.fidelity import describe_rounding, describe_weights, note_coarse_rounding
 from hansa.aggregation.secure.fixed_point import FixedPoint, bound_rounded_norm, pack
 from hansa.aggregation.secure.side_values import (
@@ -41,6 +43,7 @@ from hansa.aggregation.secure.side_values import (
 )
 from hansa.aggregation.secure.update_encoding import decode_sums, encode_update
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.extra_tensors import WithExtras
 from hansa.core.message import Message
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
@@ -61,11 +64,13 @@ from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Discretized, Mean
 from hansa.crypto.primitives.key_agreement import check_public_key
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_honest, min_summands
-from hansa.errors import ConfigError, IdentityError, QuorumNotReached, RunError, SealError
+from hansa.errors import ConfigError, IdentityError, MessageError, QuorumNotReached, RunError, SealError
 
 M = TypeVar("M", bound=Numbered)
 S = TypeVar("S", Bounded, Discretized)
 C = TypeVar("C")
+SecureInput: TypeAlias = Bounded | Discretized | WithExtras
+"""A client's input: its clipped update, possibly with extra tensors, or its integer codes under distributed DP."""
 Take: TypeAlias = Callable[[str, M], str | None]
 """The server's handler of one client's message. It returns the reason if it rejects the message, and else None."""
 Enough: TypeAlias = Callable[[], bool]
@@ -90,7 +95,7 @@ class EncodedInput(NamedTuple):
     """One client's encoded input, or a sum of such inputs, in modular integers.
 
     Args:
-        words: the client count, the weight and the side values, ``uint64``.
+        words: the client count, the weight, the side values and the extra tensors, ``uint64``.
         codes: the weighted update in fixed point, ``uint32``; or ``uint64`` in an exact sum of integers.
     """
 
@@ -104,6 +109,7 @@ class _GroupTotals(NamedTuple):
     Args:
         vectors: each group's sum of updates with its fixed-point encoding, or with None if it is decoded already.
         side_words: each group's sum of side values, still encoded.
+        extra_words: each group's sum of extra tensors, still encoded, with its maximum number of summands.
         weight: the total weight of all clients.
         coarsest_lsb: the largest value that one fixed-point unit has in any group.
         norm_inflation: the factor by which stochastic rounding can increase an update's norm; at least 1.
@@ -111,6 +117,7 @@ class _GroupTotals(NamedTuple):
 
     vectors: list[tuple[Array, FixedPoint | None]]
     side_words: list[Array]
+    extra_words: list[tuple[Array, int]]
     weight: float
     coarsest_lsb: float
     norm_inflation: float
@@ -247,9 +254,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         return describe_rounding(self.bits, cohort, self.max_weight, before)
 
     @abstractmethod
-    async def take_part(
-        self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
-    ) -> None:
+    async def take_part(self, me: Party, answers: ClientInbox, occasion: RoundContext, value: SecureInput) -> None:
         """Run the client's side of one round.
 
         Raises:
@@ -304,7 +309,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
 
     def numbers(
         self,
-        value: Bounded | Discretized,
+        value: SecureInput,
         parties: int,
         scalars: Sequence[str],
         rounding: bytes,
@@ -313,7 +318,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         """Encode a client's input for a sum of at most ``parties`` summands.
 
         Args:
-            value: the clipped update, or its integer codes under distributed DP.
+            value: the client's input.
             parties: the maximum number of summands.
             scalars: the names of the scalars that are averaged alongside the update.
             rounding: a secret 32-byte seed for stochastic rounding, used for this vector only.
@@ -322,6 +327,11 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         Raises:
             NonFinite: the value contains NaN or infinity, or a scalar that the algorithm needs is out of range.
         """
+        if isinstance(value, WithExtras):
+            words, codes = self.numbers(value.value, parties, scalars, rounding, layout)
+            extra_words = encode_extra_words(value.extras, parties, rounding)
+            return EncodedInput(np.concatenate([words, extra_words]), codes)
+
         if isinstance(value, Discretized):
             words = np.array([1, encode_weight(1.0, parties)], "<u8")
             return EncodedInput(words, value.codes.array.astype(np.int32).view(np.uint32))
@@ -375,6 +385,11 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         scalars, statistics = decode_side_values(totals.side_words, weight, steps.scalars)
         delta[locate_statistics(steps.layout)] = statistics
 
+        try:
+            extras = decode_extra_words(request.extras, totals.extra_words, count)
+        except MessageError as error:
+            raise steps.abort(str(error)) from None
+
         client_weight = 1.0 / divisor if self.uniform else None
         return Mean(
             delta=delta,
@@ -383,6 +398,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
             scalars=scalars,
             bound=request.bound * totals.norm_inflation,
             share=client_weight,
+            extras=extras,
         )
 
     def _split_sums(
@@ -392,13 +408,16 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         request = steps.request
         vectors: list[tuple[Array, FixedPoint | None]] = []
         side_words = []
+        extra_words = []
+        first_extra_word = steps.n_words - count_extra_words(request.extras)
         weight = 0.0
         coarsest_lsb = 0.0
         norm_inflation = 1.0
 
         for (words, codes), max_summands in sums:
             weight += float(words[WEIGHT_WORD].astype(np.int64)) / word_scale(max_summands)
-            side_words.append(words[HEADER_WORDS:])
+            side_words.append(words[HEADER_WORDS:first_extra_word])
+            extra_words.append((words[first_extra_word:], max_summands))
 
             if request.read is not None:  # a DP mechanism's codec decodes its own codes
                 decoded = request.read({"sum": Tensor(codes.view(np.int32))}, steps.round)
@@ -415,6 +434,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         return _GroupTotals(
             vectors=vectors,
             side_words=side_words,
+            extra_words=extra_words,
             weight=weight,
             coarsest_lsb=coarsest_lsb,
             norm_inflation=norm_inflation,
@@ -599,7 +619,7 @@ class ServerRound:
         # A DP mechanism's codec carries no scalars, because its noise would not cover them.
         self.scalars = context.scalars if request.read is None else ()
         self.layout = get_summed_layout(context) if request.read is None else None
-        self.n_words = HEADER_WORDS + count_side_words(self.scalars, self.layout)
+        self.n_words = HEADER_WORDS + count_side_words(self.scalars, self.layout) + count_extra_words(request.extras)
         self._start_time = me.now()
         self._used_keys: set[bytes] = set()
 

@@ -33,6 +33,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     EncodedInput,
     M,
     S,
+    SecureInput,
     SecureSumBase,
     ServerRound,
     validate_masked,
@@ -45,7 +46,7 @@ from hansa.core.party import Party, broadcast
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Collected, Excused, Numbered, Role, RoundContext, Withdraw
 from hansa.core.tensor import Array, Tensor
-from hansa.core.update import Bounded, Discretized, Mean
+from hansa.core.update import Mean
 from hansa.crypto.primitives.key_agreement import agreed_key, public_key
 from hansa.crypto.primitives.prg import add_keystream
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt
@@ -174,6 +175,10 @@ class TwoServerSum(SecureSumBase[S]):
     )
 
     @property
+    def carries_extras(self) -> bool:
+        return True
+
+    @property
     def messages(self) -> tuple[type[Message], ...]:
         """The message classes that the clients send to the aggregator."""
         return (MaskingKey, MaskedShare, Withdraw)
@@ -219,9 +224,7 @@ class TwoServerSum(SecureSumBase[S]):
             SECOND: second_server,
         }
 
-    async def take_part(
-        self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
-    ) -> None:
+    async def take_part(self, me: Party, answers: ClientInbox, occasion: RoundContext, value: SecureInput) -> None:
         """Run a client's side of one round."""
         round = occasion.round
         server = answers.aggregator
@@ -322,7 +325,7 @@ def _derive_mask_key(secret: bytes, public: bytes, binding: bytes, party: str, p
 
 def _mask_input(
     stage: TwoServerSum[Any],
-    value: Bounded | Discretized,
+    value: SecureInput,
     parties: int,
     scalars: Sequence[str],
     rounding: bytes,

@@ -21,6 +21,7 @@ from typing import Any, Final, final
 import numpy as np
 from msgspec import structs
 
+from hansa.core.extra_tensors import WithExtras
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.pipeline.context import (
@@ -158,6 +159,10 @@ class Pipeline(Aggregation[Any, Any]):
         return self.core.uniform
 
     @property
+    def carries_extras(self) -> bool:
+        return self.core.carries_extras
+
+    @property
     def needs_synchronous_rounds(self) -> bool:
         # Server stages, projections and adaptive stages all need contributions from a single round.
         if self._server_stages or self.projections or self.adaptive is not None:
@@ -218,6 +223,11 @@ class Pipeline(Aggregation[Any, Any]):
         self._check_quorum(me, context)
         context = self._with_cohort(me, me.name, context)
 
+        # Extra tensors bypass the stages.
+        with_extras = value if isinstance(value, WithExtras) else None
+        if with_extras is not None:
+            value = with_extras.value
+
         # DP noise covers only the delta, so nothing else in the update may depend on the party's data.
         if any(map(is_mechanism, self.parts)):
             value = sanitize_update(value, context.scalars)
@@ -236,6 +246,8 @@ class Pipeline(Aggregation[Any, Any]):
 
         if isinstance(value, Bounded) and self.is_secure:
             value = reclip_half(value, n_statistics)
+        if with_extras is not None:
+            value = with_extras._replace(value=value)
 
         core_state = await self.core.contribute(me, to, context, value, get_stage_state(state, self.place))
         return new_state | prefix_stage_state(self.place, core_state)

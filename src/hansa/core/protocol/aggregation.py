@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from hansa.core.capabilities import Requirements
 from hansa.core.codes import Code
+from hansa.core.extra_tensors import SizedExtra
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.protocol.messages import (
@@ -57,6 +58,7 @@ class CollectRequest:
         fixed: whether to divide the sum by ``cohort`` instead of the count, which fixes a DP mechanism's sensitivity.
         seen: a dict in which the aggregator records each vector that it sees; None if they need not be retained.
         accepts_model: whether the only invited party may send its trained model instead of an update.
+        extras: the extra tensors that every contribution must have; see :attr:`Aggregation.carries_extras`.
     """
 
     invited: Mapping[str, int]
@@ -75,6 +77,7 @@ class CollectRequest:
     fixed: bool = False
     seen: Seen | None = None
     accepts_model: bool = field(default=False, kw_only=True)
+    extras: Sequence[SizedExtra] = field(default=(), kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -146,6 +149,11 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
     @property
     def uniform(self) -> bool:
         """Whether all parties have equal weight, which bounds each one's influence on the aggregate."""
+        return False
+
+    @property
+    def carries_extras(self) -> bool:
+        """Whether it accepts a :class:`~hansa.core.extra_tensors.WithExtras` as input, and returns ``Mean.extras``."""
         return False
 
     @property

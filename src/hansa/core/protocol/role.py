@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from hansa.core.examples import Examples
+from hansa.core.extra_tensors import Payload
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -44,6 +45,7 @@ class Role:
             personalized model, or to None.
         tuned: maps the server's last saved state, a party's examples and its ``"tune"`` key for that round to the
             party's fine-tuned model. None if parties do not fine-tune.
+        payload: what the role's parties contribute to a round, if it includes extra tensors.
     """
 
     program: Callable[[Party], Coroutine[Any, Any, Any]]
@@ -62,6 +64,7 @@ class Role:
     best: Callable[[Any, Examples], Params | None] | None = None
     personal: Callable[[Any, Any], Params | None] | None = None
     tuned: Callable[[Any, Examples, Key], Params] | None = None
+    payload: Payload | None = field(default=None, kw_only=True)
 
 
 def sent_by(*roles: str, kinds: Iterable[type[Message]]) -> dict[type[Message], tuple[str, ...]]:

@@ -15,6 +15,7 @@ import numpy as np
 
 from hansa.core.capabilities import Feature, OptimizerInfo, get_capabilities
 from hansa.core.examples import Examples
+from hansa.core.extra_tensors import Extra
 from hansa.core.learner import Learner, LocalWork, Metrics
 from hansa.core.model.layers import LayerGroup
 from hansa.core.params import Layout, Params
@@ -48,6 +49,7 @@ class ClientRound(msgspec.Struct, metaclass=RenamedStruct, former_names=CLIENT_R
         draw: derives :attr:`rng` lazily, since few algorithms need it.
         party: the client's name.
         gradient: the mean gradient of the sent pass, 0 in personal layers, if it set ``LocalWork.reports_gradient``.
+        extras: in :attr:`Algorithm.report`, the client's extra tensors as the server receives them, clipped and compressed.
     """
 
     round: int
@@ -60,6 +62,7 @@ class ClientRound(msgspec.Struct, metaclass=RenamedStruct, former_names=CLIENT_R
     draw: Callable[[], Key] = partial(Key.root, 0)
     party: str = ""
     gradient: Array | None = None
+    extras: Slots = {}
 
     @property
     def rng(self) -> Key:
@@ -96,6 +99,10 @@ def _default_report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
 
 def _no_layers(layout: Layout) -> frozenset[str]:
     return frozenset()
+
+
+def _all_layers(layout: Layout) -> frozenset[str]:
+    return frozenset(layout.names)
 
 
 def _no_slots(params: Params) -> Slots:
@@ -139,6 +146,12 @@ class Algorithm:
             because a per-round schedule may have decayed the learning rate to 0 by then.
         groups: the layer groups that the hooks read from the layout, which the learner declares before round 1.
         nested: whether clients train in an edge's rounds, whose numbers differ from those of the evaluations.
+        extras: the tensors that a client sends beside its update, by name. ``server_step`` reads ``mean.extras``. They work
+            with ``mean`` and secure aggregation, and are rejected under DP and with robust rules.
+        compute_extras: maps a client's round, its trained model and the learner's update to the values of ``extras``. It runs
+            like training, so it may be slow, and must be a pure function.
+        sends_model: whether clients send a model update. If not, all layers are personal: each client receives the initial
+            model once and keeps training its own copy, and ``mean.delta`` is 0.
     """
 
     server_step: Callable[[Params, Slots, Mean[Any], int, float], tuple[Array, Slots]]
@@ -160,6 +173,18 @@ class Algorithm:
     tune: Callable[[ClientRound], LocalWork] | None = None
     groups: tuple[LayerGroup, ...] = field(default=(), kw_only=True)
     nested: bool = field(default=False, kw_only=True)
+    extras: Mapping[str, Extra] = field(default_factory=dict, kw_only=True, hash=False)
+    compute_extras: Callable[[ClientRound, Params, Update], Slots] | None = field(default=None, kw_only=True)
+    sends_model: bool = field(default=True, kw_only=True)
+
+    def __post_init__(self) -> None:
+        if bool(self.extras) != (self.compute_extras is not None):
+            raise ConfigError("Algorithm: extras declares the tensors that compute_extras returns; set both or neither")
+
+        if not self.sends_model:
+            if not self.extras:
+                raise ConfigError("Algorithm: with sends_model=False clients would send nothing; declare extras")
+            object.__setattr__(self, "personal_layers", _all_layers)
 
     @property
     def may_personalize(self) -> bool:
@@ -170,6 +195,8 @@ class Algorithm:
     def trains_plainly(self) -> bool:
         """Whether a client sends the result of one call to the learner's ``fit``, and has no state or personal layers."""
         has_hooks = self.passes is not None or self.fit is not None or self.models_to_score is not None
+        if self.extras:
+            return False
         return not has_hooks and self.report is _default_report and self.personal_layers is _no_layers
 
     @property

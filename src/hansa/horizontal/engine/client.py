@@ -23,6 +23,7 @@ from hansa.aggregation.robust.rule import Rule
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.aggregation.weighted_mean import WeightedMean
 from hansa.core.examples import Examples
+from hansa.core.extra_tensors import Payload, SentExtra, WithExtras
 from hansa.core.learner import Learner, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message
 from hansa.core.model.roles import has_local_tensors
@@ -46,7 +47,7 @@ from hansa.errors import MessageRefused, PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines
-from hansa.horizontal.engine.local_tensors import omit_local_tensors, reduce_update
+from hansa.horizontal.engine.local_tensors import omit_local_tensors, omit_model, reduce_update
 from hansa.horizontal.engine.local_training import (
     assemble_model,
     fine_tune,
@@ -54,6 +55,7 @@ from hansa.horizontal.engine.local_training import (
     make_client_round,
     personalize,
     train,
+    train_with_extras,
 )
 from hansa.horizontal.engine.model_consistency import Origin
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
@@ -84,7 +86,8 @@ class TrainTask(Message, frozen=True):
 class ChangeTask(Message, frozen=True):
     """The invitation to a round under downlink compression, for a client that holds an earlier model.
 
-    ``task`` carries no parameters. The client applies ``changes`` to its copy and checks the result against ``digest``.
+    ``task`` carries no parameters. The client applies ``changes`` to its copy and checks the result against ``digest``. If
+    the algorithm sends no model updates, the model stays the same and ``changes`` is empty.
     """
 
     tag = "hansa.change-task/1"
@@ -142,7 +145,9 @@ def make_client_role(
     if uses_dp_sgd(learner):
         _check_dp_sgd_coverage(algorithm, None if allowance else comparison)
 
-    invitations: tuple[type[Message], ...] = (TrainTask,) if broadcast is None else (TrainTask, ChangeTask)
+    invitations: tuple[type[Message], ...] = (TrainTask,)
+    if broadcast is not None or not algorithm.sends_model:
+        invitations += (ChangeTask,)
     if allowance is None:
         invitations += (EvaluateTask,)
 
@@ -171,6 +176,7 @@ def make_client_role(
         saves=PartyState,
         personal=personal if has_personal_model else None,
         tuned=None if algorithm.tune is None else fine_tune_global,
+        payload=Payload(algorithm.extras, algorithm.sends_model) if algorithm.extras else None,
     )
 
 
@@ -222,6 +228,8 @@ def make_round_context(
     context = RoundContext(
         task.round, me.agreement, task.params, task.seconds, task.quorum, scalars, hints, statistics_frozen
     )
+    if not algorithm.sends_model:
+        return omit_model(context)
     return omit_local_tensors(context, learner)
 
 
@@ -415,7 +423,8 @@ async def _run_client(client: _Client, me: Party) -> None:
         if allowance is not None:
             _check_budget(saved, task.round, allowance)
 
-        if broadcast is not None:
+        keeps_model = broadcast is not None or not algorithm.sends_model
+        if keeps_model:
             if isinstance(received, ChangeTask):
                 model = apply_changes(broadcast, saved.model, saved.round, received.changes, received.digest)
                 task = replaced(task, params=model)
@@ -431,19 +440,21 @@ async def _run_client(client: _Client, me: Party) -> None:
             return
 
         if once:
-            update, new_slots = await _train_or_zero(client, me, local)
+            update, new_slots, extras = await _train_or_zero(client, me, local)
         else:
-            update, new_slots = await train(algorithm, learner, me, local)
+            update, new_slots, extras = await train_with_extras(algorithm, learner, me, local)
         if context.still and client.bounds_buffers:
             update = zero_buffers(update, task.params.layout, aggregation)
 
         # Save before contributing, so that a restart cannot forget a round whose update has left the client.
         if new_slots:
             state = replaced(state, slots={name: Tensor(value) for name, value in new_slots.items()})
-        if new_slots or once or allowance is not None or broadcast is not None:
+        if new_slots or once or allowance is not None or keeps_model:
             await me.save(replaced(state, memory=dict(memory)))
 
-        new_memory = await aggregation.contribute(me, server, context, reduce_update(update, context), memory)
+        update = reduce_update(update, context)
+        value = WithExtras(update, extras) if extras else update
+        new_memory = await aggregation.contribute(me, server, context, value, memory)
         if new_memory or memory:
             await me.save(replaced(state, memory=dict(new_memory)))
     except Exception as error:
@@ -456,15 +467,15 @@ def _make_attempt(agreement: bytes) -> dict[str, Tensor]:
     return {_ATTEMPT: Tensor(np.frombuffer(agreement, np.uint8))}
 
 
-async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tuple[Update, Slots]:
+async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tuple[Update, Slots, Sequence[SentExtra]]:
     """Train; if that fails under client-level DP, return a zero update and the client's unchanged state."""
     with conceal_failure(client.aggregation, me):
-        return await train(client.algorithm, client.learner, me, local)
+        return await train_with_extras(client.algorithm, client.learner, me, local)
 
     layout = local.params.layout
     size = layout.trained * (client.algorithm.vectors_per_update - 1) + layout.size
     zeros = np.zeros(size, local.params.flat.dtype)
-    return Update(Tensor(zeros), 1.0, {}), local.client_state
+    return Update(Tensor(zeros), 1.0, {}), local.client_state, ()
 
 
 def _load_initial_state(me: Party) -> PartyState:

@@ -57,12 +57,23 @@ def omit_local_tensors(context: RoundContext, learner: Learner) -> RoundContext:
     return ReducedContext(**fields, model=model, is_sent=~is_local)
 
 
+def omit_model(context: RoundContext) -> RoundContext:
+    """Return the context for an algorithm that sends no model update. Its binding still covers the model."""
+    model = context.params
+    told = {**context.told, _MODEL_HASH: Tensor(np.frombuffer(hash_model(model), np.uint8))}
+    fields = asdict(context) | {"params": Params.of({}, dtype=model.layout.dtype), "told": told}
+    return ReducedContext(**fields, model=model, is_sent=np.zeros(model.size, np.bool_))
+
+
 def reduce_update(update: Update, context: RoundContext) -> Update:
     """Return an update of the whole model without its local tensors."""
     if not isinstance(context, ReducedContext):
         return update
 
     delta = update.delta.array
+    if not context.params.size:
+        return Update(Tensor(np.zeros(0, delta.dtype)), update.weight, update.scalars)
+
     extra_vectors = (delta.size - context.model.size) // context.model.layout.trained
     is_sent = _repeat_mask(context, extra_vectors)
     return Update(Tensor(delta[is_sent]), update.weight, update.scalars)
@@ -72,6 +83,8 @@ def expand_vector(vector: Array, context: RoundContext) -> Array:
     """Invert :func:`reduce_update`, with zeros for the local tensors."""
     if not isinstance(context, ReducedContext):
         return vector
+    if not vector.size:
+        return np.zeros(context.model.size, vector.dtype)
 
     extra_vectors = (vector.size - context.params.size) // context.params.layout.trained
     is_sent = _repeat_mask(context, extra_vectors)

@@ -11,6 +11,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.core.capabilities import Feature, check_work, get_capabilities
+from hansa.core.extra_tensors import SentExtra
 from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.model.roles import has_local_tensors, list_local
 from hansa.core.params import Params
@@ -21,6 +22,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots
+from hansa.horizontal.engine.extra_tensors import prepare_extras
 from hansa.horizontal.engine.personal_layers import PERSONAL_KEY, insert_personal, make_personal_mask, split_personal
 
 STATISTICS_STEPS: Final = 50
@@ -98,7 +100,15 @@ def _insert_local(algorithm: Algorithm, learner: Learner, local: ClientRound) ->
 async def train(
     algorithm: Algorithm, learner: Learner, me: Party, local: ClientRound, *, late: bool = False
 ) -> tuple[Update, Slots]:
-    """Run the algorithm's local passes; return the update to send and the client state to store.
+    """Return the update and the client state of :func:`train_with_extras`."""
+    update, state, _ = await train_with_extras(algorithm, learner, me, local, late=late)
+    return update, state
+
+
+async def train_with_extras(
+    algorithm: Algorithm, learner: Learner, me: Party, local: ClientRound, *, late: bool = False
+) -> tuple[Update, Slots, Sequence[SentExtra]]:
+    """Run the algorithm's local passes; return the update to send, the client state to store and the extra tensors to send.
 
     The pass that produces the update uses the round's default key, so it sees the same minibatches as FedAvg.
 
@@ -126,6 +136,7 @@ async def train(
     passes = [Pass(algorithm.work(local))] if algorithm.passes is None else algorithm.passes(local)
     changes: dict[str, Array] = {}
     personal: dict[str, Array] = {}
+    extras: Sequence[SentExtra] = ()
 
     end = received
     sent = None
@@ -159,6 +170,10 @@ async def train(
             end = start + update.delta.array
 
         if local_pass.sends:
+            if algorithm.extras:
+                trained_model = params.replaced(start + update.delta.array)
+                extras = await prepare_extras(algorithm, me, local, trained_model, update)
+
             if local_pass.follows and params.layout.buffers:
                 # Earlier passes moved the statistics too, and the server adds the update to those that it sent.
                 delta = update.delta.array.copy()
@@ -174,8 +189,11 @@ async def train(
             changes[local_pass.name] = update.delta.array
 
     assert sent is not None, "one pass sends"
+    if extras:
+        local = replace(local, extras={each.extra.name: each.values.reshape(each.extra.shape) for each in extras})
+
     sent, state = algorithm.report(replace(local, pass_updates=changes) if changes else local, sent)
-    return sent, {**state, **personal}
+    return sent, {**state, **personal}, extras
 
 
 def list_cohort_works(

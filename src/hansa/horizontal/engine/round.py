@@ -30,6 +30,7 @@ from hansa.horizontal.engine.client import (
     make_round_context,
 )
 from hansa.horizontal.engine.early_stopping import Best
+from hansa.horizontal.engine.extra_tensors import size_extras
 from hansa.horizontal.engine.local_tensors import expand_aggregate, expand_vector
 from hansa.horizontal.engine.single_client import MODEL_REQUEST, can_send_model
 from hansa.incentives.attribution import Attribution, Evaluator
@@ -52,7 +53,7 @@ class RoundState(Message, frozen=True):
         counted: the last round that aggregated each client's contribution; see ``TrainTask.counted``.
         memory: the state of the aggregation's stages.
         agreement: identifies the attempt of the run that saved it.
-        broadcast: the state of downlink compression, if the plan has it.
+        broadcast: which clients hold which model, under downlink compression or if clients send no model updates.
         valuation: the state of contribution valuation, if its method has one.
     """
 
@@ -156,7 +157,7 @@ async def gather(
     if algorithm.commit_on_ack or aggregation.is_stateful or state.broadcast is not None:
         for name in invited:
             own_task = replaced(task, counted=state.counted.get(name, 0))
-            await me.send(name, _make_invitation(name, own_task, state.broadcast))
+            await me.send(name, _make_invitation(name, own_task, state.broadcast, algorithm.sends_model))
     else:
         await broadcast(me, invited, task)
 
@@ -177,6 +178,7 @@ async def gather(
             cohort=protocol.terms().target_contributions(clients),
             seen=updates,
             accepts_model=accepts_model,
+            extras=size_extras(algorithm, model.layout),
         ),
         state.memory,
     )
@@ -249,10 +251,17 @@ async def _add_credits(
     return replace(collected, credits=credits, notes={**collected.notes, **notes}, valuation=valuation)
 
 
-def _make_invitation(name: str, task: TrainTask, broadcast: Broadcast | None) -> TrainTask | ChangeTask:
+def _make_invitation(
+    name: str, task: TrainTask, broadcast: Broadcast | None, sends_model: bool
+) -> TrainTask | ChangeTask:
     """Return one client's invitation, with compressed changes instead of the model if it holds an earlier one."""
-    changes = [] if broadcast is None else broadcast.get_missing_changes(name)
-    if not changes:
+    if broadcast is None:
+        return task
+
+    # If clients send no model updates, the model never changes, and a client that holds it needs no changes.
+    changes = broadcast.get_missing_changes(name)
+    is_up_to_date = not sends_model and name in broadcast.held
+    if not changes and not is_up_to_date:
         return task
     return ChangeTask(replaced(task, params=_NO_PARAMS), list(changes), hash_model(task.params))
 

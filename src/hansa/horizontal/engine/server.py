@@ -47,6 +47,7 @@ from hansa.horizontal.engine.client import (
 )
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import Evaluation, Scores, check_stop, make_best_model_getter, report
+from hansa.horizontal.engine.extra_tensors import check_extras, list_contribution_kinds, size_extras
 from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, require_group_support, select_head
 from hansa.horizontal.engine.local_training import add_local_tensors, guard_work
 from hansa.horizontal.engine.model_consistency import make_origin
@@ -221,6 +222,10 @@ class Synchronous(Protocol):
     def _check_combination(self, algorithm: Algorithm, learner: Learner, aggregation: Aggregation[Any, Any]) -> None:
         """Reject an algorithm that cannot work with this learner, aggregation or contribution valuation."""
         robust = any(isinstance(stage, Rule) for stage in stages(aggregation)) or aggregation.group_size is not None
+        if algorithm.extras:
+            check_extras(type(self).__name__, algorithm, learner, aggregation)
+        if not algorithm.sends_model:
+            self._reject_global_model_settings()
         if algorithm.models_to_score is not None:
             require_features(learner, {Feature.TRAINING_LOSS}, type(self).__name__)
         if algorithm.scalars and robust:
@@ -256,6 +261,12 @@ class Synchronous(Protocol):
                     " use FedAvg, or remove the attribution"
                 )
 
+    def _reject_global_model_settings(self) -> None:
+        """Reject the settings that act on a trained global model, for an algorithm that has none."""
+        for setting in ("broadcast", "retrain", "attribution"):
+            if getattr(self, setting):
+                raise ConfigError(f"{type(self).__name__} trains no global model, which {setting} needs; remove it")
+
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         check_components(self, learner)  # a protocol that wraps this one may not pass its requirements on
         algorithm = add_local_tensors(self.algorithm(learner), learner)
@@ -281,7 +292,7 @@ class Synchronous(Protocol):
         roles = {
             "server": Role(
                 server,
-                sent_by("client", kinds=(*aggregation.messages, Withdraw, *scores)),
+                sent_by("client", kinds=(*list_contribution_kinds(algorithm, aggregation), Withdraw, *scores)),
                 starts=True,
                 saves=RoundState,
                 result=Params,
@@ -485,11 +496,14 @@ def _init_state(
     params = declare_groups(learner, params, me.data.test, [*algorithm.groups, *list_stage_groups(aggregation)])
     require_group_support(me, params.layout)
     algorithm.frozen_layers(params.layout)  # a selection that does not fit the model fails here, not at every client
+    size_extras(algorithm, params.layout)  # and so does an invalid shape
     slots = {name: Tensor(value) for name, value in algorithm.init_server_state(params).items()}
     if protocol.evaluation.stores_best(protocol.rounds, len(me.data.test) > 0):
         require_fits(me, params, 2, "set evaluation.keep_best = false")
 
-    return RoundState(0, params, slots, Best(), agreement=me.agreement)
+    # A model that never changes is sent to each client once, so the server records who holds it.
+    downlink = None if algorithm.sends_model else Broadcast(params)
+    return RoundState(0, params, slots, Best(), agreement=me.agreement, broadcast=downlink)
 
 
 async def _finish_round(

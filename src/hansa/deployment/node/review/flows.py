@@ -119,6 +119,10 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
 
     if facts.is_query or not statement.model:
         contribution = "Statistics of this site's rows"
+    elif not statement.sends_model:
+        contribution = "The tensors listed below, which this site computes from its data"
+    elif statement.sends_extras:
+        contribution = "This site's model updates and the extra tensors listed below"
     else:
         contribution = "This site's model updates"
 
