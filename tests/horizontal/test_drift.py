@@ -80,7 +80,7 @@ def test_fedexp_extrapolates_when_updates_disagree() -> None:
         mean = deltas.mean(0)
         rates.append(min(3.0, max(1.0, float((deltas**2).sum() / (2 * len(deltas) * (mean @ mean + 1e-3))))))
         w = w + rates[-1] * mean
-    outcome = run(hs.FedExP(**settings(most=3.0)), DATA, aggregation=hs.mean("uniform"))
+    outcome = run(hs.FedExP(**settings(most=3.0, average_iterates=False)), DATA, aggregation=hs.mean("uniform"))
     assert_matches(model(outcome), w)
     assert values(outcome, "server_learning_rate") == pytest.approx(rates)
     assert min(rates) < 3.0 == max(rates), "the limit was never reached, or always"

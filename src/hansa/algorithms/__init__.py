@@ -29,8 +29,6 @@ An algorithm never runs a training loop. It describes the training in a :class:`
 """
 
 from hansa.core.capabilities import (
-    FULL_BATCH,
-    PARTIAL_TRAINING,
     Capabilities,
     ClientWeights,
     Feature,
@@ -38,6 +36,8 @@ from hansa.core.capabilities import (
     OptimizerInfo,
     Requirements,
 )
+from hansa.core.capabilities.features import PARTIAL_TRAINING
+from hansa.core.capabilities.records import FULL_BATCH
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Extra
 from hansa.core.learner import Learner, LocalWork

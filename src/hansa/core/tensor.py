@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 Array = npt.NDArray[Any]
+"""A NumPy array of any shape and dtype."""
 
 BFLOAT16: Final = np.dtype([("bfloat16", "<u2")])
 """The upper half of a float32, a type that NumPy lacks; a structured dtype prevents arithmetic on its 16-bit words."""

@@ -65,6 +65,21 @@ def test_plain_aggregation_needs_protocol_1():
     assert versions.explain_outdated(described, Peer("0.1.0", 1), "north", "the hub") == ""
 
 
+@pytest.mark.parametrize("name", ["adabest", "fedbn", "fedrep", "ifca", "perfedavg"])
+def test_clients_that_report_example_counts_are_kept_out_of_a_uniform_average(name):
+    plan = f'[protocol]\nname = "{name}"\nrounds = 2\ncohort = 3\n{SOFTMAX}[[aggregation]]\nname = "mean"\n'
+    release_0_3 = Peer("0.3.0", 2)
+
+    reason = versions.explain_outdated(describe(plan), release_0_3, "north", "the hub")
+    assert f'{name} without mean("uniform") needs protocol 3' in reason
+
+    # The server ignores the reported weights here, so both releases compute the same.
+    for weights in ('"uniform"', "{ north = 1.0, south = 2.0 }"):
+        assert (
+            versions.explain_outdated(describe(f"{plan}weights = {weights}\n"), release_0_3, "north", "the hub") == ""
+        )
+
+
 def test_only_legacy_version_is_ambiguous():
     peers = [Peer("0.1.0", 1), Peer("typescript", 1), Peer("0.3.0", 2), versions.UNSUPPORTED]
     assert [peer.release for peer in peers] == ["0.2.0", "typescript", "0.3.0", "0.1.0"]

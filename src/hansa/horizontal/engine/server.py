@@ -51,6 +51,7 @@ from hansa.horizontal.engine.extra_tensors import check_extras, list_contributio
 from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, require_group_support, select_head
 from hansa.horizontal.engine.local_training import add_local_tensors, guard_work
 from hansa.horizontal.engine.model_consistency import make_origin
+from hansa.horizontal.engine.output_model import switch_to_iterate, switch_to_output
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
 from hansa.horizontal.engine.sampling import Fixed, Sampling, Uniform, Weighted
 from hansa.horizontal.engine.waffle import embed_watermark
@@ -361,6 +362,11 @@ async def serve(
     while state.round < protocol.most_rounds and not protocol.stop.reached(state.best):
         round = state.round + 1
         state = replaced(state, best=protocol.evaluation.holding(state.best, state.params))
+        previous = None
+        if algorithm.output_model is not None:
+            state = switch_to_iterate(state)
+            previous = state.params
+
         if protocol.broadcast is not None:
             downlink = state.broadcast or Broadcast(state.params)
             state = replaced(state, broadcast=downlink.advance(protocol.broadcast, me, state.params, round))
@@ -368,6 +374,8 @@ async def serve(
         state, metrics, round_notes, client_results = await _train_round(
             protocol, algorithm, learner, aggregation, me, clients, state, secret
         )
+        if previous is not None:
+            state = switch_to_output(algorithm, previous, state)
         if secret and round_notes:
             round_notes = {"cohort": "not all answered"}  # names would reveal the secret cohort
 

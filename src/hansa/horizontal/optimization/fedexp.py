@@ -48,9 +48,14 @@ class FedExP(Synchronous):
     convergence while the ``d_i`` do not, and only ``max_server_learning_rate`` bounds ``eta``. The run reports ``eta`` as
     ``server_learning_rate``.
 
-    The means use the plan's weights; the paper's are ``mean("uniform")``. Clients report squared norms before clipping,
-    and the server caps their mean at the squared clip norm. DP aggregation stages do not release the norms, so a plan
-    that combines them with FedExP is rejected.
+    The long steps make the iterates oscillate. As in the paper, the model that is evaluated and returned is therefore the
+    mean of the last two, while clients train from the last one.
+
+    Clients report squared norms before clipping, and the server caps their mean at the squared clip norm. DP aggregation
+    stages do not release the norms, so a plan that combines them with FedExP is rejected.
+
+    *Differences from the paper*: the paper has no upper limit on ``eta``. Clients are weighted by their numbers of
+    examples, as in the authors' code; the paper's formulas weight them equally, which is ``mean("uniform")``.
 
     >>> FedExP(rounds=50, cohort=10).max_server_learning_rate
     10.0
@@ -58,12 +63,15 @@ class FedExP(Synchronous):
     Args:
         epsilon: keeps ``eta`` small when the updates cancel, at least 0.
         max_server_learning_rate: the maximum server learning rate, at least 1; 1 is FedAvg.
+        average_iterates: whether the run's model is the mean of the last two iterates, instead of the last. They are never
+            averaged if ``max_server_learning_rate`` is 1, or with ``retrain``, whose watermark the mean would weaken.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
     """
 
     epsilon: float = 1e-3
     max_server_learning_rate: float = 10.0
+    average_iterates: bool = True
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
@@ -96,4 +104,11 @@ class FedExP(Synchronous):
         def metrics(slots: Slots) -> dict[str, float]:
             return {_RATE: float(slots[_RATE][0])}
 
-        return Algorithm(step, report=report, scalars=("square",), metrics=metrics)
+        averages = self.average_iterates and self.max_server_learning_rate > 1 and not self.retrain
+        output_model = _average_iterates if averages else None
+        return Algorithm(step, report=report, scalars=("square",), metrics=metrics, output_model=output_model)
+
+
+def _average_iterates(previous: Array, current: Array, round: int) -> Array:
+    """Return the mean of two iterates. The initial model is left out, as in the authors' code."""
+    return current if round == 1 else (previous + current) / 2
