@@ -47,7 +47,7 @@ def check_learner(
 
     Args:
         learner: the learner to check.
-        data: data in arrays that the learner can train on.
+        data: data that the learner can train on. If the learner reads it by itself, the first party must have one batch.
         tolerance: the allowed difference, relative to the largest element of the reference's update.
         learning_rate: the learning rate of a learner that does not describe its optimizer, which must be plain SGD.
         gradient: ``(params, examples) -> flat gradient`` of the mean training loss, for the reference. By default it is

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 
 from hansa.core.capabilities import Feature, get_capabilities
-from hansa.core.examples import Examples
+from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import BatchLearner, Learner, LocalWork, SupportsGradients
 from hansa.core.params import Params
 from hansa.core.rng import Key
@@ -24,7 +24,8 @@ GradientFunction: TypeAlias = Callable[[Params, Examples], Array]
 
 STEPS: Final = 3
 """The length of a training, if the learner lets the check choose it. A proximal term acts from the second step."""
-_KEY: Final = Key.root(0).child("check_learner")
+_KEY: Final = Key.of_secret(bytes(32))
+"""DP-SGD refuses a public key. The check releases nothing, so a fixed one will do."""
 _MIN_EFFECT: Final = 10
 """How many times the tolerance a request must change the reference by, so that ignoring it cannot pass."""
 
@@ -35,7 +36,8 @@ class LearnerTrial:
     Attributes:
         params: the model that the party receives.
         examples: all training examples of the party.
-        batch: as many of them as fit into one batch, so that their order cannot matter.
+        batch: as many of them as fit into one batch, so that their order cannot matter. Data that only the learner
+            can open is taken to be one batch.
     """
 
     def __init__(
@@ -59,8 +61,10 @@ class LearnerTrial:
         self._given_gradient = gradient
         self._given_learning_rate = learning_rate
 
-        batch_size = self.capabilities.get_setting("batch_size") or 1
-        self.batch = examples.subset(np.arange(min(batch_size, len(examples))))
+        self.batch = examples
+        if not isinstance(examples, LocalData):
+            batch_size = self.capabilities.get_setting("batch_size") or 1
+            self.batch = examples.subset(np.arange(min(batch_size, len(examples))))
 
     def offers(self, feature: Feature) -> bool:
         """Return whether the learner declares a feature."""
@@ -117,6 +121,9 @@ class LearnerTrial:
 
     def make_gradient(self, examples: Examples) -> Gradient:
         """Return the gradient of the mean loss over ``examples``, which may be more than one batch."""
+        if examples is self.batch:
+            return lambda model: np.asarray(self._compute_gradient(self.to_params(model), examples), np.float64)
+
         batch_size = len(self.batch)
         rows = np.arange(len(examples))
         batches = [examples.subset(rows[start : start + batch_size]) for start in range(0, len(rows), batch_size)]

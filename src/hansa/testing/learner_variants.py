@@ -42,12 +42,13 @@ def list_variants(learner: Learner) -> list[Variant]:
     if not dataclasses.is_dataclass(learner):
         return []
 
+    only_sgd = any(field.type in (SGD, "SGD") for field in dataclasses.fields(learner))
     variants = []
     for name in get_capabilities(learner).settings:
         if not hasattr(learner, name):  # a wrapper declares the settings of the learner that it wraps
             continue
 
-        for setting, value in _propose_values(name, getattr(learner, name)):
+        for setting, value in _propose_values(name, getattr(learner, name), only_sgd=only_sgd):
             try:
                 variants.append(Variant(setting, value, replace_setting(learner, setting, value)))
             except ConfigError:
@@ -56,14 +57,15 @@ def list_variants(learner: Learner) -> list[Variant]:
     return variants
 
 
-def _propose_values(name: str, value: object) -> Iterator[tuple[str, object]]:
+def _propose_values(name: str, value: object, *, only_sgd: bool) -> Iterator[tuple[str, object]]:
     if isinstance(value, SGD):
         yield f"{name}.learning_rate", value.learning_rate / 2
         yield f"{name}.momentum", value.momentum / 2 or 0.5
         yield f"{name}.weight_decay", value.weight_decay / 2 or 0.1
         yield f"{name}.schedule", Exponential(0.5)
         yield f"{name}.schedule", Exponential(0.5, over="steps")
-        yield name, Adam(0.01)
+        if not only_sgd:
+            yield name, Adam(0.01)
     elif isinstance(value, bool):
         yield name, not value
     elif isinstance(value, int) and value:

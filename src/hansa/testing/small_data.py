@@ -11,7 +11,7 @@ from typing import TypeAlias, final
 import numpy as np
 import numpy.typing as npt
 
-from hansa.config.settings import coerce_fields, read_settings
+from hansa.config.settings import read_settings
 from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import LocalWork, Metrics, apply_start_values, get_initial_values, make_frozen_mask
@@ -127,9 +127,6 @@ class LeastSquares:
     optimizer: SGD = field(default_factory=lambda: SGD(0.05))
     batch_size: int = 4
     epochs: int = 2
-
-    def __post_init__(self) -> None:
-        coerce_fields(self, "optimizer")
 
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
