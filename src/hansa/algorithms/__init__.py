@@ -40,7 +40,7 @@ from hansa.core.capabilities.features import PARTIAL_TRAINING
 from hansa.core.capabilities.records import FULL_BATCH
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Extra
-from hansa.core.learner import Learner, LocalWork
+from hansa.core.learner import Learner, LocalWork, SupportsRepresentations
 from hansa.core.local_step import ForwardPass, LossTerm, StepContext, StepRule, TrainingBatch
 from hansa.core.params import Layout, Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -74,6 +74,7 @@ __all__ = [
     "Extra",
     "Learner",
     "LocalWork",
+    "SupportsRepresentations",
     "ForwardPass",
     "LossTerm",
     "StepContext",

@@ -35,12 +35,13 @@ from hansa.artifacts.round_timing import RoundTiming
 from hansa.core.message import Message
 from hansa.core.patterns.progress import REPORTS
 from hansa.core.platforms import require_posix
-from hansa.core.protocol import OBSERVER
+from hansa.core.protocol import OBSERVER, Progress
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.data import FederatedData
 from hansa.errors import DeadlineExpired, HansaError, MissingExtra, PartyFailed, QuorumNotReached
 from hansa.plan import Plan
+from hansa.privacy.extra_tensors import find_payload
 from hansa.simulation.engine.network import Device, Devices, FaultPlan, NetworkPartition
 from hansa.simulation.run import Run
 from hansa.simulation.simulate import simulate
@@ -515,6 +516,8 @@ def runs_over_a_network(
     The hub and one node per party run in this process. The plan is sent as TOML, so its protocol, learner and stages must
     be registered as entry points.
 
+    If the clients send no model updates, the result is only the initial model, so each round's metrics are compared too.
+
     >>> import hansa as hs
     >>> from hansa.testing import laws, regression
     >>> plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Linear())
@@ -541,8 +544,9 @@ def runs_over_a_network(
     responses = {party: answers[-1] for party, answers in run.answers.items()}
     requests = asked or {}
     exchanges = {party: (requests[party], type(response)) for party, response in responses.items()}
+    reports: list[Progress] = []
     with _temporary_folder() as folder:
-        deployed = loopback.run(plan, data, folder, server, earlier, exchanges)
+        deployed = loopback.run(plan, data, folder, server, earlier, exchanges, reports=reports)
 
     expected = {name: result for name, result in run.results.items() if result is not None} | responses
     _require(
@@ -557,6 +561,13 @@ def runs_over_a_network(
         np.testing.assert_allclose(
             deployed_values, simulated_values, rtol=rtol, atol=atol, err_msg=f"the result of {name}"
         )
+
+    payload = find_payload(plan.protocol.roles(plan.learner, plan.aggregation))
+    if payload is not None and not payload.has_model:
+        for record, report in zip(run.history, reports, strict=True):
+            for name, value in report.metrics.items():
+                where = f"{name} in round {report.round}"
+                np.testing.assert_allclose(value, record.metrics[name], rtol=rtol, atol=atol, err_msg=where)
 
     return run
 

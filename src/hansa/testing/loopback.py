@@ -20,7 +20,8 @@ import numpy as np
 from hansa.core.examples import Examples, Shard
 from hansa.core.message import Message, decode, encode
 from hansa.core.params import Params
-from hansa.core.protocol import Role
+from hansa.core.patterns.progress import decode_progress
+from hansa.core.protocol import Progress, Role
 from hansa.core.table import Reading
 from hansa.data import FederatedData
 from hansa.data.forms import convert_form
@@ -82,6 +83,8 @@ def run(
     server: str = "hub",
     earlier: Plan | None = None,
     asked: Mapping[str, tuple[Sequence[Message], type[Message]]] | None = None,
+    *,
+    reports: list[Progress] | None = None,
 ) -> dict[str, Params | Message]:
     """Run a plan on an in-process federation and return the results of the starting programs, by party.
 
@@ -93,6 +96,7 @@ def run(
         earlier: a plan to run first, with the same data and roles, which ``plan`` takes as input.
         asked: per party, the owner requests to send one at a time and the response type. The last response becomes the
             party's result.
+        reports: a list to which the report of each round is appended.
 
     Raises:
         HansaError: the hub or a node rejects the plan.
@@ -117,7 +121,7 @@ def run(
             answering = asyncio.gather(
                 *(_send_owner_requests(nodes, party, requests, kind) for party, (requests, kind) in exchanges.items())
             )
-            run_name = await _submit_and_wait(caller, request)
+            run_name = await _submit_and_wait(caller, request, reports)
             results = _collect_results(run_name, hub, nodes, kinds)
             responses = await answering
             return results | dict(zip(exchanges, responses, strict=True))
@@ -154,11 +158,12 @@ def _place_roles(
     return placements
 
 
-async def _submit_and_wait(caller: Caller, request: api.Submit) -> str:
-    """Submit a plan, wait for the end of its run, and return the run's name."""
+async def _submit_and_wait(caller: Caller, request: api.Submit, reports: list[Progress] | None = None) -> str:
+    """Submit a plan, collect its rounds' reports until the run ends, and return the run's name."""
     run = (await caller.ask(request, api.Submitted)).run
-    async for _ in caller.events(run):  # the stream ends with the run
-        pass
+    async for event in caller.events(run):  # the stream ends with the run
+        if reports is not None and event.progress is not None:
+            reports.append(decode_progress(event.progress))
 
     (view,) = (await caller.ask(api.ListRuns(begins=run), api.RunList)).runs
     if view.status != "completed":
