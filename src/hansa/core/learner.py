@@ -27,7 +27,8 @@ from hansa.core.tensor import Array, Rows, stacked
 from hansa.core.update import Update
 from hansa.errors import ConfigError, nearest
 
-Metrics = Mapping[str, float]
+Metrics: TypeAlias = Mapping[str, float]
+"""Values by the name of their metric, such as ``{"loss": 0.3}``."""
 
 
 class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK, frozen=True, gc=False):

@@ -269,7 +269,10 @@ async def personalize(algorithm: Algorithm, learner: Learner, me: Party, local: 
     model = assemble_model(algorithm, learner, replace(local, client_state=state))
     work = None if algorithm.tune is None else algorithm.tune(local)
     if work is None and needs_statistics:
-        can_estimate = local_statistics or Feature.INITIAL_PARAMS in get_capabilities(learner).features
+        # A learner that ignored the learning rate of 0 would train the model as well.
+        capabilities = get_capabilities(learner)
+        offered = {*capabilities.features, *capabilities.assumed}
+        can_estimate = local_statistics or {Feature.INITIAL_PARAMS, Feature.LR_SCALE} <= offered
         if can_estimate:
             work = LocalWork(steps=STATISTICS_STEPS, lr_scale=0.0)
 
