@@ -303,7 +303,7 @@ def test_mismatched_client_raises_and_withdraws(lesson: dict[str, Any], pattern:
 
 
 def test_unsupported_plans_are_rejected() -> None:
-    with pytest.raises(PlanError, match="BoostedTrees does not support distillation"):
+    with pytest.raises(PlanError, match=r"learners.a: FedMD needs forward and backward passes .* BoostedTrees"):
         hs.Plan(FedMD(rounds=1, learners={"a": BoostedTrees()}), SMALL)
     with pytest.raises(PlanError, match="error feedback"):
         hs.Plan(FedDF(rounds=1), SMALL, hs.top_k(0.1) | hs.mean())

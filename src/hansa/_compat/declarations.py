@@ -14,7 +14,14 @@ from hansa.core.capabilities.data_options import OPTIONS
 from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature
 from hansa.core.capabilities.optimizer import OptimizerInfo
 from hansa.core.capabilities.records import Capabilities, Requirements, TrainingSetting
-from hansa.core.learner import SupportsGradients, SupportsRepresentations, SupportsSampleWeights, uses_dp_sgd
+from hansa.core.learner import (
+    SupportsGradients,
+    SupportsPredict,
+    SupportsRepresentations,
+    SupportsSampleWeights,
+    SupportsSplit,
+    uses_dp_sgd,
+)
 from hansa.core.model.roles import has_local_tensors
 
 WORK_FEATURES: Final[Mapping[str, Feature]] = {
@@ -51,6 +58,8 @@ def derive_capabilities(learner: Any) -> Capabilities:
         features.add(Feature.TRAINING_LOSS)
     if isinstance(learner, SupportsGradients) and isinstance(learner, SupportsRepresentations):
         features.add(Feature.REPRESENTATIONS)
+    if isinstance(learner, SupportsPredict) and isinstance(learner, SupportsSplit):
+        features.add(Feature.SPLIT_TRAINING)
 
     # This one is neither inherited nor delegated: a subclass or wrapper may treat the result of `fit` as an update.
     if vars(type(learner)).get("can_return_model", False):

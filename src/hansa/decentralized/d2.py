@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, final
 
+from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -23,7 +24,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Role
 from hansa.decentralized.exact_diffusion import CorrectedModel, DiffusionState, diffuse
 from hansa.decentralized.mixing import describe_consensus_rate, is_static, is_undirected, min_eigenvalue
-from hansa.decentralized.rounds import Gossip, make_peer_role
+from hansa.decentralized.rounds import LINEAR_STEPS, Gossip, make_peer_role
 from hansa.decentralized.topology import Ring, Topology
 from hansa.errors import ConfigError
 
@@ -79,6 +80,9 @@ class D2(Gossip):
         """Describe how fast this many peers reach consensus; empty if unknown."""
         self.check_topology(parties)
         return describe_consensus_rate(self.topology, parties)
+
+    def requirements(self) -> Requirements:
+        return Requirements(optimizer=LINEAR_STEPS)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         self.check_learner(learner)

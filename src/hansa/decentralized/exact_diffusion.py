@@ -19,6 +19,7 @@ from typing import Any, Final, final
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
@@ -27,6 +28,7 @@ from hansa.core.protocol import Aggregation, Numbered, Role
 from hansa.core.tensor import Tensor
 from hansa.decentralized.mixing import describe_consensus_rate, is_static, is_undirected
 from hansa.decentralized.rounds import (
+    LINEAR_STEPS,
     Gossip,
     PeerState,
     assign_vertices,
@@ -104,6 +106,9 @@ class ExactDiffusion(Gossip):
         """Describe how fast this many peers reach consensus; empty if unknown."""
         self.check_topology(parties)
         return describe_consensus_rate(self.topology, parties, pace=0.5)
+
+    def requirements(self) -> Requirements:
+        return Requirements(optimizer=LINEAR_STEPS)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         self.check_learner(learner)

@@ -18,6 +18,7 @@ from typing import Any, Final, final
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
@@ -25,6 +26,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Numbered, Role
 from hansa.core.tensor import Tensor
 from hansa.decentralized.rounds import (
+    LINEAR_STEPS,
     Gossip,
     PeerState,
     assign_vertices,
@@ -83,6 +85,9 @@ class GradientTracking(Gossip):
     >>> GradientTracking(rounds=100).steps
     1
     """
+
+    def requirements(self) -> Requirements:
+        return Requirements(optimizer=LINEAR_STEPS)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         self.check_learner(learner)

@@ -26,7 +26,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import TRAINING_OPTIONS, Feature, Requirements, check_components
+from hansa.core.capabilities import TRAINING_OPTIONS, Feature, OptimizerConstraint, Requirements, check_components
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count, decode, encode
 from hansa.core.params import Params
@@ -46,6 +46,16 @@ from hansa.learners.pooled_roc import attach_counts, pool_counts
 
 RESUMED: Final = "resumed"
 """The reason of a :class:`~hansa.core.protocol.Withdraw` from its round and all earlier ones; see :func:`rejoin`."""
+
+LINEAR_STEPS: Final = OptimizerConstraint(
+    reason="it removes the bias of non-IID data only if a peer's step is linear in its gradients",
+    allows_momentum=True,
+    allows_kept_momentum=True,
+    allows_layer_rates=True,
+    schedule_units=("rounds", "epochs", "steps"),
+    is_advisory=True,
+)
+"""The optimizers for which steps that sum to zero over the peers imply gradients that do."""
 
 
 class PeerScores(Message, frozen=True):

@@ -25,7 +25,7 @@ from hansa.core.protocol import NOTHING, Aggregation, Numbered, RoundContext, Wi
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
-from hansa.distillation.training import Distillation, compute_logits, distil
+from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil
 from hansa.errors import DataError
 from hansa.learners.metric_distribution import add_total_weight
 
@@ -228,7 +228,8 @@ async def _distil_average(
 
     if task.scores is not None:
         key = me.rng("distil", task.round)
-        params = await me.compute(distil, method.distillation, learner, params, x, task.scores.array, key)
+        settings = apply_round_schedule(method.distillation, task.round)
+        params = await me.compute(distil, settings, learner, params, x, task.scores.array, key)
 
     return params, epochs
 

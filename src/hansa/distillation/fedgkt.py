@@ -26,9 +26,9 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Requirements
+from hansa.core.capabilities import Feature, Requirements, check_components
 from hansa.core.examples import Examples
-from hansa.core.learner import Learner, SupportsPredict, uses_dp_sgd
+from hansa.core.learner import Learner, SupportsPredict
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, get_initial_model
@@ -38,7 +38,7 @@ from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Proto
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.distillation.training import Distillation, compute_logits, require_distillable, train_chain
+from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, train_chain
 from hansa.errors import ConfigError, DataError, QuorumNotReached
 from hansa.learners import MLP, Softmax
 from hansa.learners.metrics import values
@@ -130,7 +130,7 @@ class FedGKT(Protocol):
 
     Args:
         rounds: the number of rounds.
-        distillation: the training settings of both sides in each round.
+        distillation: the training settings of both sides in each round, which override those of all three learners.
         body: each client's feature extractor, with ``width`` outputs.
         head: each client's classifier on those features.
         width: the dimension of a feature vector.
@@ -158,7 +158,14 @@ class FedGKT(Protocol):
         validation.in_unit("FedGKT.quorum", self.quorum, zero=False)
 
     def requirements(self) -> Requirements:
+        settings = self.distillation
         return Requirements(
+            features={Feature.SPLIT_TRAINING},
+            overrides={"optimizer": settings.optimizer, "epochs": settings.epochs, "batch_size": settings.batch_size},
+            rejects_dp_sgd="sends features and labels",
+            rejects_layer_rates="trains with the optimizer of its distillation settings",
+            further_learners={"body": self.body, "head": self.head},
+            remedy="use Softmax, MLP, Torch or Jax",
             data_options=("split_by", "inputs.model", "inputs.layers"),
             needs_arrays="sends features and logits of individual examples",
         )
@@ -167,10 +174,7 @@ class FedGKT(Protocol):
         return Terms(self.rounds, self.deadline, cohort=1, quorum=self.quorum)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
-        for part in (learner, self.body, self.head):
-            require_distillable("FedGKT", part)
-            if uses_dp_sgd(part):
-                raise ConfigError("FedGKT sends features and labels, which DP-SGD does not protect; remove 'dp_sgd'")
+        check_components(self, learner)  # a protocol that wraps this one may not pass its requirements on
 
         async def server(me: Party) -> Params:
             return await _run_server(self, learner, me)
@@ -225,7 +229,8 @@ async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
         replies, refusals = await _gather_features(protocol, me, round, classes)
 
         key = me.rng("lessons", round)
-        params, logits = await me.compute(_train_server, protocol, learner, state.params, replies, key)
+        settings = apply_round_schedule(protocol.distillation, round)
+        params, logits = await me.compute(_train_server, settings, learner, state.params, replies, key)
         test_metrics = await me.compute(_evaluate, learner, params, replies)
 
         metrics = {"contributors": float(len(replies)), **test_metrics}
@@ -291,14 +296,14 @@ def _validate_features(reply: Features, width: int, classes: int) -> str | None:
 
 
 def _train_server(
-    protocol: FedGKT, learner: Learner, params: Params, replies: Mapping[str, Features], rng: Key
+    settings: Distillation, learner: Learner, params: Params, replies: Mapping[str, Features], rng: Key
 ) -> tuple[Params, dict[str, Tensor]]:
     """Train the server's model for one round, and return it with its logits for each client's examples."""
     x = np.concatenate([reply.features.array for reply in replies.values()])
     client_logits = np.concatenate([reply.scores.array for reply in replies.values()])
     y = np.concatenate([reply.labels.array for reply in replies.values()])
     (params,) = train_chain(
-        settings=protocol.distillation, learners=[learner], models=[params], x=x, logits=client_logits, y=y, rng=rng
+        settings=settings, learners=[learner], models=[params], x=x, logits=client_logits, y=y, rng=rng
     )
 
     logits = {name: Tensor(compute_logits(learner, params, reply.features.array)) for name, reply in replies.items()}
@@ -332,9 +337,8 @@ async def _run_client(protocol: FedGKT, me: Party) -> None:
         learners = [protocol.body, protocol.head]
         models = [saved.body, saved.head]
         key = me.rng("lessons", task.round)
-        body, head = await me.compute(
-            train_chain, protocol.distillation, learners, models, train.x, logits, train.y, key
-        )
+        settings = apply_round_schedule(protocol.distillation, task.round)
+        body, head = await me.compute(train_chain, settings, learners, models, train.x, logits, train.y, key)
         await me.save(SmallNetwork(task.round, body, head, me.agreement))
 
         features = await me.compute(_build_features, protocol, body, head, train, me.data.test, task.round)

@@ -11,6 +11,7 @@ from typing import Final, final
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import Feature, Requirements
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.distillation.client import Method
@@ -66,6 +67,11 @@ class FedMD(Distilling):
         validation.count("FedMD.rounds", self.rounds)
         if self.pretrain_epochs is not None:
             validation.count("FedMD.pretrain_epochs", self.pretrain_epochs)
+
+    def requirements(self) -> Requirements:
+        if self.pretrain_epochs is None:
+            return Requirements()
+        return Requirements(features={Feature.EPOCHS}, remedy="remove pretrain_epochs")
 
     @property
     def method(self) -> Method:

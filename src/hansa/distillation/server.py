@@ -20,7 +20,7 @@ from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import TRAINING_OPTIONS, Requirements
+from hansa.core.capabilities import TRAINING_OPTIONS, Feature, Requirements, check_components
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
@@ -54,7 +54,7 @@ from hansa.distillation.client import (
     unpack_contribution,
 )
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
-from hansa.distillation.training import Distillation, compute_logits, distil, have_same_privacy, require_distillable
+from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil, have_same_privacy
 from hansa.errors import ConfigError, MessageError, NonFinite, RunError
 from hansa.learners.metric_distribution import distribution
 from hansa.learners.metrics import own_metrics, values
@@ -130,11 +130,18 @@ class Distilling(Protocol):
         validation.in_unit(f"{name}.quorum", self.quorum, zero=False)
 
     def shared_requirements(self) -> Sequence[Requirements]:
+        method = self.method
+
+        # Where only the server distils, the clients' own learners take no step outside their local training.
+        all_learners_distil = self.distillation.epochs > 0 and (method.clients_distil or not method.learners)
         return [
             Requirements(
+                features={Feature.SPLIT_TRAINING},
+                rejects_layer_rates="distils with an optimizer of its own" if all_learners_distil else "",
+                remedy="use Softmax, MLP, Torch or Jax",
                 data_options=(*TRAINING_OPTIONS, "test", "public"),
                 needs_arrays="computes logits of individual examples",
-                further_learners={f"learners.{party}": learner for party, learner in self.method.learners.items()},
+                further_learners={f"learners.{party}": learner for party, learner in method.learners.items()},
             )
         ]
 
@@ -143,6 +150,7 @@ class Distilling(Protocol):
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         method = self.method
+        check_components(self, learner)  # a protocol that wraps this one may not pass its requirements on
         _check_learners(type(self).__name__, method, learner)
         _check_aggregation(type(self).__name__, aggregation)
 
@@ -175,19 +183,13 @@ class Distilling(Protocol):
 
 
 def _check_learners(name: str, method: Method, learner: Learner) -> None:
-    """Check that all learners of the protocol ``name`` can distil, and that one privacy statement covers them."""
+    """Check that one privacy statement covers all learners of the protocol ``name``."""
     for candidate in (learner, *method.learners.values()):
-        require_distillable(name, candidate)
         if not have_same_privacy(candidate, learner):
             raise ConfigError(
                 f"{name}: the privacy statement has one epsilon for all parties; give all learners the same 'dp_sgd',"
                 " batch_size and epochs"
             )
-
-    if uses_dp_sgd(learner) and method.first_epochs is not None:
-        raise ConfigError(
-            f"{name}: the accountant for 'dp_sgd' assumes the learner's own epochs; remove pretrain_epochs"
-        )
 
 
 def _check_aggregation(name: str, aggregation: Aggregation[Any, Any]) -> None:
@@ -345,7 +347,8 @@ class _Server:
 
         if self.method.server_distils:
             key = me.rng("distil", task.round)
-            params = await me.compute(distil, self.protocol.distillation, self.learner, params, x, logits, key)
+            settings = apply_round_schedule(self.protocol.distillation, task.round)
+            params = await me.compute(distil, settings, self.learner, params, x, logits, key)
             if not all_finite(params.flat):
                 raise NonFinite(
                     "distillation diverged: the server's model contains NaN or infinity",

@@ -21,14 +21,15 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
-from hansa.core.learner import Learner, LocalWork, SupportsPredict, SupportsSplit, example_release, uses_dp_sgd
+from hansa.core.learner import Learner, LocalWork, example_release, uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.errors import ConfigError, DataError
+from hansa.errors import DataError
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
+from hansa.learners.schedules import Constant
 
 
 @final
@@ -41,7 +42,7 @@ class Distillation:
     Args:
         epochs: passes over the examples; 0 leaves the model unchanged.
         batch_size: examples per step.
-        optimizer: the student's optimizer.
+        optimizer: the student's optimizer, which is reset for each round.
         temperature: the softmax temperature, above 0. A high one also conveys the ranking of the wrong classes.
     """
 
@@ -57,14 +58,23 @@ class Distillation:
         validation.positive("Distillation.temperature", self.temperature)
 
 
-def require_distillable(name: str, learner: Learner) -> None:
-    """Check that a learner can act as both teacher and student.
+def apply_round_schedule(settings: Distillation, round: int) -> Distillation:
+    """Return the settings for one round (from 1), in which a learning-rate schedule over rounds is a constant.
 
-    Raises:
-        ConfigError: it cannot.
+    >>> from hansa.learners.schedules import StepDecay
+    >>> decaying = Distillation(optimizer=Adam(0.5, schedule=StepDecay(2, 0.1)))
+    >>> apply_round_schedule(decaying, 3).optimizer.learning_rate
+    0.05
     """
-    if not (isinstance(learner, SupportsPredict) and isinstance(learner, SupportsSplit)):
-        raise ConfigError(f"{name}: {type(learner).__name__} does not support distillation; use Softmax, MLP or Torch")
+    optimizer = settings.optimizer
+    if optimizer.describe().schedule_unit != "rounds":
+        return settings
+
+    rate = learning_rate(optimizer, LocalWork(round))
+    if not rate:  # an optimizer needs a positive rate
+        return dataclasses.replace(settings, epochs=0)
+    constant = dataclasses.replace(optimizer, learning_rate=rate, schedule=Constant())
+    return dataclasses.replace(settings, optimizer=constant)
 
 
 def have_same_privacy(first: Learner, second: Learner) -> bool:

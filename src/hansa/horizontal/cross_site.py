@@ -19,7 +19,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
-from hansa.core.learner import Learner, LocalWork
+from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, apply_inputs, broadcast, fit_key
@@ -29,6 +29,7 @@ from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Proto
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.errors import QuorumNotReached
+from hansa.horizontal.engine.local_training import STATISTICS_STEPS
 from hansa.learners.metrics import split_count, values
 
 THREAT_MODEL: Final = ThreatModel(
@@ -270,7 +271,8 @@ async def _run_client(learner: Learner, me: Party) -> None:
     server, task = await me.recv((TrainAlone, Measure), within=None)
     try:
         if isinstance(task, Measure):
-            metrics = await me.compute(learner.evaluate, task.params, me.data.test)
+            model = await _add_local_statistics(learner, me, task)
+            metrics = await me.compute(learner.evaluate, model, me.data.test)
             metrics_without_count, _ = split_count(metrics, me.data.test)
             answer: Message = Measured(task.round, metrics_without_count)
         else:
@@ -282,3 +284,13 @@ async def _run_client(learner: Learner, me: Party) -> None:
         raise
 
     await me.send(server, answer)
+
+
+async def _add_local_statistics(learner: Learner, me: Party, task: Measure) -> Params:
+    """Return the model to evaluate. If running statistics stay local, it arrives without any, so the client estimates its own."""
+    if not (has_local_statistics(learner, task.params) and len(me.data.train)):
+        return task.params
+
+    work = LocalWork(steps=STATISTICS_STEPS, lr_scale=0.0, statistics=True)
+    update = await me.compute(learner.fit, task.params, me.data.train, work, me.rng("statistics", task.round))
+    return task.params + update.delta.array

@@ -139,7 +139,7 @@ class Pretrained:
         head = get_capabilities(self.trained)
         return replace(
             head,
-            features=set(head.features) - {Feature.REPRESENTATIONS},
+            features=set(head.features) - {Feature.REPRESENTATIONS, Feature.SPLIT_TRAINING},
             data_options=("weight", "missing"),
             lazy_data="unsupported",
             has_local_tensors=False,

@@ -208,9 +208,18 @@ def require_noise(privacy: DPSGDConfig | None) -> None:
 
 
 DP_SGD_FEATURES = frozenset(
-    {Feature.PROXIMAL_TERM, Feature.GRADIENT_CORRECTION, Feature.LR_SCALE, Feature.TRAINING_LOSS}
+    {
+        Feature.SPLIT_TRAINING,
+        Feature.PROXIMAL_TERM,
+        Feature.GRADIENT_CORRECTION,
+        Feature.LR_SCALE,
+        Feature.TRAINING_LOSS,
+    }
 )
-"""What a learner can offer under DP-SGD. The accountant assumes its own epochs and batches, and one gradient per step."""
+"""What a learner can offer under DP-SGD. The accountant assumes its own epochs and batches, and one gradient per step.
+
+Split training remains for public examples; a protocol that would use it on private ones rejects DP-SGD.
+"""
 
 
 def training_key(name: str, start: Array, data: Examples, work: LocalWork, rng: Key) -> bytes:

@@ -35,6 +35,7 @@ from hansa.artifacts.records import (
 )
 from hansa.artifacts.round_timing import RoundClock, RoundTiming
 from hansa.config.schema import write
+from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples
 from hansa.core.initial_model import files_of
 from hansa.core.learner import BatchLearner, Learner, check_device
@@ -528,9 +529,10 @@ def _start_workers(settings: Simulation, learner: BatchLearner, data: FederatedD
 
 
 def _build_network(settings: Simulation, plan: Plan) -> Network:
-    """Return the simulated network, which needs the learner's epochs and batch size to model training times."""
-    epochs = getattr(plan.learner, "epochs", 1)
-    batch_size = getattr(plan.learner, "batch_size", 0)
+    """Return the simulated network, which models training times from the learner's settings and each call's overrides."""
+    capabilities = get_capabilities(plan.learner)
+    epochs = capabilities.get_setting("epochs")
+    batch_size = capabilities.get_setting("batch_size")
     key = Key.root(plan.seed).child("network")
 
     return Network(
@@ -539,6 +541,8 @@ def _build_network(settings: Simulation, plan: Plan) -> Network:
         key=key,
         epochs=epochs if isinstance(epochs, int) else 1,
         batch_size=batch_size if isinstance(batch_size, int) else 0,
+        steps=capabilities.get_setting("steps"),
+        accumulation=capabilities.get_setting("accumulate_grad_batches", 1),
     )
 
 

@@ -12,6 +12,7 @@ from hansa.core.examples import Examples
 from hansa.core.learner import SupportsPredict, SupportsRepresentations
 from hansa.core.local_step import StepContext, TrainingBatch
 from hansa.core.renames.interfaces import with_standard_names
+from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.testing.learner_trial import STEPS, LearnerTrial
@@ -265,6 +266,19 @@ def _shift_output_bias(trial: LearnerTrial, offsets: Array) -> Array:
     raise ConfigError("check_learner needs a model whose last layer is linear and has a bias, to check logit offsets")
 
 
+def _check_split_training(trial: LearnerTrial) -> None:
+    learner: Any = trial.learner
+    batch = Examples(trial.batch.x, trial.batch.y)
+    model = trial.params.flat + trial.draw_vector("split", 0.5)
+    params = trial.to_params(model)
+    key = Key.root(0)
+
+    _, output_gradient = learner.loss_and_grad(learner.forward(params, batch.x, key), batch.y)
+    gradient, _ = learner.backward(params, batch.x, output_gradient, key)
+    fault = f"{trial.name}.backward does not return the gradient of the loss on the outputs of its forward."
+    trial.expect_close(gradient, trial.make_gradient(batch)(model), fault)
+
+
 def _check_training_loss(trial: LearnerTrial) -> None:
     rows = np.arange(len(trial.examples))
     parts = [trial.examples.subset(part) for part in np.array_split(rows, 2)]
@@ -296,6 +310,7 @@ FEATURE_CHECKS: Final[Mapping[Feature, Callable[[LearnerTrial], None]]] = {
     Feature.REPRESENTATIONS: _check_representations,
     Feature.LOSS_TERM: _check_loss_term,
     Feature.LOGIT_OFFSETS: _check_logit_offsets,
+    Feature.SPLIT_TRAINING: _check_split_training,
     Feature.TRAINING_LOSS: _check_training_loss,
 }
 """The checks in the order in which they run. Later ones build on the features of earlier ones."""

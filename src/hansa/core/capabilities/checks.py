@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 from hansa.core.capabilities.conflicts import Conflict, find_conflicts
@@ -19,7 +20,30 @@ def compare_components(
 ) -> list[Conflict]:
     """Return the conflicts between a protocol, the learner, the aggregation's stages and, if it is known, the data."""
     offered = get_capabilities(learner) if "learner" in protocol.uses else None
-    return find_conflicts(list_requirements(protocol, stages), offered, data)
+    required = list_requirements(protocol, stages)
+    conflicts = find_conflicts(required, offered, data)
+
+    # A protocol without the plan's learner passes its own learners neither the examples nor their options.
+    learner_data = None if offered is None else data
+    for record in required:
+        for setting, further in record.further_learners.items():
+            conflicts += _compare_further_learner(setting, further, required, learner_data)
+
+    return conflicts
+
+
+def _compare_further_learner(
+    setting: str, learner: Learner, required: Sequence[Requirements], data: DataDescription | None
+) -> Iterator[Conflict]:
+    """Yield the conflicts of a learner that the protocol holds in ``setting``, each under the name of that setting."""
+    # The model of such a learner is never sent, so all its tensors are local already.
+    offered = replace(get_capabilities(learner), has_local_tensors=False)
+    independent_of_learner = find_conflicts(required, None, data)
+
+    for conflict in find_conflicts(required, offered, data):
+        if conflict not in independent_of_learner:
+            place = conflict.setting.replace("learner", f"protocol.{setting}", 1)
+            yield replace(conflict, setting=place, message=f"protocol.{setting}: {conflict.message}")
 
 
 def check_components(

@@ -64,6 +64,7 @@ def find_conflicts(
             conflicts += _compare_optimizer(requirements, offered)
             conflicts += _check_proximal_stability(requirements, offered)
             conflicts += _check_dp_sgd(requirements, offered)
+            conflicts += _check_layer_rates(requirements, offered)
 
         conflicts += _check_local_tensors(required, offered)
         conflicts += _compare_settings(required, offered)
@@ -110,7 +111,8 @@ def _compare_optimizer(required: Requirements, offered: Capabilities) -> Iterato
 
     for setting, problem, remedy in _list_violations(constraint, offered):
         message = f"{required.name} {problem}: {constraint.reason}; {remedy}"
-        yield Conflict("error", "optimizer.unsupported", f"learner.{setting}", message)
+        severity: Literal["error", "warning"] = "warning" if constraint.is_advisory else "error"
+        yield Conflict(severity, "optimizer.unsupported", f"learner.{setting}", message)
 
 
 def _list_violations(constraint: OptimizerConstraint, offered: Capabilities) -> Iterator[tuple[str, str, str]]:
@@ -119,10 +121,13 @@ def _list_violations(constraint: OptimizerConstraint, offered: Capabilities) -> 
     if optimizer is None or optimizer.kind != "SGD":
         actual = "an unknown one" if optimizer is None else optimizer.kind
         problem = f"needs a learner whose optimizer is SGD, this one has {actual}"
-        yield "optimizer", problem, f"use FedAvg with this {offered.name} learner"
+        remedy = (
+            "make sure that it is SGD" if constraint.is_advisory else f"use FedAvg with this {offered.name} learner"
+        )
+        yield "optimizer", problem, remedy
         return
 
-    if optimizer.has_layer_rates:
+    if optimizer.has_layer_rates and not constraint.allows_layer_rates:
         problem = "needs one learning rate for all layers"
         yield "layer_lr_scales", problem, "remove layer_lr_scales and unfreeze_at_round"
 
@@ -171,6 +176,16 @@ def _check_dp_sgd(required: Requirements, offered: Capabilities) -> Iterator[Con
         yield Conflict("error", "dp_sgd.unsupported", "learner.dp_sgd", message)
 
 
+def _check_layer_rates(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
+    """Report per-layer settings under a protocol whose own optimizer would move the layers that they slow down or freeze."""
+    if required.rejects_layer_rates and offered.optimizer is not None and offered.optimizer.has_layer_rates:
+        message = (
+            f"{required.name} {required.rejects_layer_rates}, which does not support per-layer settings; remove"
+            " layer_lr_scales and unfreeze_at_round"
+        )
+        yield Conflict("error", "optimizer.unsupported", "learner.layer_lr_scales", message)
+
+
 def _check_local_tensors(required: Sequence[Requirements], offered: Capabilities) -> Iterator[Conflict]:
     """Report local tensors under a protocol whose clients would not store them."""
     if offered.has_local_tensors and not any(requirements.allows_local_tensors for requirements in required):
@@ -195,7 +210,7 @@ def list_overridden_settings(required: Sequence[Requirements], offered: Capabili
     """Return the training settings that the algorithm determines, by name.
 
     A number of steps and a number of epochs are alternatives, so overriding either leaves the other unused. A full batch leaves
-    nothing to drop or to accumulate.
+    nothing to drop or to accumulate. A protocol with an optimizer of its own bypasses the learner's whole training loop.
     """
     overrides = {}
     for requirements in required:
@@ -207,6 +222,8 @@ def list_overridden_settings(required: Sequence[Requirements], offered: Capabili
             unused.append("steps")
         if replaced.get("batch_size") == FULL_BATCH:
             unused += ["drop_last", "accumulate_grad_batches", "shuffle"]
+        if "optimizer" in replaced:
+            unused += ["drop_last", "accumulate_grad_batches", "max_grad_norm", "keep_optimizer"]
 
         for name in unused:
             if name in offered.settings:

@@ -28,6 +28,8 @@ class Feature(enum.Enum):
         REPRESENTATIONS: the learner gives access to the input of the model's last layer, also in a ``StepContext``.
         LOSS_TERM: ``LocalWork.loss_term``.
         LOGIT_OFFSETS: ``LocalWork.logit_offsets``.
+        SPLIT_TRAINING: the methods of ``SupportsSplit`` and ``SupportsPredict``, with which a protocol trains the model in a
+            loop of its own, as split learning and distillation do.
         TRAINING_LOSS: ``evaluate`` uses the examples that it is given, and not a validation set of its own.
     """
 
@@ -47,6 +49,7 @@ class Feature(enum.Enum):
     REPRESENTATIONS = "the model's representations"
     LOSS_TERM = "a loss term in PyTorch"
     LOGIT_OFFSETS = "offsets on the logits"
+    SPLIT_TRAINING = "forward and backward passes through the model"
     TRAINING_LOSS = "a model's loss on the training data"
 
 

@@ -70,14 +70,19 @@ class OptimizerConstraint:
         allows_momentum: whether SGD may have momentum within a local training.
         allows_kept_momentum: whether that momentum may also carry over between local trainings.
         allows_weight_decay: whether it may have weight decay.
+        allows_layer_rates: whether layers may have learning rates of their own.
         schedule_units: what a learning-rate schedule may count.
         waived_by: a feature with which a learner measures what the algorithm would otherwise derive from the hyperparameters.
             A learner that offers it is exempt.
+        is_advisory: whether the algorithm still trains with another optimizer and only loses a guarantee, so that a warning
+            suffices.
     """
 
     reason: str
     allows_momentum: bool = False
     allows_kept_momentum: bool = False
     allows_weight_decay: bool = True
+    allows_layer_rates: bool = False
     schedule_units: tuple[ScheduleUnit, ...] = ("rounds",)
     waived_by: Feature | None = None
+    is_advisory: bool = False

@@ -75,6 +75,8 @@ class Requirements:
         defaults: like ``overrides``, but each value applies only if the user left the learner's own at its default.
         rejects_dp_sgd: what it reveals that DP-SGD does not cover, as a predicate such as "reveals each client's loss"; empty
             if it reveals nothing of the kind.
+        rejects_layer_rates: where it cannot apply per-layer learning rates or unfreezing, as a predicate such as "distils with
+            an optimizer of its own"; empty if only the learner takes steps.
         needs_arrays: why it cannot run on data that is read lazily, as a predicate such as "counts each party's labels"; empty
             if only the learner reads the examples.
         data_options: the keys of :data:`~hansa.core.capabilities.data_options.OPTIONS` that it honours, or that cannot affect
@@ -95,6 +97,7 @@ class Requirements:
     overrides: Mapping[str, object] = field(default_factory=dict)
     defaults: Mapping[str, object] = field(default_factory=dict)
     rejects_dp_sgd: str = ""
+    rejects_layer_rates: str = ""
     needs_arrays: str = ""
     data_options: Collection[str] = ()
     allows_local_tensors: bool = False

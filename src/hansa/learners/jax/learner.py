@@ -135,7 +135,7 @@ class Jax:
         # The model may handle missing values, and a custom loss censored times.
         data_options = ("weight", "missing") if isinstance(self.loss, str) else ("weight", "missing", "event")
         return Capabilities(
-            features=BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS},
+            features=BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS, Feature.SPLIT_TRAINING},
             optimizer=replace(self.optimizer.describe(), keeps_state=self.keep_optimizer),
             settings=read_settings(self, "optimizer", "batch_size", "epochs", "keep_optimizer"),
             data_options=data_options,

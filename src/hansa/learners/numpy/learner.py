@@ -73,7 +73,9 @@ class NetworkLearner(ABC):
         """Return what the learner supports with its current settings."""
         is_private = self.dp_sgd is not None
         return Capabilities(
-            features=DP_SGD_FEATURES if is_private else BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS},
+            features=DP_SGD_FEATURES
+            if is_private
+            else BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS, Feature.SPLIT_TRAINING},
             optimizer=replace(self.optimizer.describe(), keeps_state=self.keep_optimizer),
             settings=read_settings(self, "optimizer", "batch_size", "epochs", "keep_optimizer"),
             data_options=("weight",),

@@ -89,7 +89,12 @@ from hansa.learners.torch.model.roles import check_lora_roles, list_module_tenso
 from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, PrivateSteps, refuse_private, require_noise
 
 _STEP_FEATURES = {Feature.BATCH_SIZE, Feature.STEP_RULE, Feature.LOSS_TERM, Feature.LOGIT_OFFSETS}
-_FEATURES = BASIC_FEATURES | PARTIAL_TRAINING | _STEP_FEATURES | {Feature.TRAINING_LOSS, Feature.REPRESENTATIONS}
+_FEATURES = (
+    BASIC_FEATURES
+    | PARTIAL_TRAINING
+    | _STEP_FEATURES
+    | {Feature.TRAINING_LOSS, Feature.REPRESENTATIONS, Feature.SPLIT_TRAINING}
+)
 _TRAINING_SETTINGS = (
     "optimizer",
     "batch_size",

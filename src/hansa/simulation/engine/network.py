@@ -193,14 +193,28 @@ class Network:
         key: the root of the randomness for faults and device assignment.
         epochs, batch_size: the learner's defaults, for training calls that do not override them; a batch size of 0
             means unknown.
+        steps: the learner's number of steps, which takes the place of its epochs; None if it has none.
+        accumulation: the learner's batches per step.
     """
 
-    def __init__(self, faults: FaultPlan, devices: Devices, key: Key, epochs: int = 1, batch_size: int = 0) -> None:
+    def __init__(
+        self,
+        faults: FaultPlan,
+        devices: Devices,
+        key: Key,
+        epochs: int = 1,
+        batch_size: int = 0,
+        *,
+        steps: int | None = None,
+        accumulation: int = 1,
+    ) -> None:
         self.faults = faults
         self.devices = devices
         self.key = key
         self.epochs = epochs
         self.batch_size = batch_size
+        self.steps = steps
+        self.accumulation = accumulation
         self.down: set[str] = set()  # the crashed parties, which the scheduler adds and removes
         self.dropped = 0  # the number of lost messages
         self._assigned_devices: dict[str, Device] = {}
@@ -255,7 +269,7 @@ class Network:
     def compute_seconds(self, name: str, arguments: tuple[object, ...]) -> float:
         """Return the virtual duration of a compute call: the examples processed divided by the device's throughput.
 
-        Training processes every example once per epoch, or one batch per step if the work specifies steps. Evaluation
+        Training processes every example once per epoch, or one batch per step if the steps are given. Evaluation
         processes every example once.
         """
         device = self.device(name)
@@ -264,15 +278,20 @@ class Network:
 
         examples = sum(len(argument) for argument in arguments if isinstance(argument, Examples))
         for work in arguments:
-            if not isinstance(work, LocalWork):
-                continue
-            if work.steps is not None and self.batch_size:
-                examples_per_step = examples if work.full_batch else min(self.batch_size, examples)
-                examples = work.steps * examples_per_step
-            else:
-                examples *= work.epochs or self.epochs
+            if isinstance(work, LocalWork):
+                examples = self._count_processed(work, examples)
 
         return examples / device.examples_per_second
+
+    def _count_processed(self, work: LocalWork, examples: int) -> int:
+        """Return how many examples a local training on ``examples`` distinct ones processes."""
+        overrides_duration = work.steps is not None or work.epochs is not None
+        steps = work.steps if overrides_duration else self.steps
+        batch_size = (work.batch_size or self.batch_size) * self.accumulation
+        if steps is None or not batch_size:
+            return examples * (work.epochs or self.epochs)
+
+        return steps * (examples if work.full_batch else min(batch_size, examples))
 
     def crashes(self) -> Iterable[tuple[float, str, float | None]]:
         """Return the scheduled crashes as (time, party, restart delay)."""

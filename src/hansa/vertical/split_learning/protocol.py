@@ -33,7 +33,7 @@ import numpy as np
 from hansa.config import schema, validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Feature, Requirements, get_capabilities
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, SupportsPredict, SupportsSplit
 from hansa.core.params import Params
@@ -168,7 +168,8 @@ class SplitLearning(Protocol):
         top: the guest's top model, which defines the run's loss and metrics. The default is a classifier, or a
             regression if some target is not an integer.
         embedding_dim: the dimension of a party's cut-layer embedding.
-        optimizer: the optimizer that each party applies to its own weights.
+        optimizer: the optimizer that each party applies to its own weights. With ``epochs`` and ``batch_size``, it overrides the
+            training settings of ``bottom`` and ``top``.
         pipeline_depth: how many batches a host may send ahead of the gradients. Its gradients are then that many steps
             stale, but no party waits for a round trip at each step.
         label_defense: the defence against label leakage. ``"max_norm"`` and ``"marvell"`` add noise to the gradients sent
@@ -218,7 +219,7 @@ class SplitLearning(Protocol):
         coerce_fields(self)
         name = type(self).__name__
         for setting, learner in (("bottom", self.bottom), ("top", self.top)):
-            if not (isinstance(learner, SupportsSplit) and isinstance(learner, SupportsPredict)):
+            if Feature.SPLIT_TRAINING not in get_capabilities(learner).features:
                 raise ConfigError(
                     f"{name}.{setting} must support split learning, as MLP and Torch do; got {type(learner).__name__}"
                 )
@@ -270,7 +271,14 @@ class SplitLearning(Protocol):
         data_options = [*ALIGNMENT_OPTIONS, "weight"]
         if not self.test:  # without a test set, split_by cannot matter
             data_options.append("split_by")
-        return Requirements(data_options=data_options)
+        return Requirements(
+            features={Feature.SPLIT_TRAINING},
+            overrides={"optimizer": self.optimizer, "epochs": self.epochs, "batch_size": self.batch_size},
+            rejects_dp_sgd="exchanges embeddings and their gradients",
+            rejects_layer_rates="trains with an optimizer of its own",
+            further_learners={"bottom": self.bottom, "top": self.top},
+            data_options=data_options,
+        )
 
     def terms(self) -> Terms:
         return Terms(self.epochs, max(self.deadline, self.align.deadline), common=self.align.min_intersection)
