@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Any, ClassVar, Final, TypeVar, cast, final
+from typing import Any, ClassVar, Final, Literal, TypeVar, cast, final
 
 import numpy as np
 
@@ -23,6 +23,7 @@ from hansa.aggregation.contributions import (
     send_contribution,
 )
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements, WeightHandling
 from hansa.core.extra_tensors import SizedExtra
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -53,6 +54,7 @@ class WeightedMean(Stage, Aggregation[U, Mean[U]]):
 
     weights: Weights = "examples"
 
+    called: ClassVar[str] = "mean"
     ordering_hint: ClassVar[str] = "a mean combines individual updates, once"
 
     effect: ClassVar[str] = "averages by {weights}; the server sees every party's update in the clear"
@@ -93,6 +95,13 @@ class WeightedMean(Stage, Aggregation[U, Mean[U]]):
     @property
     def carries_extras(self) -> bool:
         return True
+
+    def requirements(self) -> Requirements:
+        if self.weights == "examples":
+            return Requirements(weight_handling=WeightHandling("reported"))
+
+        applies: Literal["uniform", "listed"] = "uniform" if self.uniform else "listed"
+        return Requirements(weight_handling=WeightHandling(applies, is_chosen=True, remedy="remove weights from mean"))
 
     def admit(self, parties: Sequence[str]) -> None:
         if isinstance(self.weights, str):

@@ -35,6 +35,7 @@ from hansa.core.capabilities import (
     OptimizerConstraint,
     OptimizerInfo,
     Requirements,
+    UpdateTracking,
 )
 from hansa.core.capabilities.features import PARTIAL_TRAINING
 from hansa.core.capabilities.records import FULL_BATCH
@@ -90,6 +91,7 @@ __all__ = [
     "Algorithm",
     "ClientRound",
     "ClientWeights",
+    "UpdateTracking",
     "Pass",
     "Slots",
     "add_to_trainable",

@@ -14,6 +14,7 @@ from typing import Final, final
 
 import numpy as np
 
+from hansa.core.capabilities import Requirements, UpdateHandling
 from hansa.core.pipeline import ClientStage, StageContext
 from hansa.core.protocol import StageState
 from hansa.core.rng import Key
@@ -45,6 +46,9 @@ class CanaryStage(ClientStage[Update, Update]):
 
     ordering_hint = "a canary replaces a party's raw update, so it must be the first stage"
     effect = "replaces some parties' updates by random directions"
+
+    def requirements(self) -> Requirements:
+        return Requirements(update_handling=UpdateHandling("forged"))
 
     def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
         flat = context.occasion.params.flat

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, final
 
 from hansa.attacks import ObservedUpdate, single_updates
+from hansa.core.capabilities import Requirements
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.pipeline import ServerStage, StageContext, stages
@@ -29,6 +30,9 @@ class RecordAggregate(ServerStage[Any, Any]):
     """A stage that records the aggregate in the server's state, as a curious server could."""
 
     ordering_hint = "it records an aggregate"
+
+    def requirements(self) -> Requirements:
+        return Requirements()  # it leaves the aggregate as it is
 
     def on_server(self, value: Any, context: StageContext, state: StageState) -> tuple[Any, StageState]:
         mean: Mean[Any] = value.mean if isinstance(value, Noised) else value

@@ -13,7 +13,7 @@ from hansa.artifacts.model_file import load_initial_model
 from hansa.cli.training_summary import EffectiveSetting, list_effective_settings
 from hansa.config import registry, schema, spellings
 from hansa.config.respell import to_standard
-from hansa.core.capabilities import check_components
+from hansa.core.capabilities import check_components, describe_effective_weights, list_notes, list_requirements
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.pipeline import stages
 from hansa.core.site import list_programs
@@ -46,6 +46,8 @@ class Explanation:
         display_protocol, display_settings: ``protocol`` and ``settings`` in the standard spelling.
         privacy: the whole privacy statement.
         training: the settings with which the parties train.
+        client_weights: how the parties' updates are weighted; empty if the protocol averages none.
+        stage_notes: where the aggregation's stages depart from the algorithm, without making the plan wrong.
     """
 
     name: str
@@ -63,6 +65,8 @@ class Explanation:
     display_settings: dict[str, Any]
     privacy: Statement
     training: list[EffectiveSetting]
+    client_weights: str
+    stage_notes: list[str]
 
     def data(self) -> dict[str, Any]:
         """Return JSON-compatible data, with the canonical names that scripts rely on."""
@@ -101,6 +105,9 @@ class Explanation:
             lines.append(f"  {registry.standard_name('stages', name)}: {effect}")
         if not self.protections:
             lines.append("  none: this protocol has no aggregation")
+        if self.client_weights:
+            lines.append(f"  clients are weighted {self.client_weights}")
+        lines += [f"  note: {note}" for note in self.stage_notes]
 
         lines += ["", "threat model"]
         lines += [f"  {text}" for text in self.threat_models]
@@ -201,6 +208,8 @@ def explanation(plan: Plan) -> Explanation:
         display_settings=standard_tables["protocol"],
         privacy=privacy,
         training=list_effective_settings(plan),
+        client_weights=describe_effective_weights(list_requirements(plan.protocol, stages(plan.aggregation))),
+        stage_notes=list(list_notes(plan.protocol, stages(plan.aggregation)).values()),
     )
 
 

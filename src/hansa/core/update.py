@@ -127,6 +127,7 @@ class Mean(Generic[U]):
             None if unbounded.
         is_model: whether ``delta`` is the trained model of a run's only client, not an update.
         extras: the sum or mean of each of the algorithm's extra tensors by name, in float64.
+        is_partial: whether a projection left out some coordinates in this round. Their zeros say nothing about the updates.
     """
 
     delta: Array
@@ -137,6 +138,7 @@ class Mean(Generic[U]):
     share: float | None = None
     is_model: bool = field(default=False, kw_only=True)
     extras: Mapping[str, Array] = field(default_factory=dict, kw_only=True)
+    is_partial: bool = field(default=False, kw_only=True)
 
     @property
     def divisor(self) -> int:

@@ -21,7 +21,7 @@ from hansa.config.settings import coerce_fields
 from hansa.config.spellings import Spelling
 from hansa.config.toml import read_toml_text, to_toml
 from hansa.config.validation import choice
-from hansa.core.capabilities import check_components
+from hansa.core.capabilities import check_components, get_client_weights, list_requirements
 from hansa.core.initial_model import files_of
 from hansa.core.learner import Learner, uses_dp_sgd
 from hansa.core.model.roles import TensorSpec, list_tensors
@@ -163,7 +163,7 @@ class Plan:
         return []
 
     def _adapt_parts(self) -> None:
-        """Change the protocol and the aggregation as the privacy budget and the choice of constructions require."""
+        """Change the protocol and the aggregation as the privacy budget, the constructions and the weights require."""
         if self.published_constructions_only:  # before the budget, which depends on the accounting
             self._select_published()
 
@@ -172,6 +172,9 @@ class Plan:
 
         if self.published_constructions_only:  # the budget may have added stages
             self._select_published()
+
+        weights = get_client_weights(list_requirements(self.protocol))
+        self._set(aggregation=self.aggregation.adapt_to_weights(weights))
 
     def _select_published(self) -> None:
         """Prefer published constructions, and raise ``ConfigError`` if the plan can still use another."""

@@ -20,6 +20,7 @@ from typing import Any, cast, final
 import numpy as np
 
 from hansa.attacks.poisoning import Attack, Insight
+from hansa.core.capabilities import Requirements, UpdateHandling
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.patterns.reduced_round import get_whole_model
@@ -246,6 +247,9 @@ class Corruption(ClientStage[Update, Update]):
     def is_stateful(self) -> bool:
         """Whether clients keep state between rounds."""
         return self.momentum is not None
+
+    def requirements(self) -> Requirements:
+        return Requirements(update_handling=UpdateHandling("forged"))
 
     def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
         """Return the party's update after each active attack that controls it. An honest party's is unchanged.

@@ -60,6 +60,7 @@ class CountSketch(Projection[V]):
     rows: int = 1
     seed: int = 0
 
+    called: ClassVar[str] = "count_sketch"
     ordering_hint: ClassVar[str] = "it sketches an individual party's update"
     effect: ClassVar[str] = (
         "each update is sent as a Count Sketch of {fraction:g} times its size; the server applies the top {keep:g} fraction"

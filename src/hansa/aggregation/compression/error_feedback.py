@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 
 from hansa.core.pipeline import Expected, StageContext
+from hansa.core.pipeline.tracking import RESIDUAL_KEY
 from hansa.core.protocol import StageState
 from hansa.core.tensor import Array, Tensor, dtype_of
 from hansa.core.update import Bounded, Encoded, Randomized, Update, V
@@ -33,7 +34,6 @@ BUCKET: Final = 512
 
 _ROUNDING_SLACK: Final = 1.01
 """An upper bound on the factor by which rounding to 16-bit floats increases a vector's norm."""
-_RESIDUAL_KEY = "left"
 _STATISTICS_KEY = "statistics"
 
 
@@ -52,8 +52,8 @@ def split_update(value: Single, context: StageContext, state: StageState) -> tup
     trainable = delta.array[:n_trainable]
     statistics = delta.array[n_trainable:]
 
-    if _RESIDUAL_KEY in state:
-        trainable = trainable + state[_RESIDUAL_KEY].array
+    if RESIDUAL_KEY in state:
+        trainable = trainable + state[RESIDUAL_KEY].array
     return trainable, statistics
 
 
@@ -75,7 +75,7 @@ def bound_after(before: float | None, factor: float = 1.0) -> float | None:
 
 def compute_residual(vector: Array, sent: Array, context: StageContext) -> StageState:
     """Return the stage state that holds the residual: ``vector`` minus what the aggregator decodes from ``sent``."""
-    return {_RESIDUAL_KEY: Tensor(vector - cast_to_model_dtype(sent, context).array)}
+    return {RESIDUAL_KEY: Tensor(vector - cast_to_model_dtype(sent, context).array)}
 
 
 def build_encoded(value: V, parts: Mapping[str, Tensor], statistics: Array, context: StageContext) -> Encoded[V]:

@@ -30,6 +30,7 @@ from hansa.aggregation.compression.error_feedback import (
     split_update,
 )
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements, UpdateHandling
 from hansa.core.params import Layout
 from hansa.core.pipeline import Codec, Expected, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
@@ -58,6 +59,7 @@ class PowerSGD(Codec[V, Encoded[V]]):
 
     rank: int = 2
 
+    called: ClassVar[str] = "powersgd"
     ordering_hint: ClassVar[str] = "it factorizes the weight matrices of an individual party's update"
     effect: ClassVar[str] = "each weight matrix's update is sent as a rank-{rank} approximation, with error feedback"
     is_stateful: ClassVar[bool] = True
@@ -68,6 +70,9 @@ class PowerSGD(Codec[V, Encoded[V]]):
         coerce_fields(self)
         if self.rank < 1:
             raise ConfigError(f"powersgd: rank must be at least 1, not {self.rank}")
+
+    def requirements(self) -> Requirements:
+        return Requirements(update_handling=UpdateHandling("delayed"))
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""

@@ -21,6 +21,7 @@ from hansa.aggregation.clipping import clip_update
 from hansa.aggregation.compression.error_feedback import compute_residual, split_update, unwrap_update
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements, UpdateHandling
 from hansa.core.pipeline import Projection, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import NOTHING, StageState
@@ -47,6 +48,7 @@ class RandomK(Projection[V]):
     error_feedback: bool = False
     seed: int = 0
 
+    called: ClassVar[str] = "random_k"
     ordering_hint: ClassVar[str] = "it sparsifies an individual party's update"
     effect: ClassVar[str] = (
         "only a random fraction {fraction:g} of the coordinates is sent, the same for every party and redrawn each round;"
@@ -62,6 +64,9 @@ class RandomK(Projection[V]):
     def is_stateful(self) -> bool:
         """Whether clients keep state between rounds."""
         return self.error_feedback
+
+    def requirements(self) -> Requirements:
+        return Requirements(update_handling=UpdateHandling("delayed" if self.error_feedback else "known"))
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""

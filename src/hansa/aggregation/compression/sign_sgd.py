@@ -32,6 +32,7 @@ from hansa.aggregation.compression.error_feedback import (
     read_scales,
     split_update,
 )
+from hansa.core.capabilities import Requirements, UpdateHandling
 from hansa.core.pipeline import Codec, Expected, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import StageState
@@ -49,10 +50,14 @@ THREAT_MODEL: Final = ThreatModel(
 class SignSGD(Codec[V, Encoded[V]]):
     """Scaled signSGD with error feedback. See :func:`signsgd`."""
 
+    called: ClassVar[str] = "signsgd"
     ordering_hint: ClassVar[str] = "it takes the signs of an individual party's update"
     effect: ClassVar[str] = "only the sign of each coordinate and a scale per bucket are sent, with error feedback"
     is_stateful: ClassVar[bool] = True
     biased: ClassVar[bool] = True
+
+    def requirements(self) -> Requirements:
+        return Requirements(update_handling=UpdateHandling("delayed"))
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""

@@ -27,6 +27,7 @@ from hansa.aggregation.compression.error_feedback import (
 )
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements, UpdateHandling
 from hansa.core.pipeline import Codec, Expected, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import StageState
@@ -52,6 +53,7 @@ class TopK(Codec[V, Encoded[V]]):
 
     fraction: float
 
+    called: ClassVar[str] = "top_k"
     ordering_hint: ClassVar[str] = "it sparsifies an individual party's update"
     effect: ClassVar[str] = (
         "only the top {fraction:g} fraction of coordinates by magnitude is sent, with error feedback"
@@ -67,6 +69,9 @@ class TopK(Codec[V, Encoded[V]]):
         coerce_fields(self)
         if not 0 < self.fraction <= 1:
             raise ConfigError(f"top_k: fraction must be above 0 and at most 1, not {self.fraction}")
+
+    def requirements(self) -> Requirements:
+        return Requirements(update_handling=UpdateHandling("delayed"))
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""

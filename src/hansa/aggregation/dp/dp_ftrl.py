@@ -47,6 +47,7 @@ class DPFTRL(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
     noise_multiplier: float
     correlation: Correlation
 
+    called: ClassVar[str] = "dp_ftrl"
     ordering_hint: ClassVar[str] = "noise is calibrated to the clip norm, so clip before the aggregation"
     effect: ClassVar[str] = (
         "DP-FTRL: the server adds Gaussian noise of {noise_multiplier:g} times the clip norm to the sum; most of it"

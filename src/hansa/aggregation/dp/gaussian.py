@@ -39,6 +39,7 @@ class Gaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
 
     noise_multiplier: float
 
+    called: ClassVar[str] = "gaussian"
     ordering_hint: ClassVar[str] = "noise is calibrated to the clip norm, so clip before the aggregation"
     effect: ClassVar[str] = "the server adds Gaussian noise of {noise_multiplier:g} times the clip norm to the sum"
 

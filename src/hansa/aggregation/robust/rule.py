@@ -32,6 +32,7 @@ from hansa.aggregation.robust.mixing import Mixing
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements, UpdateHandling, WeightHandling
 from hansa.core.codes import Code
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -148,6 +149,12 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
     def uniform(self) -> bool:
         """Whether all clients have equal weight."""
         return True
+
+    def requirements(self) -> Requirements:
+        return Requirements(
+            weight_handling=WeightHandling("uniform", reason="an attacker could report any number of examples"),
+            update_handling=UpdateHandling("unknown", reason="discards or reweights updates"),
+        )
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
         """Check that the rule can follow the stages ``before``, and that the plan's rounds are large enough for it."""

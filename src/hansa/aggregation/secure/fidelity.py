@@ -97,7 +97,7 @@ def note_coarse_rounding(
         return {}
 
     remedies = []
-    if mean_weight < 0.1:
+    if mean_weight < 0.1 and bits <= 32:  # a sum of 64 bits has no max_weight
         remedies.append("lower max_weight to the largest party's number of examples")
     remedies.append(f"lower clip_norm from {bound:g} towards the norm of an update")
     if bits < 32:

@@ -34,7 +34,7 @@ class FixedPoint:
     [0.75, -2.0]
 
     Args:
-        bits: the bit width of the sum, from 8 to 32.
+        bits: the bit width of the sum, from 8 to 32, or 64. The codes are ``uint32``, or ``uint64`` for 64 bits.
         parties: the maximum number of summands.
     """
 
@@ -44,10 +44,12 @@ class FixedPoint:
     @property
     def steps(self) -> int:
         """The scale s: the integer that encodes 1."""
+        if self.bits == 64:  # the spare bit absorbs the rounding of the float64 product x * s
+            return 2**62 // self.parties
         return int((2 ** (self.bits - 1) - 1) // self.parties)
 
     def encode(self, values: Array, seed: bytes) -> Array:
-        """Encode ``values`` as ``uint32`` with stochastic rounding.
+        """Encode ``values`` with stochastic rounding.
 
         *Guarantees*: the encoding is unbiased to within 2^-32 LSB. Values outside [-1, 1] are clamped.
 
@@ -60,7 +62,8 @@ class FixedPoint:
 
     def encode_blocks(self, blocks: Iterable[Array], size: int, seed: bytes) -> Array:
         """Return :meth:`encode` of ``size`` values that arrive :data:`BLOCK` at a time."""
-        codes = np.empty(size, np.int32)
+        signed, unsigned = (np.int64, np.uint64) if self.bits == 64 else (np.int32, np.uint32)
+        codes = np.empty(size, signed)
         buffers = np.empty((2, min(size, BLOCK)))
         random_words = iterate_words(seed, min(size, BLOCK))
         for start, block, words in zip(range(0, size, BLOCK), blocks, random_words, strict=False):
@@ -74,13 +77,15 @@ class FixedPoint:
             scaled += uniforms
             codes[start : start + BLOCK] = np.floor(scaled, out=scaled)
 
-        return codes.view(np.uint32)
+        return codes.view(unsigned)
 
     def decode(self, total: Array, *, out: Array | None = None) -> Array:
         """Decode a sum of encodings modulo ``2**bits`` to ``float64``, in ``out`` if given."""
         unused = 32 - self.bits
         values = np.empty(total.shape) if out is None else out
-        if unused:
+        if self.bits == 64:
+            values[...] = total.view(np.int64)
+        elif unused:
             # Shifting up and arithmetically back down extends the sign of a `bits`-wide integer.
             values[...] = (total << np.uint32(unused)).view(np.int32) >> unused
         else:

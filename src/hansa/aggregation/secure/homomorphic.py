@@ -442,8 +442,10 @@ def encrypted_sum(
         bits: the bits per coordinate: 16, 24 or 32.
         security: the security level per the Homomorphic Encryption Standard: ``"128-bit"``, ``"192-bit"`` or
             ``"256-bit"``.
-        weights: ``"uniform"`` or ``"examples"``.
-        max_weight: with ``"examples"``, the cap on a client's example count.
+        weights: ``"uniform"`` gives all clients equal weight, whatever the algorithm asks for. With ``"examples"`` they
+            have the weights of ``mean()``, and the server learns the total.
+        max_weight: with ``"examples"``, the cap on a client's example count. Set it to about the size of the largest party,
+            because the rounding error grows with it.
 
     Raises:
         ConfigError: the settings are inconsistent.

@@ -30,6 +30,7 @@ from hansa.aggregation.secure.secure_sum_base import (
 )
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.pipeline import Adaptive, Stage
@@ -65,6 +66,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     max_colluding_fraction: float = 0.2
     bits: int = 32
 
+    called: ClassVar[str] = "secure_groups"
     ordering_hint: ClassVar[str] = (
         "the server cannot check an update that it does not see, so each must be clipped first"
     )
@@ -133,6 +135,9 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     @property
     def min_protocol(self) -> int:
         return self._secagg.min_protocol
+
+    def requirements(self) -> Requirements:
+        return self.rule.requirements()
 
     def honest(self, contributions: int) -> int:
         """Return the minimum number of honest clients in a sum. The server sees each group's, so the smallest counts."""

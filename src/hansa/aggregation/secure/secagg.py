@@ -26,7 +26,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import blake2b
 from typing import Any, ClassVar, Final, Literal, NamedTuple, TypeAlias, final
@@ -63,6 +63,8 @@ from hansa.aggregation.secure.secure_sum_base import (
 )
 from hansa.aggregation.secure.side_values import get_summed_layout
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
+from hansa.config.schema import ASIDE
+from hansa.core.capabilities import ClientWeights, Requirements, WeightHandling
 from hansa.core.message import Message, encode
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
@@ -134,14 +136,24 @@ class GroupSum(NamedTuple):
     max_summands: int
 
 
+_MAX_ALGORITHM_WEIGHT: Final = 2.0**31
+"""The cap on weights if the plan gives none. In 64 bits, a client with one example is still encoded as finely as in 32."""
+
+
 @final
 @accepts_former_spellings
 @dataclass(frozen=True)
 class SecureSum(SecureSumBase[S]):
-    """Secure aggregation with pairwise masks (SecAgg). See :func:`secure_sum`."""
+    """Secure aggregation with pairwise masks (SecAgg). See :func:`secure_sum`.
+
+    Args:
+        follows_algorithm: whether it applies the algorithm's weights although it has no ``max_weight``. The plan sets this,
+            and it never appears in a plan file.
+    """
 
     dropout_rate: float = 0.1
     complete_graph: bool = field(default=False, kw_only=True)
+    follows_algorithm: bool = field(default=False, kw_only=True, compare=False, repr=False, metadata={ASIDE: True})
 
     called: ClassVar[str] = "secure_sum"
     effect: ClassVar[str] = (
@@ -170,6 +182,39 @@ class SecureSum(SecureSumBase[S]):
     def answers(self) -> tuple[type[Message], ...]:
         """The message classes that the aggregator sends to the clients."""
         return (KeyRoster, Delivery, Survivors, Witnesses, Excused)
+
+    def adapt_to_weights(self, weights: ClientWeights | None) -> SecureSum[S]:
+        # A user who lowered `bits` wants small messages, and is warned instead.
+        can_follow = self.max_weight is None and self.bits == 32
+        return replace(self, follows_algorithm=can_follow and weights is not None and weights.is_binding)
+
+    def requirements(self) -> Requirements:
+        if self.follows_algorithm:
+            return Requirements(weight_handling=WeightHandling("reported"))
+        return SecureSumBase.requirements(self)
+
+    @property
+    def weight_cap(self) -> float | None:
+        return _MAX_ALGORITHM_WEIGHT if self.follows_algorithm else self.max_weight
+
+    @property
+    def code_bits(self) -> int:
+        return WORD_BITS if self.follows_algorithm else self.bits
+
+    @property
+    def weighting(self) -> str:
+        if self.follows_algorithm:
+            return (
+                "the parties have the weights that the algorithm asks for, as with mean(), so the server learns their"
+                " total. Without max_weight this takes 64 bits per coordinate"
+            )
+        return super().weighting
+
+    @property
+    def min_protocol(self) -> int:
+        if self.follows_algorithm:
+            return 3  # earlier releases give all clients equal weight
+        return super().min_protocol
 
     def summands(self, cohort: int) -> int:
         """Return the maximum number of clients in one sum; a larger cohort is split into groups."""
@@ -346,7 +391,7 @@ class SecureSum(SecureSumBase[S]):
             bits = WORD_BITS
         else:
             words, codes = self.numbers(value, len(graph.names), scalars, rounding, layout)
-            bits = self.bits
+            bits = self.code_bits
 
         mask(graph, me, secrets, dealers, [words, codes])  # in place
         return Tensor(pack_in_place(codes, bits)), words.tobytes()
@@ -415,8 +460,12 @@ def secure_sum(
         max_colluding_fraction: the fraction of the plan's cohort that may collude with the server; at least one client, unless 0.
         dropout_rate: the dropout rate to tolerate in rounds of more than 100 clients.
         bits: the bits sent per coordinate of an update: 16, 24 or 32. Boosting's histograms always take 64.
-        weights: ``"uniform"`` or ``"examples"``.
-        max_weight: with ``"examples"``, the cap on a client's example count.
+        weights: ``"uniform"`` gives all clients equal weight, unlike ``mean()``. With ``"examples"`` they have the weights
+            of ``mean()``; the server then learns the total, and a client with most of the examples dominates the sum. An
+            algorithm that is told to use example counts, such as ``Scaffold(weights="examples")``, gets them in either
+            case: without ``max_weight`` its sum takes 64 bits per coordinate. Under DP, weights are always equal.
+        max_weight: with ``"examples"``, the cap on a client's example count. Set it to about the size of the largest party,
+            because the rounding error grows with it.
         complete_graph: mask with all other clients even above 100, as in the paper, instead of using Hansa's own
             sparse graph. Each client's work is then linear in the cohort size.
 
@@ -490,7 +539,7 @@ class _Server:
         self.min_size = min_size
         self.may_exclude_groups = min_size != 0
         self.n_groups = n_groups
-        self.bits = WORD_BITS if steps.request.dtype == "int64" else stage.bits
+        self.bits = WORD_BITS if steps.request.dtype == "int64" else stage.code_bits
 
         # Phase 1 fills this. Excluding a group removes its clients, so it holds only the groups still in the round.
         self.group_by_client: dict[str, _GroupState] = {}

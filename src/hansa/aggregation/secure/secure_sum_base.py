@@ -43,6 +43,7 @@ from hansa.aggregation.secure.side_values import (
 )
 from hansa.aggregation.secure.update_encoding import decode_sums, encode_update
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import Requirements, WeightHandling
 from hansa.core.extra_tensors import WithExtras
 from hansa.core.message import Message
 from hansa.core.params import Layout
@@ -96,7 +97,7 @@ class EncodedInput(NamedTuple):
 
     Args:
         words: the client count, the weight, the side values and the extra tensors, ``uint64``.
-        codes: the weighted update in fixed point, ``uint32``; or ``uint64`` in an exact sum of integers.
+        codes: the weighted update in fixed point, ``uint32``; or ``uint64`` in a sum of 64 bits.
     """
 
     words: Array
@@ -174,7 +175,24 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
     @property
     def uniform(self) -> bool:
         """Whether all clients have equal weight."""
-        return self.weights == "uniform"
+        return self.weight_cap is None
+
+    @property
+    def weight_cap(self) -> float | None:
+        """The weight that fills the fixed-point range, and to which larger ones are reduced; None for equal weights."""
+        return self.max_weight
+
+    @property
+    def code_bits(self) -> int:
+        """The bit width in which each coordinate is summed."""
+        return self.bits
+
+    def requirements(self) -> Requirements:
+        if self.max_weight is not None:
+            return Requirements(weight_handling=WeightHandling("reported", is_chosen=True, cap=self.max_weight))
+
+        remedy = f"give {self.called} weights = 'examples', and the size of the largest party as max_weight"
+        return Requirements(weight_handling=WeightHandling("uniform", remedy=remedy))
 
     @property
     def needs_synchronous_rounds(self) -> bool:
@@ -247,11 +265,11 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
     @property
     def weighting(self) -> str:
         """How the clients' weights differ from those of ``mean()``."""
-        return describe_weights(self.max_weight)
+        return describe_weights(self.weight_cap)
 
     def describe_rounding(self, cohort: int | None, before: Sequence[Any]) -> str:
         """Return the bound on the rounding error of the mean, after the client stages ``before``."""
-        return describe_rounding(self.bits, cohort, self.max_weight, before)
+        return describe_rounding(self.code_bits, cohort, self.weight_cap, before)
 
     @abstractmethod
     async def take_part(self, me: Party, answers: ClientInbox, occasion: RoundContext, value: SecureInput) -> None:
@@ -338,8 +356,8 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
 
         update = value.update
         n_statistics = 0 if layout is None else layout.size - layout.trained
-        weight = 1.0 if self.max_weight is None else min(update.weight / self.max_weight, 1.0)
-        encoding = FixedPoint(self.bits, parties)
+        weight = 1.0 if self.weight_cap is None else min(update.weight / self.weight_cap, 1.0)
+        encoding = FixedPoint(self.code_bits, parties)
         codes = encode_update(update.delta, weight / value.bound, n_statistics, encoding, rounding)
 
         side_words = encode_side_values(update, weight, scalars, layout, parties, rounding)
@@ -376,7 +394,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
                 delta=delta[: delta.size - request.statistics],
                 params=model.flat[: model.layout.trained],
                 std=rounding_std,
-                bits=self.bits,
+                bits=self.code_bits,
                 bound=request.bound,
                 mean_weight=weight / count,
             )
@@ -393,7 +411,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         client_weight = 1.0 / divisor if self.uniform else None
         return Mean(
             delta=delta,
-            weight=weight * (self.max_weight or 1.0),  # the clients divided their example counts by `max_weight`
+            weight=weight * (self.weight_cap or 1.0),  # the clients divided their weights by the cap
             count=count,
             scalars=scalars,
             bound=request.bound * totals.norm_inflation,
@@ -423,7 +441,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
                 decoded = request.read({"sum": Tensor(codes.view(np.int32))}, steps.round)
                 vectors.append((decoded.array, None))
             else:
-                encoding = FixedPoint(self.bits, max_summands)
+                encoding = FixedPoint(self.code_bits, max_summands)
                 vectors.append((codes, encoding))
                 coarsest_lsb = max(coarsest_lsb, clip_norm / encoding.steps)
 

@@ -403,8 +403,10 @@ def two_server_sum(
     Args:
         max_colluding_fraction: the fraction of the plan's cohort that may collude with a server; at least one client, unless 0.
         bits: the bits sent per coordinate: 16, 24 or 32.
-        weights: ``"uniform"`` or ``"examples"``.
-        max_weight: with ``"examples"``, the cap on a client's example count.
+        weights: ``"uniform"`` gives all clients equal weight, whatever the algorithm asks for. With ``"examples"`` they
+            have the weights of ``mean()``, and the server learns the total.
+        max_weight: with ``"examples"``, the cap on a client's example count. Set it to about the size of the largest party,
+            because the rounding error grows with it.
 
     Raises:
         ConfigError: the settings are inconsistent.

@@ -13,7 +13,7 @@ from hansa.errors import NonFinite
 
 
 def encode_update(delta: Tensor, factor: float, statistics: int, encoding: FixedPoint, seed: bytes) -> Array:
-    """Encode ``factor * delta`` as ``uint32``, with zeros for its last ``statistics`` elements.
+    """Encode ``factor * delta`` in fixed point, with zeros for its last ``statistics`` elements.
 
     Raises:
         NonFinite: ``factor`` or an element is NaN or infinite.

@@ -40,6 +40,7 @@ from hansa.aggregation.secure.secure_sum_base import (
 )
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements, WeightHandling
 from hansa.core.message import Message, encode
 from hansa.core.party import Party, broadcast
 from hansa.core.pipeline import Adaptive, Pipeline, Projection
@@ -303,6 +304,9 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
     def share(self, bound: float) -> float | None:
         """Return the L-infinity bound as a fraction of the clip norm ``bound``."""
         return None if self.linf_bound is None else self.linf_bound / bound
+
+    def requirements(self) -> Requirements:
+        return Requirements(weight_handling=WeightHandling("uniform", reason="no proof covers a reported weight"))
 
     @property
     def messages(self) -> tuple[type[Message], ...]:

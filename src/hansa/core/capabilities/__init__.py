@@ -5,13 +5,22 @@ or stage returns its :class:`Requirements`, and :func:`find_conflicts` compares 
 Neither record is part of a plan, so neither enters its digest.
 """
 
-from hansa.core.capabilities.checks import check_components, check_work, compare_components, require_features
-from hansa.core.capabilities.conflicts import Conflict, find_conflicts, list_overridden_settings
+from hansa.core.capabilities.checks import (
+    check_components,
+    check_work,
+    compare_components,
+    list_notes,
+    require_features,
+)
+from hansa.core.capabilities.conflicts import find_conflicts, list_overridden_settings
 from hansa.core.capabilities.data_options import ALIGNMENT_OPTIONS, OPTIONS, TRAINING_OPTIONS, DataDescription
 from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature, list_features
-from hansa.core.capabilities.lookup import get_capabilities, list_requirements, needs_sites
+from hansa.core.capabilities.finding import Conflict
+from hansa.core.capabilities.lookup import get_capabilities, get_stage_requirements, list_requirements, needs_sites
 from hansa.core.capabilities.optimizer import OptimizerConstraint, OptimizerInfo
 from hansa.core.capabilities.records import FULL_BATCH, Capabilities, Requirements, TrainingSetting
+from hansa.core.capabilities.stage_conflicts import describe_effective_weights, get_client_weights, get_update_tracking
+from hansa.core.capabilities.updates import UpdateHandling, UpdateTracking
 from hansa.core.capabilities.weights import ClientWeights, WeightHandling
 
 __all__ = [
@@ -30,13 +39,20 @@ __all__ = [
     "OptimizerInfo",
     "Requirements",
     "TrainingSetting",
+    "UpdateHandling",
+    "UpdateTracking",
     "WeightHandling",
     "check_components",
     "check_work",
     "compare_components",
+    "describe_effective_weights",
     "find_conflicts",
     "get_capabilities",
+    "get_client_weights",
+    "get_stage_requirements",
+    "get_update_tracking",
     "list_features",
+    "list_notes",
     "list_overridden_settings",
     "list_requirements",
     "needs_sites",

@@ -6,9 +6,10 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from hansa.core.capabilities.conflicts import Conflict, find_conflicts
+from hansa.core.capabilities.conflicts import find_conflicts
 from hansa.core.capabilities.data_options import DataDescription
 from hansa.core.capabilities.features import Feature, list_features
+from hansa.core.capabilities.finding import Conflict
 from hansa.core.capabilities.lookup import get_capabilities, list_requirements
 from hansa.core.capabilities.records import Capabilities, Requirements
 from hansa.core.learner import Learner, LocalWork
@@ -59,7 +60,17 @@ def check_components(
     if errors:
         raise PlanError(errors)
 
-    return [conflict.message for conflict in conflicts]
+    return [conflict.message for conflict in conflicts if conflict.severity == "warning"]
+
+
+def list_notes(protocol: Any, stages: Iterable[Any]) -> dict[str, str]:
+    """Return the notes on how the aggregation's stages change the protocol, by topic, for the record of round 0."""
+    notes = {}
+    for conflict in find_conflicts(list_requirements(protocol, stages), offered=None):
+        if conflict.severity == "note":
+            topic, _, _ = conflict.code.partition(".")
+            notes[topic] = conflict.message
+    return notes
 
 
 def require_features(learner: Learner, features: Collection[Feature], name: str = "the algorithm") -> None:

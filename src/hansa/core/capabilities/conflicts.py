@@ -7,33 +7,16 @@ leave one of the user's settings without effect.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple, final
+from typing import Any, Final, NamedTuple
 
 from hansa.core.capabilities.data_options import OPTIONS, DataDescription
 from hansa.core.capabilities.features import Feature
+from hansa.core.capabilities.finding import Conflict
 from hansa.core.capabilities.optimizer import OptimizerConstraint
 from hansa.core.capabilities.records import FULL_BATCH, Capabilities, Requirements
+from hansa.core.capabilities.stage_conflicts import compare_update_handling, compare_weights
 
 _LOAD_ARRAYS: Final = "load the data with hs.data.arrays, or from an npz, csv or parquet source"
-
-
-@final
-@dataclass(frozen=True)
-class Conflict:
-    """One reason why the components of a plan do not fit together.
-
-    Args:
-        severity: whether the plan is rejected, or runs with a warning.
-        code: the kind of conflict, such as ``"feature.unsupported"`` or ``"setting.overridden"``.
-        setting: the part of the plan that it concerns, such as ``"learner.optimizer.momentum"``.
-        message: the cause and the remedy, for the user.
-    """
-
-    severity: Literal["error", "warning"]
-    code: str
-    setting: str
-    message: str
 
 
 class Override(NamedTuple):
@@ -70,6 +53,9 @@ def find_conflicts(
         conflicts += _compare_settings(required, offered)
         conflicts += _check_single_step(required, offered)
         conflicts += _check_kept_state(offered)
+
+    conflicts += compare_weights(required)
+    conflicts += compare_update_handling(required)
 
     if data is not None:
         for name in sorted(data.options):

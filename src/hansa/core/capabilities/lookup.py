@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from hansa.core.capabilities.records import Capabilities, Requirements
+from hansa.core.capabilities.updates import UpdateHandling
+from hansa.core.capabilities.weights import WeightHandling
+from hansa.core.privacy.events import is_mechanism
 from hansa.core.site import uses_site
+
+_WEIGHTS_UNDER_DP: Final = WeightHandling(
+    "uniform", reason="differential privacy bounds every client's influence alike"
+)
+# A client knows its local or distributed noise, but must not act on it: its later updates would cancel the noise.
+_UPDATES_UNDER_DP: Final = UpdateHandling("unknown", reason="adds noise")
 
 
 def get_capabilities(learner: Any) -> Capabilities:
@@ -31,11 +40,16 @@ def list_requirements(protocol: Any, stages: Iterable[Any] = ()) -> list[Require
         records = adapt_requirements(protocol, records)
 
     named = [replace(record, name=record.name or type(protocol).__name__) for record in records]
-    for stage in stages:
-        record = _get_requirements(stage)
-        named.append(replace(record, name=record.name or type(stage).__name__))
+    return named + [get_stage_requirements(stage) for stage in stages]
 
-    return named
+
+def get_stage_requirements(stage: Any) -> Requirements:
+    """Return the record of one of an aggregation's stages. Its attribute ``called``, if any, names it in messages."""
+    record = _get_requirements(stage)
+    if is_mechanism(stage):  # a pipeline treats all DP mechanisms alike, whatever they declare
+        record = replace(record, weight_handling=_WEIGHTS_UNDER_DP, update_handling=_UPDATES_UNDER_DP)
+
+    return replace(record, name=record.name or getattr(stage, "called", type(stage).__name__))
 
 
 def needs_sites(protocol: Any, learner: Any) -> bool:

@@ -8,6 +8,7 @@ from typing import Any, Final, Literal, NamedTuple, final
 
 from hansa.core.capabilities.features import Feature
 from hansa.core.capabilities.optimizer import OptimizerConstraint, OptimizerInfo
+from hansa.core.capabilities.updates import UpdateHandling, UpdateTracking
 from hansa.core.capabilities.weights import ClientWeights, WeightHandling
 
 FULL_BATCH: Final = "all examples"
@@ -84,6 +85,8 @@ class Requirements:
         allows_local_tensors: whether its clients store the tensors whose role is local.
         weights: how an algorithm weights its clients. A synchronous algorithm that leaves this None weights them by examples.
         weight_handling: what a stage does with those weights; None if it passes them on.
+        update_tracking: how an algorithm's client state follows the updates that were sent; None if it does not.
+        update_handling: what a stage does to a client's update.
         further_learners: the protocol's own learners by the setting that holds them, such as ``"learners.north"``. They must
             meet its requirements too.
         remedy: what to do if the learner lacks a feature; by default, to choose another algorithm or learner.
@@ -103,6 +106,8 @@ class Requirements:
     allows_local_tensors: bool = False
     weights: ClientWeights | None = None
     weight_handling: WeightHandling | None = None
+    update_tracking: UpdateTracking | None = None
+    update_handling: UpdateHandling = field(default_factory=UpdateHandling)
     further_learners: Mapping[str, Any] = field(default_factory=dict)
     remedy: str = ""
     assumed: Collection[str] = frozenset()

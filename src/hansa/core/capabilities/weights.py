@@ -22,10 +22,13 @@ class ClientWeights:
             that the algorithm computes.
         origin: ``"default"`` if the algorithm is also valid with other weights, ``"chosen"`` if the user asked for these in one
             of its settings, or ``"required"`` if its formulas hold only with them.
+        scaled_by: a further factor that each client multiplies into its update, such as "the norm of their adapters". Every
+            mean preserves it, so it conflicts with no stage.
     """
 
     basis: Literal["examples", "uniform", "own"] = "examples"
     origin: Literal["default", "chosen", "required"] = "default"
+    scaled_by: str = ""
 
     @property
     def is_binding(self) -> bool:

@@ -15,12 +15,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
-from typing import Any, Final, final
+from functools import cached_property, partial
+from typing import Any, Final, NamedTuple, final
 
 import numpy as np
 from msgspec import structs
 
+from hansa.core.capabilities import ClientWeights
 from hansa.core.extra_tensors import WithExtras
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -32,6 +33,7 @@ from hansa.core.pipeline.context import (
     prefix_stage_state,
 )
 from hansa.core.pipeline.stage import Adaptive, ClientStage, Codec, Packing, Projection, ServerStage, Stage, quote_name
+from hansa.core.pipeline.tracking import UpdateTracker
 from hansa.core.privacy.events import LocalDPEvent, PoissonSampled, SampledWithoutReplacement, is_mechanism
 from hansa.core.protocol import (
     NOTHING,
@@ -53,6 +55,21 @@ _MAX_BYTES_PER_ELEMENT: Final = 16
 """The maximum size of an encoded update, in bytes per element."""
 _OVERHEAD_ELEMENTS: Final = 4096
 """Extra elements allowed in that limit for an encoding's names and scales."""
+
+
+class Prepared(NamedTuple):
+    """A party's value after the client stages, ready to be contributed.
+
+    Args:
+        value, context: the arguments of the aggregation's ``contribute``.
+        stage_state: the client stages' state for the next round.
+        core_state: the aggregation's own state from the previous round.
+    """
+
+    value: Any
+    context: RoundContext
+    stage_state: dict[str, Tensor]
+    core_state: StageState
 
 
 @final
@@ -187,6 +204,12 @@ class Pipeline(Aggregation[Any, Any]):
     def group_size(self) -> int | None:
         return self.core.group_size
 
+    def adapt_to_weights(self, weights: ClientWeights | None) -> Pipeline:
+        if any(map(is_mechanism, self.parts)):  # DP needs equal weights
+            weights = None
+        core = self.core.adapt_to_weights(weights)
+        return replace(self, parts=(*self._client_stages, core, *self._server_stages))
+
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
         self.core.check(terms, before=self._client_stages)
         for stage in self._server_stages:
@@ -220,6 +243,12 @@ class Pipeline(Aggregation[Any, Any]):
 
     async def contribute(self, me: Party, to: str, context: RoundContext, value: Any, state: StageState) -> StageState:
         """Run the client stages on ``value``, contribute the result, and return this party's next state."""
+        return await self.send(me, to, self.prepare(me, context, value, state))
+
+    def prepare(
+        self, me: Party, context: RoundContext, value: Any, state: StageState, tracker: UpdateTracker | None = None
+    ) -> Prepared:
+        """Run the client stages on ``value``, through ``tracker`` if there is one. Nothing leaves the party yet."""
         self._check_quorum(me, context)
         context = self._with_cohort(me, me.name, context)
 
@@ -241,7 +270,8 @@ class Pipeline(Aggregation[Any, Any]):
             stage_context = make_stage_context(me, context, index, self.core.count_honest(context))
             if isinstance(value, Bounded) and is_mechanism(stage):
                 value = reclip_half(value, n_statistics)
-            value, stage_state = stage.on_client(value, stage_context, get_stage_state(state, index))
+            run_stage = stage.on_client if tracker is None else partial(tracker.run_stage, stage)
+            value, stage_state = run_stage(value, stage_context, get_stage_state(state, index))
             new_state |= prefix_stage_state(index, stage_state)
 
         if isinstance(value, Bounded) and self.is_secure:
@@ -249,8 +279,12 @@ class Pipeline(Aggregation[Any, Any]):
         if with_extras is not None:
             value = with_extras._replace(value=value)
 
-        core_state = await self.core.contribute(me, to, context, value, get_stage_state(state, self.place))
-        return new_state | prefix_stage_state(self.place, core_state)
+        return Prepared(value, context, new_state, get_stage_state(state, self.place))
+
+    async def send(self, me: Party, to: str, prepared: Prepared) -> StageState:
+        """Contribute the result of :meth:`prepare`, and return this party's next state."""
+        core_state = await self.core.contribute(me, to, prepared.context, prepared.value, prepared.core_state)
+        return prepared.stage_state | prefix_stage_state(self.place, core_state)
 
     def _with_cohort(self, me: Party, contributor: str, context: RoundContext) -> RoundContext:
         """Return ``context`` with the cohort size that the plan sets for the role of ``contributor``."""
@@ -396,7 +430,7 @@ class Pipeline(Aggregation[Any, Any]):
             delta = np.concatenate([restored, delta[n_projected:]])
             new_state |= prefix_stage_state(index, stage_state)
 
-        return replace(value, delta=delta), new_state
+        return replace(value, delta=delta, is_partial=True), new_state
 
 
 def _get_parties_of_role(me: Party, member: str) -> Sequence[str]:

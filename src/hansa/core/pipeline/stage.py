@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, overload
 
-from hansa.core.capabilities import Requirements
+from hansa.core.capabilities import Requirements, UpdateHandling
 from hansa.core.message import Message
 from hansa.core.pipeline.context import (
     Expected,
@@ -54,8 +54,8 @@ class Stage(ABC):
     _list_stages: ClassVar[Callable[[Any], list[Any]]]
 
     def requirements(self) -> Requirements:
-        """Return what the stage needs of the learner."""
-        return Requirements()
+        """Return what the stage needs of the learner, and what it does with the clients' weights and updates."""
+        return Requirements(update_handling=UpdateHandling("unknown", reason="may alter the mean of the updates"))
 
 
 class ClientStage(Stage, Generic[A, B]):
@@ -71,6 +71,9 @@ class ClientStage(Stage, Generic[A, B]):
     def is_stateful(self) -> bool:
         """Whether the stage carries state between rounds. It is committed only if the contribution was included."""
         return False
+
+    def requirements(self) -> Requirements:
+        return Requirements()  # the client sees the stage's output
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given the bound ``before`` on the input. The aggregator enforces it."""
@@ -172,6 +175,13 @@ class Projection(ClientStage[V, V]):
     """
 
     linear: ClassVar[bool] = True
+
+    def requirements(self) -> Requirements:
+        if self.linear:
+            return Requirements()
+        return Requirements(
+            update_handling=UpdateHandling("unknown", reason="recovers only a part of the updates' mean")
+        )
 
     @abstractmethod
     def length(self, size: int) -> int:

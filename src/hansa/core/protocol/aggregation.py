@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from hansa.core.capabilities import Requirements
+from hansa.core.capabilities import ClientWeights, Requirements, UpdateHandling
 from hansa.core.codes import Code
 from hansa.core.extra_tensors import SizedExtra
 from hansa.core.message import Message
@@ -185,8 +185,12 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
         return 1
 
     def requirements(self) -> Requirements:
-        """Return what the aggregation needs of the learner."""
-        return Requirements()
+        """Return what the aggregation needs of the learner, and what it does with the clients' weights and updates."""
+        return Requirements(update_handling=UpdateHandling("unknown", reason="may not compute the mean of the updates"))
+
+    def adapt_to_weights(self, weights: ClientWeights | None) -> Aggregation[X_in, Y_out]:
+        """Return the aggregation as it runs for an algorithm with these weights. A plan calls this, and its digest is unaffected."""
+        return self
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
         """Check that the aggregation supports a protocol's terms.

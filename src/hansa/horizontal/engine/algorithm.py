@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from hansa.core.capabilities import Feature, OptimizerInfo, get_capabilities
+from hansa.core.capabilities import Feature, OptimizerInfo, UpdateTracking, get_capabilities
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Extra
 from hansa.core.learner import Learner, LocalWork, Metrics
@@ -154,6 +154,11 @@ class Algorithm:
             like training, so it may be slow, and must be a pure function.
         sends_model: whether clients send a model update. If not, all layers are personal: each client receives the initial
             model once and keeps training its own copy, and ``mean.delta`` is 0.
+        commit: returns the entries of the client's state that depend on its update. It receives the vector of ``report`` as
+            the server will decode it, after clipping and compression, and in ``client_state`` the state that ``report``
+            returned. State that must agree with the server's belongs here, with ``commit_on_ack``.
+        update_tracking: how ``commit`` treats error feedback. Give the algorithm's requirements the same record, so that users
+            are warned of stages whose effect a client cannot know.
     """
 
     server_step: Callable[[Params, Slots, Mean[Any], int, float], tuple[Array, Slots]]
@@ -179,6 +184,8 @@ class Algorithm:
     extras: Mapping[str, Extra] = field(default_factory=dict, kw_only=True, hash=False)
     compute_extras: Callable[[ClientRound, Params, Update], Slots] | None = field(default=None, kw_only=True)
     sends_model: bool = field(default=True, kw_only=True)
+    commit: Callable[[ClientRound, Array], Slots] | None = field(default=None, kw_only=True)
+    update_tracking: UpdateTracking = field(default_factory=UpdateTracking, kw_only=True)
 
     def __post_init__(self) -> None:
         if bool(self.extras) != (self.compute_extras is not None):
@@ -198,7 +205,7 @@ class Algorithm:
     def trains_plainly(self) -> bool:
         """Whether a client sends the result of one call to the learner's ``fit``, and has no state or personal layers."""
         has_hooks = self.passes is not None or self.fit is not None or self.models_to_score is not None
-        if self.extras:
+        if self.extras or self.commit is not None:
             return False
         return not has_hooks and self.report is _default_report and self.personal_layers is _no_layers
 

@@ -45,6 +45,7 @@ from hansa.core.tensor import HALF_DTYPES, Tensor
 from hansa.core.update import Update, sanitize_update
 from hansa.errors import MessageRefused, PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
+from hansa.horizontal.engine.commit import prepare_contribution
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines
 from hansa.horizontal.engine.local_tensors import omit_local_tensors, omit_model, reduce_update
@@ -446,15 +447,19 @@ async def _run_client(client: _Client, me: Party) -> None:
         if context.still and client.bounds_buffers:
             update = zero_buffers(update, task.params.layout, aggregation)
 
+        update = reduce_update(update, context)
+        value = WithExtras(update, extras) if extras else update
+        new_slots, send = prepare_contribution(
+            algorithm, aggregation, me, server, context, local, value, client_state=new_slots, stage_state=memory
+        )
+
         # Save before contributing, so that a restart cannot forget a round whose update has left the client.
         if new_slots:
             state = replaced(state, slots={name: Tensor(value) for name, value in new_slots.items()})
         if new_slots or once or allowance is not None or keeps_model:
             await me.save(replaced(state, memory=dict(memory)))
 
-        update = reduce_update(update, context)
-        value = WithExtras(update, extras) if extras else update
-        new_memory = await aggregation.contribute(me, server, context, value, memory)
+        new_memory = await send()
         if new_memory or memory:
             await me.save(replaced(state, memory=dict(new_memory)))
     except Exception as error:

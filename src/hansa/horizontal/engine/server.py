@@ -19,7 +19,15 @@ from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import TRAINING_OPTIONS, Feature, Requirements, check_components, require_features
+from hansa.core.capabilities import (
+    TRAINING_OPTIONS,
+    ClientWeights,
+    Feature,
+    Requirements,
+    check_components,
+    list_notes,
+    require_features,
+)
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, get_initial_model, require_fits
@@ -117,7 +125,10 @@ class Synchronous(Protocol):
         data_options = [*TRAINING_OPTIONS, "test", "inputs.history"]
         if self.retrain:
             data_options.append("server")
-        return [Requirements(data_options=data_options, allows_local_tensors=True), self.evaluation.requirements()]
+        return [
+            Requirements(data_options=data_options, allows_local_tensors=True, weights=ClientWeights("examples")),
+            self.evaluation.requirements(),
+        ]
 
     @abstractmethod
     def algorithm(self, learner: Learner) -> Algorithm:
@@ -279,7 +290,9 @@ class Synchronous(Protocol):
         noise_warning = describe_excess_noise(stages(aggregation), self.cohort)
 
         async def server(me: Party) -> Params:
-            notes = {"noise": noise_warning} if noise_warning else {}
+            notes = list_notes(self, stages(aggregation))
+            if noise_warning:
+                notes["noise"] = noise_warning
             return await serve(
                 protocol=self,
                 algorithm=algorithm,

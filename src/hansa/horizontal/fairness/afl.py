@@ -10,7 +10,16 @@ from typing import Final, final
 
 import numpy as np
 
-from hansa.algorithms import Algorithm, ClientRound, Feature, Learner, Requirements, Synchronous, ThreatModel
+from hansa.algorithms import (
+    Algorithm,
+    ClientRound,
+    ClientWeights,
+    Feature,
+    Learner,
+    Requirements,
+    Synchronous,
+    ThreatModel,
+)
 from hansa.config import validation
 from hansa.horizontal.fairness.tilted_average import make_tilted_average
 
@@ -57,7 +66,11 @@ class AFL(Synchronous):
         validation.not_negative("AFL.lambda_learning_rate", self.lambda_learning_rate)
 
     def requirements(self) -> Requirements:
-        return Requirements(features={Feature.TRAINING_LOSS}, rejects_dp_sgd="uses each client's loss without noise")
+        return Requirements(
+            features={Feature.TRAINING_LOSS},
+            rejects_dp_sgd="uses each client's loss without noise",
+            weights=ClientWeights("examples", scaled_by="the mixture weights lambda"),
+        )
 
     def algorithm(self, learner: Learner) -> Algorithm:
         tilted_average = make_tilted_average(

@@ -14,6 +14,7 @@ from hansa.algorithms import (
     Algorithm,
     Array,
     ClientRound,
+    ClientWeights,
     Feature,
     Learner,
     LocalWork,
@@ -89,14 +90,16 @@ class QFedAvg(Synchronous):
 
     def requirements(self) -> Requirements:
         rejects_dp_sgd = "reveals each client's loss"
+        weights = ClientWeights("uniform", scaled_by="their loss to the power q")
         if self.client_learning_rate is not None:
-            return Requirements(rejects_dp_sgd=rejects_dp_sgd)
+            return Requirements(rejects_dp_sgd=rejects_dp_sgd, weights=weights)
 
         reason = "it estimates the Lipschitz constant from the SGD learning rate"
         return Requirements(
             features={Feature.TRAINING_LOSS},
             optimizer=OptimizerConstraint(reason=reason, waived_by=Feature.STEP_SIZES),
             rejects_dp_sgd=rejects_dp_sgd,
+            weights=weights,
             remedy="set client_learning_rate",
         )
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, final
 
-from hansa.algorithms import Algorithm, Feature, Learner, Requirements, Synchronous, ThreatModel
+from hansa.algorithms import Algorithm, ClientWeights, Feature, Learner, Requirements, Synchronous, ThreatModel
 from hansa.config import validation
 from hansa.horizontal.fairness.tilted_average import make_tilted_average
 
@@ -51,7 +51,11 @@ class TERM(Synchronous):
         validation.real("TERM.tilt", self.tilt)
 
     def requirements(self) -> Requirements:
-        return Requirements(features={Feature.TRAINING_LOSS}, rejects_dp_sgd="uses each client's loss without noise")
+        return Requirements(
+            features={Feature.TRAINING_LOSS},
+            rejects_dp_sgd="uses each client's loss without noise",
+            weights=ClientWeights("examples", scaled_by="exp(tilt * loss)"),
+        )
 
     def algorithm(self, learner: Learner) -> Algorithm:
         return make_tilted_average(lambda local: self.tilt * local.losses[0])

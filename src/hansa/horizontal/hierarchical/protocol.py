@@ -23,7 +23,7 @@ from hansa.aggregation import Contribution, mean
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import TRAINING_OPTIONS, Requirements
+from hansa.core.capabilities import TRAINING_OPTIONS, ClientWeights, Requirements, list_notes
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -268,7 +268,7 @@ class Hierarchical(Protocol):
         return self.deadline + max(child_timeouts, default=0.0)
 
     def requirements(self) -> Requirements:
-        return Requirements(data_options=(*TRAINING_OPTIONS, "test"))
+        return Requirements(weights=ClientWeights("examples"), data_options=(*TRAINING_OPTIONS, "test"))
 
     def shared_requirements(self) -> Sequence[Requirements]:
         return [self.evaluation.requirements()]
@@ -389,14 +389,14 @@ async def _run_server(
     for region in protocol.regions(clients).values():
         aggregation.admit(region)
 
-    notes: dict[str, str] = {}
+    notes = list_notes(protocol, stages(aggregation))
     if protocol.grouping == "links":
         # The assignment is server state, so the edges receive it with every task, and a resumed run has it already.
         assignment = np.zeros(0, np.int64)
         if me.saved is None:
             links = await gather_links(me, list(tree.regions), len(clients), protocol.deadline)
             assignment = assign_edges(links)
-            notes = describe_regions(protocol.regions(clients, assignment), links)
+            notes |= describe_regions(protocol.regions(clients, assignment), links)
 
         algorithm = replace(
             algorithm, init_server_state=lambda _: {_ASSIGNMENT: assignment}, broadcast_state=(_ASSIGNMENT,)

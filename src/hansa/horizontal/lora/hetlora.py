@@ -84,7 +84,8 @@ class HetLoRA(Synchronous):
         return add_roster_check("HetLoRA", self.ranks, Synchronous.roles(self, learner, aggregation))
 
     def requirements(self) -> Requirements:
-        return Requirements(features={Feature.INITIAL_PARAMS}, weights=ClientWeights("uniform", "required"))
+        weights = ClientWeights("uniform", "required", scaled_by="the norm of their adapters")
+        return Requirements(features={Feature.INITIAL_PARAMS}, weights=weights)
 
     def algorithm(self, learner: Learner) -> Algorithm:
         def truncate(local: ClientRound) -> Params:

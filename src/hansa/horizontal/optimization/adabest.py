@@ -10,7 +10,7 @@ Learning via Adaptive Bias Estimation", ECCV 2022.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Final, final
+from typing import Any, Final, Literal, final
 
 import numpy as np
 
@@ -18,6 +18,7 @@ from hansa.algorithms import (
     Algorithm,
     Array,
     ClientRound,
+    ClientWeights,
     Feature,
     Learner,
     LocalWork,
@@ -28,6 +29,7 @@ from hansa.algorithms import (
     Synchronous,
     ThreatModel,
     Update,
+    UpdateTracking,
 )
 from hansa.config import validation
 
@@ -45,26 +47,37 @@ class AdaBest(Synchronous):
         client       h_i <- h_i / (t - s) + mu * (w - w_i)
         server       w   <- m_t + beta * (m_t - m_(t - 1)),  where m_t = mean(w_i)
 
+    *Differences from the paper*: clients have equal weights by default, as in the paper. The paper has no clipping or
+    compression. Here ``w - w_i`` in the drift estimate is the update as it was sent.
+
     >>> AdaBest(rounds=50, cohort=10).beta
     0.96
 
     Args:
         beta: the server's extrapolation factor, in [0, 1).
-        mu: the weight of the latest update in the drift estimate ``h_i``, at least 0. ``beta = mu = 0`` is FedAvg.
+        mu: the weight of the latest update in the drift estimate ``h_i``, at least 0. ``beta = mu = 0`` is FedAvg with
+            the same weights.
+        weights: ``"uniform"`` as in the paper, or ``"examples"``, which ``mean()`` and ``secure_sum()`` honour.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
     """
 
     beta: float = 0.96
     mu: float = 0.02
+    weights: Literal["uniform", "examples"] = "uniform"
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.in_unit("AdaBest.beta", self.beta, one=False)
         validation.not_negative("AdaBest.mu", self.mu)
+        validation.choice("AdaBest.weights", self.weights, ("uniform", "examples"))
 
     def requirements(self) -> Requirements:
-        return Requirements(features={Feature.GRADIENT_CORRECTION} if self.mu else ())
+        return Requirements(
+            features={Feature.GRADIENT_CORRECTION} if self.mu else (),
+            weights=ClientWeights(self.weights, "chosen" if self.weights == "examples" else "default"),
+            update_tracking=UpdateTracking() if self.mu else None,
+        )
 
     def algorithm(self, learner: Learner) -> Algorithm:
         def slots(params: Params) -> Slots:
@@ -76,14 +89,17 @@ class AdaBest(Synchronous):
             return LocalWork(local.round, gradient_correction=correction)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            delta = update.delta.array
-            h_i = delta * delta.dtype.type(-self.mu)
+            weight = update.weight if self.weights == "examples" else 1.0
+            return Update(update.delta, weight, update.scalars), local.client_state
+
+        def commit(local: ClientRound, sent: Array) -> Slots:
+            h_i = sent * sent.dtype.type(-self.mu)
             if "h" in local.client_state:
                 # State restored from an earlier run may carry a later round number.
                 staleness = max(1, local.round - int(local.client_state["round"][0]))
-                h_i += local.client_state["h"] / delta.dtype.type(staleness)
+                h_i += local.client_state["h"] / sent.dtype.type(staleness)
 
-            return update, {"h": h_i, "round": np.array([local.round])}
+            return {"h": h_i, "round": np.array([local.round])}
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
@@ -92,4 +108,4 @@ class AdaBest(Synchronous):
             extrapolation = params.flat.dtype.type(self.beta) * (average - slots["average"])
             return average + extrapolation, {"average": average}
 
-        return Algorithm(step, slots, work=work, report=report, commit_on_ack=True)
+        return Algorithm(step, slots, work=work, report=report, commit=commit if self.mu else None, commit_on_ack=True)

@@ -15,6 +15,7 @@ from hansa.algorithms import (
     Algorithm,
     Array,
     ClientRound,
+    ClientWeights,
     Feature,
     Learner,
     LocalWork,
@@ -25,11 +26,14 @@ from hansa.algorithms import (
     Synchronous,
     ThreatModel,
     Update,
+    UpdateTracking,
 )
 from hansa.config import validation
 from hansa.learners import objectives
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
+
+_TRACKING: Final = UpdateTracking(replaces_error_feedback=True)
 
 
 @final
@@ -44,10 +48,16 @@ class FedDyn(Synchronous):
         server   h   <- h - alpha / N * sum(w_i - w_t)
                  w   <- mean(w_i) - h / alpha
 
-    *Guarantees*: with the plain mean, ``h`` equals the mean of all clients' ``h_i`` after every round, even if updates
-    are lost or late. If the run converges and the local problems are solved exactly, it reaches the minimum of
-    ``mean(F_i)``, however heterogeneous the data. Clients are weighted uniformly, as in the paper. A small ``alpha``
-    does not reduce to FedAvg: the first step is twice as large.
+    *Guarantees*: ``h`` equals the mean of all clients' ``h_i`` after every round, even if updates are lost or late. That holds
+    under clipping, compression and secure sums too, because a client changes ``h_i`` only by what it sent. Noise, robust rules and
+    sketches make ``h`` drift, and get a warning. If the run converges and the local problems are solved exactly, it reaches the
+    minimum of ``mean(F_i)``, however heterogeneous the data. A small ``alpha`` does not reduce to FedAvg: the first step is twice
+    as large.
+
+    *Differences from the paper*: clients have equal weights, as in the paper, and the learner's local training stands in for the
+    ``argmin``. The paper has no clipping or compression. Here ``h_i`` takes the place of error feedback, whose delay would make
+    the server's step unstable. A client also shrinks its update if the compressor would overshoot it, as ``random_k`` and
+    quantization to few bits do, and the server moves only the coordinates that ``random_k`` selected.
 
     >>> FedDyn(rounds=50, cohort=10).alpha
     0.01
@@ -65,7 +75,11 @@ class FedDyn(Synchronous):
         validation.positive("FedDyn.alpha", self.alpha)
 
     def requirements(self) -> Requirements:
-        return Requirements(features={Feature.PROXIMAL_TERM, Feature.GRADIENT_CORRECTION})
+        return Requirements(
+            features={Feature.PROXIMAL_TERM, Feature.GRADIENT_CORRECTION},
+            weights=ClientWeights("uniform", "required"),
+            update_tracking=_TRACKING,
+        )
 
     def algorithm(self, learner: Learner) -> Algorithm:
         alpha = self.alpha
@@ -77,18 +91,27 @@ class FedDyn(Synchronous):
             return objectives.dynamic_regularizer(alpha, _get_h_i(local)).work(round=local.round)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            delta = update.delta.array
-            h_i = _get_h_i(local) - delta.dtype.type(alpha) * delta
-            return Update(update.delta, 1.0, update.scalars), {"h": h_i}
+            return Update(update.delta, 1.0, update.scalars), local.client_state
+
+        def commit(local: ClientRound, sent: Array) -> Slots:
+            return {"h": _get_h_i(local) - sent.dtype.type(alpha) * sent}
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
             dtype = params.flat.dtype.type
             h = slots["h"] - dtype(alpha * participation_fraction) * mean.delta
-            return params.flat + mean.delta - h / dtype(alpha), {"h": h}
 
-        return Algorithm(step, slots, work=work, report=report, commit_on_ack=True)
+            # h acts as a momentum that only the clients' updates damp, so it must not move a coordinate that they left out.
+            correction = h / dtype(alpha)
+            if mean.is_partial:
+                correction[mean.delta == 0] = 0
+
+            return params.flat + mean.delta - correction, {"h": h}
+
+        return Algorithm(
+            step, slots, work=work, report=report, commit=commit, update_tracking=_TRACKING, commit_on_ack=True
+        )
 
 
 def _get_h_i(local: ClientRound) -> Array:

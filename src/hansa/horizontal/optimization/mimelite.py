@@ -54,6 +54,11 @@ class MimeLite(Synchronous):
 
     A round costs each client one extra pass over its data and doubles its upload.
 
+    *Differences from the paper*: clients are weighted by their number of examples, so that ``momentum = 0`` is FedAvg; the
+    paper's equal weights are ``mean("uniform")``. The paper wraps any base optimizer, whereas this is its variant for SGD with
+    momentum. Clipping and compression apply to the update and the gradient together. Clients keep no state that could disagree
+    with the server's.
+
     >>> MimeLite(rounds=50, cohort=10).momentum
     0.9
 

@@ -18,6 +18,7 @@ from hansa.algorithms import (
     Algorithm,
     Array,
     ClientRound,
+    ClientWeights,
     Feature,
     Learner,
     LocalWork,
@@ -29,6 +30,7 @@ from hansa.algorithms import (
     Synchronous,
     ThreatModel,
     Update,
+    UpdateTracking,
     add_to_trainable,
     find_optimizer,
     pack_vectors,
@@ -57,12 +59,15 @@ class Scaffold(Synchronous):
         server       x    <- x + server_learning_rate * mean(y - x)
                      c    <- c + |S| / N * mean(c_i+ - c_i)
 
-    *Guarantees*: with the plain mean, ``c`` equals the mean of all clients' ``c_i`` after every round, even if messages
-    are lost, late or duplicated: a client whose contribution was not aggregated rolls ``c_i`` back. Clients are
-    weighted uniformly, as in the paper, because only then does this hold for any cohort. With ``weights="examples"``
-    both means are weighted by example counts, which gives FedAvg's objective; ``c`` is then the weighted mean of the
-    ``c_i`` as long as every client contributes to every round. Active clipping or noise makes ``c`` drift from that
-    mean.
+    *Guarantees*: ``c`` equals the mean of all clients' ``c_i`` after every round. That holds if messages are lost, late or
+    duplicated, because a client whose contribution was not aggregated rolls ``c_i`` back. It also holds under clipping,
+    quantization, ``random_k`` and secure sums, because a client changes ``c_i`` only by what it sent. Under error feedback, the
+    two differ by the residuals that are still to be sent. Noise, robust rules and sketches make ``c`` drift, and get a warning.
+
+    *Differences from the paper*: clients have equal weights by default, as in the paper, whose option II this is. With
+    ``weights="examples"`` both means are weighted by example counts, which gives FedAvg's objective. The paper has no clipping or
+    compression. Here they apply to the model update and the change in ``c_i`` together, and a client first shrinks both if the
+    compressor would overshoot them, as ``random_k`` and quantization to few bits do.
 
     With the user's own loop or trainer, ``c_i+`` is the mean of the ``K`` gradients ``g(y)`` themselves. That is the same
     for vanilla SGD, and valid for any optimizer and schedule, though the paper analyses only SGD.
@@ -72,7 +77,7 @@ class Scaffold(Synchronous):
 
     Args:
         server_learning_rate: the paper's eta_g, positive.
-        weights: ``"uniform"`` as in the paper, or ``"examples"``; the plan's mean must weight by examples, its default.
+        weights: ``"uniform"`` as in the paper, or ``"examples"``, which ``mean()`` and ``secure_sum()`` honour.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
@@ -93,6 +98,8 @@ class Scaffold(Synchronous):
         return Requirements(
             features={Feature.GRADIENT_CORRECTION},
             optimizer=OptimizerConstraint(reason=reason, waived_by=Feature.MEAN_GRADIENT),
+            weights=ClientWeights(self.weights, "chosen" if self.weights == "examples" else "required"),
+            update_tracking=UpdateTracking(),
         )
 
     def algorithm(self, learner: Learner) -> Algorithm:
@@ -119,9 +126,11 @@ class Scaffold(Synchronous):
                 delta_c = -local.server_state["c"][:trained] - delta[:trained] * delta.dtype.type(1.0 / k_eta)
 
             weight = update.weight if weighted else 1.0
-            contribution = Update(pack_vectors(delta, delta_c), weight, update.scalars)
-            c_i = add_to_trainable(_get_c_i(local), delta_c)
-            return contribution, {"c": c_i}
+            return Update(pack_vectors(delta, delta_c), weight, update.scalars), local.client_state
+
+        def commit(local: ClientRound, sent: Array) -> Slots:
+            trained = local.params.layout.trained
+            return {"c": add_to_trainable(_get_c_i(local), sent[trained : 2 * trained])}
 
         def step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
@@ -130,11 +139,36 @@ class Scaffold(Synchronous):
             trained = params.layout.trained
             delta_c = mean.delta[trained : 2 * trained]
             flat = add_to_trainable(params.flat, dtype(server_rate) * mean.delta[:trained])
+            if weighted and mean.share is None:  # with a share, the aggregation gave all clients equal weight
+                return flat, _update_weighted_c(slots, delta_c, mean.weight, participation_fraction)
             return flat, {"c": add_to_trainable(slots["c"], dtype(participation_fraction) * delta_c)}
 
         return Algorithm(
-            step, slots, broadcast_state=("c",), work=work, report=report, vectors_per_update=2, commit_on_ack=True
+            step,
+            slots,
+            broadcast_state=("c",),
+            work=work,
+            report=report,
+            commit=commit,
+            vectors_per_update=2,
+            commit_on_ack=True,
         )
+
+
+def _update_weighted_c(slots: Slots, delta_c: Array, cohort_weight: float, participation_fraction: float) -> Slots:
+    """Return the server's state with ``c = sum(n_i * c_i) / n``, given the cohort's weighted mean change ``delta_c``.
+
+    The server sees only the cohorts' total weights, so it estimates the weight ``n`` of all clients from those so far. An error in
+    that estimate scales ``c``, but does not move the fixed point, at which ``c`` is 0.
+    """
+    totals = slots.get("totals", np.zeros(2))
+    new_totals = totals + np.array([cohort_weight, participation_fraction])
+    population_weight = new_totals[0] / new_totals[1]
+    previous_population_weight = totals[0] / totals[1] if totals[1] else population_weight
+
+    dtype = slots["c"].dtype.type
+    c = slots["c"] * dtype(previous_population_weight / population_weight)
+    return {"c": add_to_trainable(c, dtype(cohort_weight / population_weight) * delta_c), "totals": new_totals}
 
 
 def _get_c_i(local: ClientRound) -> Array:

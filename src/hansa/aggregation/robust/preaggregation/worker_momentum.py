@@ -14,6 +14,7 @@ import numpy as np
 
 from hansa.aggregation.compression.error_feedback import split_update
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import Requirements, UpdateHandling
 from hansa.core.pipeline import ClientStage, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import StageState
@@ -35,6 +36,7 @@ class WorkerMomentum(ClientStage[Update, Update]):
 
     beta: float = 0.9
 
+    called: ClassVar[str] = "worker_momentum"
     ordering_hint: ClassVar[str] = "it averages a party's raw updates over rounds, so it must be the first stage"
     effect: ClassVar[str] = "each party sends an exponential moving average of its updates (beta = {beta:g})"
 
@@ -47,6 +49,10 @@ class WorkerMomentum(ClientStage[Update, Update]):
     def is_stateful(self) -> bool:
         """Whether clients keep state between rounds."""
         return True
+
+    def requirements(self) -> Requirements:
+        # The client knows the average, but state that follows it reacts too late, and oscillates.
+        return Requirements(update_handling=UpdateHandling("unknown", reason="spreads each update over many rounds"))
 
     def on_client(self, value: Update, context: StageContext, state: StageState) -> tuple[Update, StageState]:
         trainable, statistics = split_update(value, context, {})

@@ -36,6 +36,7 @@ class CenteredClip(Rule[U]):
     radius: float
     steps: int = 3
 
+    called: ClassVar[str] = "centered_clip"
     effect: ClassVar[str] = (
         "runs {steps} iterations of centered clipping with radius {radius:g}, starting from the previous aggregate"
         + PLAINTEXT_NOTE

@@ -74,6 +74,7 @@ class FedMGDA(Rule[U]):
 
     epsilon: float = 1.0
 
+    called: ClassVar[str] = "fed_mgda"
     effect: ClassVar[str] = (
         "takes the min-norm convex combination of the normalized updates, a common descent direction, with weights"
         " within {epsilon:g} of uniform" + PLAINTEXT_NOTE

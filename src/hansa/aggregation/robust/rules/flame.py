@@ -66,6 +66,7 @@ class Flame(Rule[U]):
 
     noise: float = 0.001
 
+    called: ClassVar[str] = "flame"
     effect: ClassVar[str] = (
         "averages the majority cluster by cosine distance, clipped to the median norm, and adds Gaussian noise with a"
         " standard deviation of {noise:g} times that norm" + PLAINTEXT_NOTE

@@ -36,6 +36,7 @@ class FLTrust(Rule[U]):
 
     trusted: str
 
+    called: ClassVar[str] = "fltrust"
     effect: ClassVar[str] = (
         "weights each update by its cosine similarity (zero if negative) to the update of {trusted} and rescales it to"
         " that update's norm; {trusted} is trusted" + PLAINTEXT_NOTE

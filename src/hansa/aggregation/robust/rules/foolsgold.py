@@ -62,6 +62,7 @@ def sybil_weights(cosines: Floats) -> Floats:
 class FoolsGold(Rule[U]):
     """FoolsGold: down-weights parties with similar update histories. See :func:`foolsgold`."""
 
+    called: ClassVar[str] = "foolsgold"
     effect: ClassVar[str] = (
         "down-weights parties whose cumulative updates have a high cosine similarity; the aggregator stores these sums"
         + PLAINTEXT_NOTE

@@ -69,6 +69,7 @@ def weiszfeld(squared_distances: Floats) -> Floats:
 class GeometricMedian(Rule[U]):
     """The geometric median of the updates (RFA). See :func:`geometric_median`."""
 
+    called: ClassVar[str] = "geometric_median"
     effect: ClassVar[str] = "takes the geometric median, which tolerates a Byzantine minority" + PLAINTEXT_NOTE
 
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:

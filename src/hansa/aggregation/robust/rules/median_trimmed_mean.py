@@ -30,6 +30,7 @@ from hansa.core.update import Mean, Update
 class Median(Rule[U]):
     """The coordinate-wise median. See :func:`median`."""
 
+    called: ClassVar[str] = "median"
     effect: ClassVar[str] = (
         "takes the coordinate-wise median, which a Byzantine minority cannot move outside the range of honest values"
         + PLAINTEXT_NOTE

@@ -34,6 +34,7 @@ class NormBound(Rule[U]):
     median_multiple: float = 1.0
     exclude: bool = False
 
+    called: ClassVar[str] = "norm_bound"
     effect: ClassVar[str] = (
         "bounds each update's L2 norm at {median_multiple:g} times the round's median norm and averages them; larger updates are"
         " clipped, or excluded if exclude is set (exclude = {exclude})" + PLAINTEXT_NOTE

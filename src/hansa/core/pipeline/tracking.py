@@ -1,0 +1,167 @@
+"""Follows a client's update through the client stages, to find what the server will take from it.
+
+An algorithm whose client state mirrors the server's, such as SCAFFOLD, derives that state from the result. Each stage declares how
+it is followed, in :class:`~hansa.core.capabilities.UpdateHandling`. Tracking ends at the first stage whose effect is unknown.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple, final
+
+import numpy as np
+from msgspec.structs import replace
+
+from hansa.core.capabilities import UpdateTracking, get_stage_requirements
+from hansa.core.pipeline.context import Expected, StageContext
+from hansa.core.pipeline.stage import Adaptive, ClientStage, Codec, Projection
+from hansa.core.protocol import NOTHING, StageState
+from hansa.core.tensor import Array
+from hansa.core.update import Bounded, Encoded, Update
+
+RESIDUAL_KEY: Final = "left"
+"""The entry of a stage's state that holds the residual of error feedback."""
+
+_MIN_UNDAMPED_FACTOR: Final = 0.9
+"""A compressor whose output would have to shrink by less than this is accurate enough, and is not run a second time."""
+
+
+class _Step(NamedTuple):
+    """One stage's work on an update.
+
+    Args:
+        stage, context: the stage and its context.
+        before: the vector that it received.
+        after: the vector that it returned; decoded, if it is a codec.
+        is_followed: whether the client's state follows the change. If not, the stage counts as having sent all of ``before``.
+    """
+
+    stage: ClientStage[Any, Any]
+    context: StageContext
+    before: Array
+    after: Array
+    is_followed: bool
+
+    def restore(self, vector: Array) -> Array:
+        """Map a vector from the coordinates of ``after`` to those of ``before``, as the aggregator does."""
+        n_statistics = _count_statistics(self.context)
+        end = vector.size - n_statistics
+        if isinstance(self.stage, Adaptive):  # it appended one scalar to the trainable elements
+            return np.delete(vector, end - 1)
+        if isinstance(self.stage, Projection):
+            size = self.before.size - n_statistics
+            restored, _ = self.stage.restore(vector[:end], size, self.context.occasion.round, NOTHING)
+            return np.concatenate([restored, vector[end:]])
+        return vector
+
+
+@final
+class UpdateTracker:
+    """Runs the client stages on one update, in place of the pipeline, and records what each of them does to it."""
+
+    def __init__(self, tracking: UpdateTracking) -> None:
+        self._tracking = tracking
+        self._original: Array | None = None
+        self._steps: list[_Step] = []
+        self._has_ended = False
+
+    def run_stage(
+        self, stage: ClientStage[Any, Any], value: Any, context: StageContext, state: StageState
+    ) -> tuple[Any, StageState]:
+        """Return what the stage's ``on_client`` does."""
+        effect = get_stage_requirements(stage).update_handling.effect
+        if self._original is None:
+            self._original = _get_vector(value)
+        if effect == "unknown" or not isinstance(value, Update | Bounded):
+            self._has_ended = True
+        if self._has_ended:
+            return stage.on_client(value, context, state)
+
+        drops_residual = effect == "delayed" and self._tracking.replaces_error_feedback
+        if drops_residual:
+            state = _remove_residual(state)  # a run of an earlier release may have stored one
+
+        result, new_state = stage.on_client(value, context, state)
+        if not isinstance(result, Update | Bounded | Encoded):  # the update is only marked for a robust rule
+            return result, new_state
+
+        is_followed = effect == "known" or drops_residual
+        step = _make_step(stage, context, value, result, is_followed)
+
+        factor = _find_damping(step)
+        if factor < _MIN_UNDAMPED_FACTOR:
+            result, new_state = stage.on_client(_scale(value, factor, context), context, state)
+            step = _make_step(stage, context, value, result, is_followed)
+
+        self._steps.append(step)
+        return result, _remove_residual(new_state) if drops_residual else new_state
+
+    def compute_sent(self, update: Update) -> Array:
+        """Return ``update`` as the server will decode it, including what error feedback sends later."""
+        if not self._steps:
+            # Under DP the pipeline replaces a diverged update before the first stage.
+            return update.delta.array if self._original is None else self._original
+
+        sent = self._steps[-1].after
+        for step in reversed(self._steps):
+            if step.is_followed:
+                sent = step.restore(sent)
+            else:  # only what the later stages changed is missing
+                sent = step.before + step.restore(sent - step.after)
+
+        return sent
+
+
+def _make_step(
+    stage: ClientStage[Any, Any], context: StageContext, value: Any, result: Any, is_followed: bool
+) -> _Step:
+    before = _get_vector(value)
+    if not isinstance(stage, Codec):
+        return _Step(stage, context, before, _get_vector(result), is_followed)
+
+    layout = context.occasion.params.layout
+    expected = Expected(before.size, layout.dtype, _count_statistics(context), context.occasion.round, layout)
+    return _Step(stage, context, before, stage.decode(result.parts, expected).array, is_followed)
+
+
+def _find_damping(step: _Step) -> float:
+    """Return the factor on a compressor's output that brings it closest to the input; 1 for any other stage.
+
+    An unbiased compressor overshoots: random-k multiplies the kept coordinates by 1 / fraction, and coarse quantization adds an
+    error larger than the update. State that follows such an output gains more error than it loses, and diverges. With this
+    factor the error is never larger than the update. It plays the role of the step size on the shifts in DIANA (Mishchenko et al.,
+    "Distributed Learning with Compressed Gradient Differences", 2019), but is measured, so a compressor need not declare it.
+    """
+    if not (step.is_followed and isinstance(step.stage, Codec | Projection)):
+        return 1.0
+
+    n_trainable = step.before.size - _count_statistics(step.context)
+    intended = step.before[:n_trainable].astype(np.float64)
+    decoded = step.restore(step.after)[:n_trainable].astype(np.float64)
+
+    squared_norm = float(decoded @ decoded)
+    if not squared_norm:
+        return 1.0
+    return max(0.0, float(intended @ decoded) / squared_norm)
+
+
+def _scale(value: Update | Bounded, factor: float, context: StageContext) -> Update | Bounded:
+    """Return ``value`` with its trainable elements multiplied by a factor of at most 1, which preserves a bound."""
+    if isinstance(value, Bounded):
+        return replace(value, update=_scale(value.update, factor, context))
+
+    n_trainable = value.delta.shape[0] - _count_statistics(context)
+    return replace(value, delta=value.delta.scaled(factor, n_trainable))
+
+
+def _get_vector(value: Update | Bounded) -> Array:
+    update = value.update if isinstance(value, Bounded) else value
+    return update.delta.array
+
+
+def _count_statistics(context: StageContext) -> int:
+    layout = context.occasion.params.layout
+    return layout.size - layout.trained
+
+
+def _remove_residual(state: StageState) -> StageState:
+    return {name: tensor for name, tensor in state.items() if name != RESIDUAL_KEY}

@@ -1,0 +1,64 @@
+"""Derives a client's state from its update as the server will decode it, for algorithms with :attr:`Algorithm.commit`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from hansa.core.extra_tensors import WithExtras
+from hansa.core.party import Party
+from hansa.core.pipeline import Pipeline
+from hansa.core.pipeline.tracking import UpdateTracker
+from hansa.core.protocol import Aggregation, RoundContext, StageState
+from hansa.core.update import Update
+from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
+from hansa.horizontal.engine.local_tensors import expand_vector
+
+
+class PendingContribution(NamedTuple):
+    """A contribution that has not left the client yet.
+
+    Args:
+        client_state: the state to save before it does.
+        send: contributes it, and returns the next state of the aggregation's stages.
+    """
+
+    client_state: Slots
+    send: Callable[[], Awaitable[StageState]]
+
+
+def prepare_contribution(
+    algorithm: Algorithm,
+    aggregation: Aggregation[Any, Any],
+    me: Party,
+    server: str,
+    context: RoundContext,
+    local: ClientRound,
+    value: Update | WithExtras,
+    client_state: Slots,
+    stage_state: StageState,
+) -> PendingContribution:
+    """Return the client's final state for this round, and the means to send its update.
+
+    Args:
+        algorithm, aggregation, me, server, context, local: the components and inputs of the round.
+        value: the update from the algorithm's ``report``, without local tensors, and any extra tensors.
+        client_state: the state that ``report`` returned.
+        stage_state: the state of the aggregation's stages from the previous round.
+    """
+    send = partial(aggregation.contribute, me, server, context, value, stage_state)
+    if algorithm.commit is None:
+        return PendingContribution(client_state, send)
+
+    tracker = UpdateTracker(algorithm.update_tracking)
+    if isinstance(aggregation, Pipeline):
+        prepared = aggregation.prepare(me, context, value, stage_state, tracker)
+        send = partial(aggregation.send, me, server, prepared)
+
+    update = value.value if isinstance(value, WithExtras) else value
+    sent = expand_vector(tracker.compute_sent(update), context)
+    changes = algorithm.commit(replace(local, client_state=client_state), sent)
+    return PendingContribution({**client_state, **changes}, send)
