@@ -21,7 +21,7 @@ from hansa.client.tensors import ModelView, save_initial_model, to_array
 SAVE_VARIABLE: Final = "HANSA_SAVE_MODEL"
 ROUNDS_VARIABLE: Final = "HANSA_ROUNDS"
 _LOCAL_TENSORS = "local-tensors.safetensors"
-_KEPT_OBJECTS = "kept-objects.pt"
+KEPT_OBJECTS: Final = "kept-objects.pt"
 
 
 def receive(timeout: float | None = None) -> Task | None:
@@ -34,7 +34,9 @@ def receive(timeout: float | None = None) -> Task | None:
         RuntimeError: Hansa did not launch the script.
     """
     session = get_session()
-    return session.fetch(advance=not session.polls)
+    task = session.fetch(advance=not session.polls)
+    install_hooks()
+    return task
 
 
 def send(
@@ -124,11 +126,38 @@ def rounds(model: Any, *, evaluate: Callable[[], Any] | None = None, keep: Seque
         load_task(task)
         task.kind_was_read = evaluate is not None
         if task.header["kind"] == "train":
+            install_hooks()
             yield task
             if session.task is task and get_rank() == 0:
                 raise RuntimeError("the loop over rounds() must call send() in each iteration")
         else:
             answer_evaluation(model, evaluate)
+
+
+def install_hooks(*, for_trainer: bool = False) -> None:
+    """Apply the current task's requests to the script's torch optimizers, until the task is answered.
+
+    Args:
+        for_trainer: whether a patched trainer is about to train. All its optimizers then count as patched, and it keeps to
+            the round's length.
+    """
+    session = get_session()
+    task = session.task
+    if for_trainer:
+        session.remove_hooks()  # those of an earlier receive(), which may not have known the model
+    if task is None or session.hooks is not None or not task.spec.list_requests() or "torch" not in sys.modules:
+        return
+
+    from hansa.client.torch.script_hooks import ScriptHooks  # it imports torch
+
+    session.hooks = ScriptHooks(
+        task.spec,
+        task.tensors,
+        session.model,
+        is_patched=lambda optimizer: for_trainer or optimizer in session.patched,
+        has_own_proximal=lambda: task.proximal_was_read,
+        sets_length=for_trainer,
+    )
 
 
 def load_task(task: Task) -> None:
@@ -140,7 +169,7 @@ def load_task(task: Task) -> None:
         path = task.state / _LOCAL_TENSORS
         if path.exists():
             session.model.load(load_file(str(path)))
-        restore_objects(task, session.kept)
+        _restore_objects(task, session.kept)
         session.is_restored = True
 
     session.model.load(task.tensors)
@@ -196,19 +225,25 @@ def isolate_evaluation(model: Any) -> Iterator[None]:
         yield
 
 
-def save_objects(task: Task, objects: Sequence[Any]) -> None:
+def _save_objects(task: Task, objects: Sequence[Any]) -> None:
     """Save the ``state_dict`` of each object in the task's state folder."""
     if objects and get_rank() == 0:
-        sys.modules["torch"].save([stateful.state_dict() for stateful in objects], task.state / _KEPT_OBJECTS)
+        sys.modules["torch"].save([stateful.state_dict() for stateful in objects], task.state / KEPT_OBJECTS)
 
 
-def restore_objects(task: Task, objects: Sequence[Any]) -> None:
-    """Load what :func:`save_objects` saved in an earlier round, if anything."""
-    path = task.state / _KEPT_OBJECTS
-    if objects and path.exists():
-        states = sys.modules["torch"].load(path, map_location="cpu", weights_only=True)
-        for stateful, state in zip(objects, states):  # noqa: B905 - the script's Python may be 3.9
+def _restore_objects(task: Task, objects: Sequence[Any]) -> None:
+    """Load what :func:`_save_objects` saved in an earlier round, if anything."""
+    if objects:
+        for stateful, state in zip(objects, read_kept_states(task)):  # noqa: B905 - the script's Python may be 3.9
             stateful.load_state_dict(state)
+
+
+def read_kept_states(task: Task) -> list[Any]:
+    """Return the ``state_dict`` of each object that an earlier round kept."""
+    path = task.state / KEPT_OBJECTS
+    if not path.exists():
+        return []
+    return list(sys.modules["torch"].load(path, map_location="cpu", weights_only=True))
 
 
 def _save_state(task: Task, model: ModelView) -> None:
@@ -216,7 +251,7 @@ def _save_state(task: Task, model: ModelView) -> None:
     local = {name: to_array(tensor)[0] for name, tensor in model.get_mutable().items() if name not in task.tensors}
     if local:
         save_file(local, str(task.state / _LOCAL_TENSORS))
-    save_objects(task, get_session().kept)
+    _save_objects(task, get_session().kept)
 
 
 def _yield_local_tasks() -> Iterator[Task]:

@@ -6,12 +6,14 @@ import os
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
 from hansa.client import exchange
+from hansa.client.round_spec import Receipt, RoundSpec
 from hansa.client.tensors import ModelView, to_array, to_torch
 
 RANK_VARIABLES: Final = ("RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "LOCAL_RANK")
@@ -35,7 +37,9 @@ class Task:
             the party. Changes during evaluation are discarded.
     """
 
-    def __init__(self, header: Mapping[str, Any], tensors: dict[str, Any], state: Path) -> None:
+    def __init__(
+        self, header: Mapping[str, Any], tensors: dict[str, Any], state: Path, *, spec: RoundSpec | None = None
+    ) -> None:
         self.header = header
         self.tensors = tensors
         self.state = state
@@ -47,7 +51,7 @@ class Task:
         self.options: dict[str, Any] = header["options"]
         self.kind_was_read = False
         self.proximal_was_read = False
-        self.origins: dict[Any, Any] = {}  # w0 of the proximal term, by parameter
+        self.spec = spec or RoundSpec()
 
         # The remaining attributes of NVFlare's FLModel. Its rounds count from 0.
         self.current_round = max(self.round - 1, 0)
@@ -72,10 +76,10 @@ class Task:
     def proximal_mu(self) -> float:
         """FedProx's ``mu``, or 0. The script adds ``mu / 2 * ||w - tensors||^2`` to its loss, or lets ``patch`` do so.
 
-        If it is not 0, the node rejects the update of a script that neither read it nor stepped a patched optimizer.
+        Under FedProx, the node rejects the update of a script that neither read it nor stepped a patched optimizer.
         """
         self.proximal_was_read = True
-        return float(self.header.get("proximal_mu", 0.0))
+        return self.spec.proximal_mu
 
     def state_dict(self) -> dict[str, Any]:
         """Return ``tensors`` as torch tensors, for ``load_state_dict``."""
@@ -105,6 +109,8 @@ class Session:
         polls: whether the script loops on ``is_running``.
         kept: the objects whose ``state_dict`` is saved with each update.
         is_restored: whether this process has loaded the state that an earlier one saved.
+        patched: the optimizers that were passed to ``patch``.
+        hooks: the ``ScriptHooks`` that apply the current task's requests, if it has any.
     """
 
     def __init__(self, folder: Path | None) -> None:
@@ -115,6 +121,8 @@ class Session:
         self.polls = False
         self.kept: Sequence[Any] = ()
         self.is_restored = False
+        self.patched: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.hooks: Any = None
         self._number = 0  # of the latest task
         if folder is not None:
             threading.Thread(target=_exit_with_node, args=(folder,), name="hansa heartbeat", daemon=True).start()
@@ -135,6 +143,7 @@ class Session:
 
         if advance and get_rank() != 0:
             self.task = None
+            self.remove_hooks()
 
         # A request for the initial model is answered here, and the script gets the task after it.
         while self.task is None:
@@ -157,6 +166,8 @@ class Session:
         """
         task = self.task
         self.task = None
+        hooks = self.hooks
+        self.remove_hooks()
         if self.folder is None or get_rank() != 0:
             return
         if task is None:
@@ -167,18 +178,27 @@ class Session:
         elif self.model is not None and task.header["kind"] == "train":
             tensors = _drop_unexchanged(tensors, self.model, task)
 
+        receipt = Receipt() if hooks is None else hooks.make_receipt(tensors, is_delta=header.get("is_delta", False))
+        receipt_entry, arrays = receipt.encode()
+
         converted = {name: to_array(tensor) for name, tensor in tensors.items()}
         header = {
             "examples": float(examples),
             "metrics": {str(name): float(to_array(value)[0].item()) for name, value in metrics.items()},
             "dtypes": {name: dtype for name, (_, dtype) in converted.items()},
             "evaluates": task.kind_was_read,
-            "uses_proximal": task.proximal_was_read,
+            "uses_proximal": task.proximal_was_read or "proximal_mu" in receipt.applied,
+            "receipt": receipt_entry,
             **header,
         }
-        task.origins.clear()
-        arrays = {name: array for name, (array, _) in converted.items()}
+        arrays |= {name: array for name, (array, _) in converted.items()}
         exchange.write_message(self.folder / f"{self._number}.answer", header, arrays)
+
+    def remove_hooks(self) -> None:
+        """Stop applying the current task's requests."""
+        if self.hooks is not None:
+            self.hooks.remove()
+            self.hooks = None
 
     def _wait(self, folder: Path) -> Task | None:
         """Wait for the next task's file and read it; return None if the node sends no more."""
@@ -196,8 +216,9 @@ class Session:
         with exchange.open_message(folder / f"{self._number}.task") as file:
             header = exchange.read_header(file)
             tensors = {name: file.get_tensor(name) for name in header["names"]}
+            spec = RoundSpec.decode(header, file.get_tensor)
 
-        return Task(header, tensors, folder / f"{self._number}.state")
+        return Task(header, tensors, folder / f"{self._number}.state", spec=spec)
 
     def _send_initial_model(self) -> None:
         if self.model is None:

@@ -59,6 +59,11 @@ class ModelView:
         self.is_module = not isinstance(model, Mapping)
         self._model = unwrap(model) if self.is_module else model
 
+    @property
+    def module(self) -> Any:
+        """The torch module, without its wrappers; None for a dict."""
+        return self._model if self.is_module else None
+
     def get_all(self) -> dict[str, Any]:
         """Return every tensor by name, including aliases of tied weights."""
         if not self.is_module:

@@ -280,8 +280,8 @@ def test_local_only_baseline_is_evaluated_by_all_parties_and_workers_are_ignored
 def test_mistakes_are_rejected_before_the_run():
     with pytest.raises(ConfigError, match="never names a command"):
         Script(program="python train.py")
-    with pytest.raises(ConfigError, match="use FedAvg with this Script"):
-        hs.Plan(hs.horizontal.Scaffold(rounds=1, cohort=2), Script(program="p"))
+    with pytest.raises(ConfigError, match="full-batch gradients"):
+        hs.Plan(hs.horizontal.FedSGD(rounds=1, cohort=2), Script(program="p"))
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Script(program="p"))
     with pytest.raises(ConfigError, match=r"\[simulation.programs.p\]"):
         hs.simulate(plan, hs.data.local(PARTIES))

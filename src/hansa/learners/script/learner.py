@@ -22,7 +22,7 @@ from hansa.config import registry
 from hansa.config.bundles.format import Code
 from hansa.config.programs import read_program
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Capabilities, Feature, check_work
+from hansa.core.capabilities import Capabilities, check_work
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics
 from hansa.core.model.roles import (
@@ -41,8 +41,10 @@ from hansa.core.tensor import HALF_DTYPES, Array, Tensor, rounded
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.global_rng import forked
+from hansa.learners.round_spec import make_round_spec
 from hansa.learners.script.bundle_code import attach_code, find_launcher, importing, require_provided
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
+from hansa.learners.script.requests import SCRIPT_FEATURES, complete_delta, read_receipt
 
 _UNSENT_ROLES: Final = ("frozen", "constant", "counter")
 _SCRIPT_PATH: Final = re.compile(r"[\w/-]+\.py")
@@ -61,7 +63,8 @@ class Script:
 
     *Guarantees*: a script that dies is launched again for the same task, once by default. One that dies again, hangs,
     or sends wrong names, wrong shapes or NaN costs its party that round.
-    Its output stays in the party's log. Determinism is up to the script.
+    So does one that does not apply what the algorithm asks, such as a gradient correction without a ``torch.optim``
+    optimizer. Its output stays in the party's log. Determinism is up to the script.
 
     Args:
         program: the name of the program; in a plan with ``code``, the script's path in the bundle, such as ``"train.py"``.
@@ -132,9 +135,9 @@ class Script:
         stop_processes(self._processes)
 
     def capabilities(self) -> Capabilities:
-        """Return what the learner supports with its current settings."""
+        """Return what a script can support. Only its answers show what it does support, so :meth:`fit` verifies each."""
         return Capabilities(
-            features={Feature.PROXIMAL_TERM, Feature.RETURNS_MODEL},
+            features=SCRIPT_FEATURES,
             data_options=("missing", "event"),
             lazy_data="preferred",
             has_local_tensors=has_local_tensors(self),
@@ -169,27 +172,31 @@ class Script:
         Raises:
             ProgramFailed: the script failed, or its answer is invalid.
         """
-        if work.initial_params is not None:
-            params = params.replaced(work.initial_params)
-        check_work(self, replace(work, initial_params=None))
+        check_work(self, work)
+        params, work = self._apply_start(params, work)
+
+        # The engine estimates the running statistics of a party that never trained, by a few steps with a learning rate of 0.
+        # A script's own loop cannot be limited to those steps, so the party keeps the statistics that it received.
+        if work.statistics and work.lr_scale == 0:
+            return Update(Tensor(np.zeros_like(params.flat)), 0.0, {})
+
+        spec = make_round_spec(work, params.layout)
+        requests, request_arrays = spec.encode()
 
         seed = int(rng.generator().integers(2**31))
         process, header, site = self._prepare_task("train", data, round=work.round, seed=seed)
-        header["proximal_mu"] = work.proximal
+        header |= {**requests, "names": list(params.layout.names)}
         if process.last_round and process.last_round >= work.round:
             process.stop()  # a replayed round must start from the committed state, not from the script's memory
 
         state = site.find_state(before=work.round or None)
-        with process.request(header, params.tensors(), state) as answer:
+        with process.request(header, {**params.tensors(), **request_arrays}, state) as answer:
             weight, metrics = read_metrics(answer)
-            if work.proximal and weight and not answer.header["uses_proximal"]:
-                raise Fault(
-                    "ignored the proximal term",
-                    "call hansa.client.patch(optimizer), or add task.proximal_mu / 2 * ||w - w0||^2 to the loss",
-                )
-
+            receipt = read_receipt(answer, spec, has_trained=weight > 0)
             delta = self._compute_delta(params, answer, work.returns_model)
-            update = Update(Tensor(delta), weight, metrics)
+            delta = complete_delta(delta, params, work, receipt)
+            update = Update(Tensor(delta), weight, {**metrics, **receipt.scalars})
+
             with site.write_state(work.round) as folder:
                 shutil.copytree(answer.state, folder, dirs_exist_ok=True)
 
@@ -220,6 +227,27 @@ class Script:
                 return {"examples": 0.0}
 
         return {**metrics, "examples": examples}
+
+    def _apply_start(self, params: Params, work: LocalWork) -> tuple[Params, LocalWork]:
+        """Return the model that the script starts from, and the work with the proximal term still centred on ``params``.
+
+        A local tensor has no global value, so its term is centred on its own start. FedProx with local tensors thus needs no
+        gradient correction, which a script without PyTorch could not apply.
+        """
+        if work.initial_params is None:
+            return params, work
+
+        start = params.replaced(work.initial_params)
+        offset = work.proximal * (start.flat - params.flat)
+        for name, view in params.layout.views(offset).items():
+            if name in params.layout.buffers or match_role(name, self.roles) == "local":
+                view[...] = 0
+
+        correction = work.gradient_correction
+        if offset.any():
+            correction = offset if correction is None else correction + offset
+
+        return start, replace(work, initial_params=None, gradient_correction=correction)
 
     def _prepare_task(
         self, kind: str, data: Examples, round: int, seed: int

@@ -100,7 +100,7 @@ class ScriptProcess:
         """Send a task and yield its answer. If that or the block fails, the script is stopped.
 
         Args:
-            header, tensors: the task.
+            header, tensors: the task. If some tensors are not the model's, ``header["names"]`` lists those that are.
             state: the committed state, of which the script gets a copy.
 
         Raises:
@@ -207,7 +207,8 @@ class ScriptProcess:
         # A namespace package, so that a complete Hansa in the script's environment stays importable.
         client = self._folder / "lib" / "hansa" / "client"
         shutil.copytree(Path(exchange.__file__).parent, client, ignore=shutil.ignore_patterns("__pycache__"))
-        client.chmod(0o755)  # the source may be read-only, and the copy must be removable
+        for folder in (client, client / "torch"):
+            folder.chmod(0o755)  # the source may be read-only, and the copy must be removable
 
     def _start_guardian(self, spec: Mapping[str, Any]) -> None:
         """Start the guardian with its output in the party's log, and tell it what to run."""
@@ -263,7 +264,7 @@ class ScriptProcess:
                 self._get_path("state").mkdir()
             else:
                 shutil.copytree(state, self._get_path("state"))
-            exchange.write_message(self._get_path("task"), {**header, "names": list(tensors)}, tensors)
+            exchange.write_message(self._get_path("task"), {"names": list(tensors), **header}, tensors)
             if self._program.lifetime == "round":
                 (self._folder / exchange.STOP).touch()
         except (OSError, SafetensorError) as error:

@@ -31,16 +31,22 @@ from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.lazy.evaluation import evaluate_batches, predict_batches
 from hansa.learners.torch.lazy.forward import ModelCaller
 from hansa.learners.torch.learner import Torch
-from hansa.learners.torch.loop.batches import open_batches
+from hansa.learners.torch.loop.batches import choose_batch_size, open_batches
 from hansa.learners.torch.loop.context import open_context, read_context
 from hansa.learners.torch.loop.counted_batches import BatchCounter
-from hansa.learners.torch.loop.gradient_hook import HOOKED_FEATURES, hook_gradients, make_idle_delta
 from hansa.learners.torch.loop.local_module import (
     build_module,
     list_norm_layers,
     list_pinned_layers,
     load_module,
     start_training,
+)
+from hansa.learners.torch.loop.local_work import (
+    HOOKED_FEATURES,
+    append_gradient,
+    apply_work,
+    make_idle_delta,
+    summarize_steps,
 )
 from hansa.learners.torch.loop.user_functions import Loop, call_loop, run_training, to_scalars
 from hansa.learners.torch.losses.named import LossSpec
@@ -156,7 +162,7 @@ class TorchLoop:
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
         return Capabilities(
-            features=HOOKED_FEATURES | {Feature.TRAINING_LOSS},
+            features=HOOKED_FEATURES | {Feature.BATCH_SIZE, Feature.TRAINING_LOSS},
             settings=read_settings(self, "batch_size", "buffers"),
             data_options=("missing", "event"),
             lazy_data="preferred",
@@ -226,15 +232,16 @@ class TorchLoop:
         models, (work,) = apply_start_values(params, [work])
         params = models if isinstance(models, Params) else models[0]
         seed = seed_from(rng.child("torch"))
+        batch_size = choose_batch_size(data, work, self.batch_size)
         with (
             torch.enable_grad(),
-            self._open(params, data, seed, shuffle=True) as (module, batches, counter),
+            self._open(params, data, seed, batch_size, shuffle=True) as (module, batches, counter),
             open_context(data, work.round, seed) as context,
         ):
             start_training(module, freeze_statistics=self.buffers == "frozen")
             versions = [(parameter, parameter._version) for parameter in module.parameters()]
 
-            with hook_gradients(module, params, work) as hook:
+            with apply_work(module, params, data, work) as hook:
                 context.device = counter.device
                 context._hook = hook
                 train = partial(call_loop, "train", self.train, module, batches, context)
@@ -253,12 +260,12 @@ class TorchLoop:
                 )
 
             weight = _count_examples("train", data, scalars, counter, has_run=bool(is_written))
-            scalars |= {"steps": float(counter.batches or hook.steps_taken), **hook.summarize_steps()}
+            scalars |= {"steps": float(counter.batches or hook.steps_taken), **summarize_steps(hook)}
 
         if self.keeps_statistics and not work.statistics:
             delta[trained:] = 0
 
-        return Update(Tensor(hook.append_gradient(delta)), weight, scalars)
+        return Update(Tensor(append_gradient(delta, hook, params, work)), weight, scalars)
 
     def fit_many(
         self,
@@ -277,7 +284,7 @@ class TorchLoop:
         if not len(data):
             raise DataError("TorchLoop has no examples to evaluate on; exclude parties with an empty test set")
 
-        with torch.no_grad(), self._open(params, data, 0, shuffle=False) as (module, batches, counter):
+        with torch.no_grad(), self._open(params, data, 0, self.batch_size, shuffle=False) as (module, batches, counter):
             module.eval()
             if self.test is None:
                 caller = ModelCaller(module, self.plain.resolved_loss)
@@ -310,7 +317,7 @@ class TorchLoop:
         if not isinstance(x, LocalData | DataLoader | Dataset):
             return self.plain.predict(params, x)
         data = x if isinstance(x, LocalData) else LocalData(lambda: x)
-        with torch.no_grad(), self._open(params, data, 0, shuffle=False) as (module, batches, _):
+        with torch.no_grad(), self._open(params, data, 0, self.batch_size, shuffle=False) as (module, batches, _):
             return predict_batches(ModelCaller(module.eval(), self.plain.resolved_loss), batches)
 
     def output_type(self, params: Params, x: Array) -> Scale:
@@ -323,14 +330,14 @@ class TorchLoop:
 
     @contextmanager
     def _open(
-        self, params: Params, data: Examples, seed: int, shuffle: bool
+        self, params: Params, data: Examples, seed: int, batch_size: int, shuffle: bool
     ) -> Iterator[tuple[nn.Module, Any, BatchCounter]]:
         """Yield a fresh module on the device, its batches and their counter, with the global generators seeded."""
         device = resolve_device("TorchLoop", self.device, required=shuffle)  # only training shuffles
         module = load_module(self._spec, params, _get_shape(data)).to(device)
         with forked(device, user_code=True) as set_seed:
             set_seed(seed)
-            batches, size = open_batches(module, data, self.batch_size, shuffle)
+            batches, size = open_batches(module, data, batch_size, shuffle)
             counter = BatchCounter(device, size if isinstance(batches, DataLoader) else None)
             yield module, counter.wrap(batches), counter
 

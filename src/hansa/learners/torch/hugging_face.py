@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Capabilities
+from hansa.core.capabilities import Capabilities, check_work
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import ADDED_LAYERS, require_finite
 from hansa.core.learner import LocalWork, Metrics, apply_start_values
@@ -28,8 +28,14 @@ from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.torch.global_rng import forked, seed_from
-from hansa.learners.torch.loop.gradient_hook import HOOKED_FEATURES, hook_gradients, make_idle_delta
 from hansa.learners.torch.loop.local_module import load_module
+from hansa.learners.torch.loop.local_work import (
+    HOOKED_FEATURES,
+    append_gradient,
+    apply_work,
+    make_idle_delta,
+    summarize_steps,
+)
 from hansa.learners.torch.model.dataflow import find_task_head
 from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.exchange import compute_delta, read_params
@@ -196,6 +202,7 @@ class HuggingFace:
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party for a round. Its randomness comes from the ``seed`` of the user's arguments."""
+        check_work(self, work)
         models, (work,) = apply_start_values(params, [work])
         params = models if isinstance(models, Params) else models[0]
         if not len(data) or 0 in (work.steps, work.epochs):
@@ -203,22 +210,31 @@ class HuggingFace:
 
         with _CACHE.lock, torch.enable_grad(), forked(resolve_device("HuggingFace", "auto"), user_code=True):
             party = self._load(params, data)
-            with hook_gradients(party.model, params, work) as hook:
-                scalars, examples = party.train(Continuation(data, work), work)
-            delta = compute_delta(party.model, params, "HuggingFace.trainer", returns_model=work.returns_model)
-            delta = hook.append_gradient(delta)
+            trainer = party.trainer
+            continuation = Continuation(data, work)
+            with apply_work(trainer.model, params, data, work) as hook:
+                steps = party.count_steps(work.epochs, work.steps)
+                result = party.train(continuation.read_resume_point(), steps, trainer.train)
 
-        return Update(
-            Tensor(delta), float(examples), {**scalars, "steps": float(hook.steps_taken), **hook.summarize_steps()}
-        )
+            continuation.write(trainer=result.state)
+            delta = compute_delta(trainer.model, params, "HuggingFace.trainer", returns_model=work.returns_model)
+            delta = append_gradient(delta, hook, params, work)
+
+        scalars = {"loss": result.loss, "steps": float(hook.steps_taken), **summarize_steps(hook)}
+        return Update(Tensor(delta), float(result.examples), scalars)
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return the metrics of the party's trainer on its ``eval_dataset``."""
+        from hansa.client.torch.hf_round import summarize_evaluation
+
         with _CACHE.lock, forked(resolve_device("HuggingFace", "auto"), user_code=True) as set_seed:
-            party = self._load(params, data, trains=False)
+            trainer = self._load(params, data, trains=False).trainer
+            if trainer.eval_dataset is None:
+                return {"examples": 0.0}
+
             set_seed(0)
-            metrics: Metrics = party.evaluate()
-            return metrics
+            examples, metrics = summarize_evaluation(trainer, trainer.evaluate())
+            return {**metrics, "examples": float(examples)}
 
     def _get_model(self, model: ModelSpec, seed: int) -> nn.Module:
         key = (model, self.trainer, seed)  # a trainer that adds adapters freezes the cached base
@@ -265,7 +281,7 @@ class HuggingFace:
         return call_with_options("HuggingFace.trainer", self._get_factory(), data, model)
 
     def _load(self, params: Params, data: Examples, trains: bool = True) -> Any:
-        """Return the party's trainer, with ``params`` in its model."""
+        """Return the party's ``RoundTrainer``, with ``params`` in its model. It is reused so that its data is tokenized once."""
         config = get_adapter_config(params.layout.frozen)
         local = require_options("HuggingFace.trainer", data)
         spec = self.model if config else with_roles(self.model, self.roles)
@@ -286,13 +302,13 @@ class HuggingFace:
                 trainers[key] = self._make_trainer(original, params.layout, local, trains)
 
         if config:
-            _verify_base(with_roles(spec, self.roles), trainers[key].model, params)
+            _verify_base(with_roles(spec, self.roles), trainers[key].trainer.model, params)
 
-        load_params(trainers[key].model, params, "HuggingFace.model")
+        load_params(trainers[key].trainer.model, params, "HuggingFace.model")
         return trainers[key]
 
     def _make_trainer(self, original: nn.Module, layout: Layout, data: LocalData, trains: bool) -> Any:
-        from hansa.learners.torch.trainers.hf_round import PartyTrainer
+        from hansa.client.torch.hf_round import RoundTrainer
 
         config = get_adapter_config(layout.frozen)
         if not config:
@@ -315,7 +331,32 @@ class HuggingFace:
         if config:
             model = added_adapters.assign_roles(trainer.model, original, self.roles, get_frozen_seed(layout))
 
-        return PartyTrainer(trainer, model)
+        _check_trainer(trainer, model)
+        _silence(trainer)
+        return RoundTrainer(trainer)
+
+
+def _check_trainer(trainer: Any, model: nn.Module) -> None:
+    """Check that what the user's factory returned can be federated in this process."""
+    import transformers
+
+    if not isinstance(trainer, transformers.Trainer):
+        raise ConfigError(f"HuggingFace.trainer must return a transformers.Trainer, not a {type(trainer).__name__}")
+    if trainer.model is not model or trainer.model_init is not None:
+        raise ConfigError(
+            "HuggingFace.trainer must train the model that it is given, at most with peft adapters added; instead"
+            " of model_init or a model's name, build the model in the model factory"
+        )
+    if trainer.args.world_size > 1 or trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
+        raise ConfigError("HuggingFace.trainer must run in one process; for DDP, FSDP or DeepSpeed, use hansa.client")
+
+
+def _silence(trainer: Any) -> None:
+    """Remove the output that every party would repeat in every round."""
+    from transformers.trainer_callback import PrinterCallback, ProgressCallback
+
+    for printer in (PrinterCallback, ProgressCallback):
+        trainer.remove_callback(printer)
 
 
 def _verify_base(spec: ModelSpec, model: nn.Module, params: Params) -> None:

@@ -10,11 +10,13 @@ from dataclasses import dataclass, field
 from typing import Any, Final, final
 
 import torch
+from msgspec.structs import replace
 from torch import nn
 
+from hansa.client.torch.lightning_round import EvaluationCallback, RoundCallback, make_callback
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
-from hansa.core.capabilities import Capabilities, Feature
+from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples, LocalData, count_examples
 from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, fit_sequentially
 from hansa.core.model.layers import LayerGroup
@@ -28,9 +30,15 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.learner import Torch
-from hansa.learners.torch.loop.batches import open_batches
-from hansa.learners.torch.loop.gradient_hook import HOOKED_FEATURES, hook_gradients, make_idle_delta
+from hansa.learners.torch.loop.batches import choose_batch_size, open_batches
 from hansa.learners.torch.loop.local_module import build_module, list_norm_layers, load_module
+from hansa.learners.torch.loop.local_work import (
+    HOOKED_FEATURES,
+    append_gradient,
+    apply_work,
+    make_idle_delta,
+    summarize_steps,
+)
 from hansa.learners.torch.losses.named import infer_scale
 from hansa.learners.torch.model.dataflow import find_batch_norm
 from hansa.learners.torch.model.device import resolve_device
@@ -40,13 +48,11 @@ from hansa.learners.torch.model.module import CachedModule, get_frozen_seed
 from hansa.learners.torch.model.roles import list_module_tensors
 from hansa.learners.torch.trainers import duck_typed
 from hansa.learners.torch.trainers.continuation import Continuation
-from hansa.learners.torch.trainers.lightning_callbacks import EvaluationCallback, RoundCallback
 from hansa.learners.torch.trainers.lightning_layers import REMEDY, WithLateLayers, preserve_weights
 from hansa.learners.torch.trainers.lightning_setup import (
     check_settings,
     embedded,
     find_package,
-    make_callback,
     make_trainer,
 )
 from hansa.learners.torch.trainers.party_data import call_with_options, make_array_loader, wrap_batch_list
@@ -92,6 +98,8 @@ class Lightning:
             which a plan file needs for callbacks, loggers and paths. By default no file is written and nothing printed.
         device: ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ...; ``"auto"`` selects a GPU if available.
         roles: as for :class:`Torch`.
+        steps: optimizer steps per round, in place of ``epochs``. The party's own loader or stream continues in the next round
+            where it stopped. The trainer's ``max_steps`` instead limits the whole run.
 
     Raises:
         ConfigError: a setting is invalid.
@@ -104,12 +112,19 @@ class Lightning:
     trainer: Mapping[str, Any] | str | Callable[[], Mapping[str, Any]] | None = field(default=None, hash=False)
     device: str = "cpu"
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
+    steps: int | None = None
     plain: Torch = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs", "device")
         validation.count("Lightning.batch_size", self.batch_size)
         validation.count("Lightning.epochs", self.epochs)
+        if self.steps is not None:
+            coerce_fields(self, "steps")
+            validation.count("Lightning.steps", self.steps)
+            if self.epochs != 1:
+                raise ConfigError("Lightning.steps and Lightning.epochs both set the length of a round; remove one")
+
         if not (self.data is None or isinstance(self.data, str) or callable(self.data)):
             raise ConfigError("Lightning.data must be a DataModule class or factory, so that each party builds its own")
 
@@ -135,13 +150,14 @@ class Lightning:
 
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
-        features = HOOKED_FEATURES | {Feature.FULL_BATCH}
-        if self.data is None:  # a DataModule evaluates on its own validation set, whichever examples it is given
-            features |= {Feature.TRAINING_LOSS}
+        # A DataModule builds its own batches, and evaluates on its own validation set, whichever examples it is given.
+        features = HOOKED_FEATURES
+        if self.data is None:
+            features |= {Feature.BATCH_SIZE, Feature.FULL_BATCH, Feature.TRAINING_LOSS}
 
         return Capabilities(
             features=features,
-            settings=read_settings(self, "batch_size", "epochs"),
+            settings=read_settings(self, "batch_size", "epochs", "steps"),
             data_options=("missing", "event"),
             lazy_data="preferred",
             has_local_tensors=has_local_tensors(self),
@@ -200,8 +216,12 @@ class Lightning:
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party; a party without examples returns a zero update of weight 0."""
+        check_work(self, work)
         models, (work,) = apply_start_values(params, [work])
         params = models if isinstance(models, Params) else models[0]
+        if work.epochs is None and work.steps is None:
+            work = replace(work, steps=self.steps)
+
         epochs = self.epochs if work.epochs is None else work.epochs
         if not len(data) or not (epochs if work.steps is None else work.steps):
             return Update(Tensor(make_idle_delta(params, work)), float(len(data)), {"loss": 0.0, "steps": 0.0})
@@ -227,14 +247,29 @@ class Lightning:
             sources = self._open_training(package, module, data, work, rng)
             is_lazy = isinstance(data, LocalData)
             own_validation = "train_dataloaders" not in sources
-            callback = make_callback(package, RoundCallback, continuation, epochs, work.steps, is_lazy, own_validation)
+            callback = make_callback(
+                package,
+                RoundCallback,
+                continuation.read_resume_point(),
+                epochs=epochs if work.steps is None else None,
+                steps=work.steps,
+                own_loader=is_lazy,
+                own_validation=own_validation,
+            )
             length = {"max_epochs": continuation.rounds * (work.steps or epochs)}
             if work.steps is not None:
                 length["max_steps"] = continuation.rounds * work.steps
 
             trainer = make_trainer(package, self._get_settings(), device, callback, **length)
-            with hook_gradients(module, params, work) as hook:
+            with apply_work(module, params, data, work) as hook:
                 trainer.fit(module, **sources)
+
+        if not hook.steps and 0 < trainer.max_steps <= trainer.global_step:
+            warnings.warn(
+                f"Lightning.trainer's max_steps = {trainer.max_steps} limits the whole run, so the later rounds train nothing;"
+                " for a number of steps per round, set Lightning.steps",
+                stacklevel=1,
+            )
 
         delta = compute_delta(module, params, "Lightning.model", returns_model=work.returns_model)
         if callback.state:
@@ -244,8 +279,8 @@ class Lightning:
             continuation.write(trainer=callback.state, tensors=changed)
 
         weight = _count_examples(trainer.train_dataloader, callback) if is_lazy else len(data)
-        scalars = {**callback.loss.report(), "steps": float(hook.steps_taken), **hook.summarize_steps()}
-        return Update(Tensor(hook.append_gradient(delta)), float(weight), scalars)
+        scalars = {**callback.loss.report(), "steps": float(hook.steps_taken), **summarize_steps(hook)}
+        return Update(Tensor(append_gradient(delta, hook, params, work)), float(weight), scalars)
 
     def fit_many(
         self,
@@ -372,14 +407,8 @@ class Lightning:
     def _open_training(
         self, package: Any, module: nn.Module, data: Examples, work: LocalWork, rng: Key
     ) -> dict[str, Any]:
-        if work.full_batch and isinstance(data, LocalData):
-            raise ConfigError(
-                "the algorithm needs full-batch gradients, but the party's loader sets the batches; use arrays"
-            )
-
-        sources = self._open(
-            package, module, data, "train_dataloaders", len(data) if work.full_batch else self.batch_size, rng
-        )
+        batch_size = choose_batch_size(data, work, self.batch_size)
+        sources = self._open(package, module, data, "train_dataloaders", batch_size, rng)
         if "train_dataloaders" in sources and package.utilities.model_helpers.is_overridden("validation_step", module):
             held_out = None if data.site is None else data.site.held_out
             validation_data = held_out if held_out is not None and len(held_out) else data

@@ -10,9 +10,38 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 from hansa.core.examples import Examples, LocalData, count_examples
+from hansa.core.learner import LocalWork
 from hansa.data.lazy.views import Reopened
+from hansa.errors import ConfigError
 from hansa.learners.torch.loop.pairs import PairFormat, as_pairs
 from hansa.learners.torch.model.module import has_embedding_layer, to_batch
+
+
+def choose_batch_size(data: Examples, work: LocalWork, default: int) -> int:
+    """Return the batch size of a training: the algorithm's if it sets one, else the learner's ``default``.
+
+    Raises:
+        ConfigError: the algorithm sets one, but the party's data comes in batches already.
+    """
+    if work.full_batch:
+        if isinstance(data, LocalData):
+            raise ConfigError(
+                "the algorithm needs full-batch gradients, but the party's loader sets the batches; use arrays"
+            )
+        return len(data)
+
+    if work.batch_size is None:
+        return default
+
+    if isinstance(data, LocalData):
+        source = data.open() if data.has_loader else None
+        if not isinstance(source, Dataset) and getattr(source, "batch_size", None) != work.batch_size:
+            raise ConfigError(
+                f"the algorithm needs batches of {work.batch_size} examples, but the party's loader sets the batches; give"
+                " it that batch size, or supply a Dataset or arrays"
+            )
+
+    return work.batch_size
 
 
 def open_batches(module: nn.Module, data: Examples, batch_size: int, shuffle: bool) -> tuple[Iterable[Any], int | None]:

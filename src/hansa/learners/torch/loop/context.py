@@ -9,9 +9,10 @@ from typing import Any, Final, final
 
 import torch
 
+from hansa.client.torch.gradient_hook import GradientHook
+from hansa.client.torch.state_file import read_state, write_state
 from hansa.core.examples import Examples, LocalData
-from hansa.learners.torch.loop.gradient_hook import GradientHook
-from hansa.learners.torch.loop.state_file import read_state, write_state
+from hansa.learners.torch.loop.local_work import as_config_error
 
 _FILE: Final = "state.safetensors"
 
@@ -97,5 +98,5 @@ def open_context(data: Examples, round: int, seed: int) -> Iterator[ClientContex
     if data.site is None or not (state or had_state):
         return
 
-    with data.site.write_state(round) as folder:
+    with as_config_error(), data.site.write_state(round) as folder:
         write_state(folder / _FILE, state)

@@ -11,11 +11,11 @@ from typing import Any, TypeAlias, final
 import torch
 from torch import nn
 
+from hansa.client.torch.gradient_hook import GradientHook
 from hansa.core.learner import LocalWork
 from hansa.errors import ConfigError
 from hansa.learners.torch.loop.context import ClientContext
 from hansa.learners.torch.loop.counted_batches import BatchCounter
-from hansa.learners.torch.loop.gradient_hook import GradientHook
 from hansa.learners.torch.model.loading import import_object
 
 Loop: TypeAlias = str | Callable[..., Any]

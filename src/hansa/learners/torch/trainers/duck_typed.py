@@ -22,9 +22,9 @@ from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.torch.global_rng import forked, seed_from
-from hansa.learners.torch.loop.batches import open_batches
+from hansa.learners.torch.loop.batches import choose_batch_size, open_batches
 from hansa.learners.torch.loop.counted_batches import count_batch, move_batch
-from hansa.learners.torch.loop.gradient_hook import hook_gradients
+from hansa.learners.torch.loop.local_work import append_gradient, apply_work, summarize_steps
 from hansa.learners.torch.model.exchange import compute_delta
 from hansa.learners.torch.trainers.party_data import make_array_loader
 
@@ -56,7 +56,7 @@ def fit(
     examples = defaultdict[int, int](int)
     with torch.enable_grad(), forked(device, user_code=True) as set_seed:
         set_seed(seed_from(rng.child("torch")))
-        batches, size = _open(module, data, len(data) if work.full_batch else batch_size, rng)
+        batches, size = _open(module, data, choose_batch_size(data, work, batch_size), rng)
         optimizer, schedulers = configure_optimizer(module)
 
         def iterate() -> Iterator[tuple[int, Any]]:
@@ -67,7 +67,7 @@ def fit(
                 for scheduler in schedulers["epoch"]:
                     scheduler.step()
 
-        with hook_gradients(module, params, work) as hook:
+        with apply_work(module, params, data, work) as hook:
             for step, (epoch, batch) in enumerate(islice(iterate(), work.steps)):
                 loss = _get_loss(module.training_step(_prepare(batch, device), step))
                 for parameter in module.parameters():  # zeros, so that weight decay also reaches unused parameters
@@ -83,8 +83,9 @@ def fit(
                 examples[epoch] += sizes[-1]
 
     mean_loss = sum(loss * n for loss, n in zip(losses, sizes, strict=True)) / max(1, sum(sizes))
-    delta = hook.append_gradient(compute_delta(module, params, "Lightning.model", returns_model=work.returns_model))
-    scalars = {"loss": mean_loss, "steps": float(len(losses)), **hook.summarize_steps()}
+    delta = compute_delta(module, params, "Lightning.model", returns_model=work.returns_model)
+    delta = append_gradient(delta, hook, params, work)
+    scalars = {"loss": mean_loss, "steps": float(len(losses)), **summarize_steps(hook)}
     return Update(Tensor(delta), float(size or examples[0]), scalars)
 
 

@@ -10,12 +10,12 @@ import threading
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import cache
 from typing import Any, Final
 
 import torch
 from torch import nn
 
+from hansa.client.torch.lightning_round import derive_class
 from hansa.errors import ConfigError, MissingExtra, nearest
 
 _PACKAGES: Final = {"lightning": "lightning.pytorch", "pytorch_lightning": "pytorch_lightning"}
@@ -106,21 +106,11 @@ def find_package(module: nn.Module) -> Any:
         raise MissingExtra("the learner Lightning", "lightning") from error
 
     own: type = type(module)
-    module.__class__ = _derive(own, package.LightningModule)
+    module.__class__ = derive_class(own, package.LightningModule)
     for name, value in vars(package.LightningModule()).items():
         vars(module).setdefault(name, value)
 
     return package
-
-
-@cache
-def _derive(own: type, base: type) -> type:
-    return type(own.__name__, (own, base), {"__module__": own.__module__})
-
-
-def make_callback(package: Any, hooks: type, *arguments: Any) -> Any:
-    """Return an instance of ``hooks`` that is also a ``Callback`` of the package."""
-    return _derive(hooks, package.Callback)(*arguments)
 
 
 def make_trainer(package: Any, settings: Mapping[str, Any], device: torch.device, first: Any, **length: int) -> Any:

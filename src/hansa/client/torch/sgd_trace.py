@@ -14,7 +14,7 @@ from typing import Final, final
 import torch
 from torch.optim.optimizer import Optimizer
 
-from hansa.errors import ConfigError
+from hansa.client.round_spec import UnsupportedTraining
 
 _PROBLEM: Final = "the algorithm derives gradients from the steps of SGD"
 _REMEDY: Final = "or choose an algorithm that works with any optimizer, such as FedProx or FedDyn"
@@ -42,24 +42,26 @@ class SGDTrace:
         """Record the step that ``optimizer`` is about to take on the named parameters of each of its groups.
 
         Raises:
-            ConfigError: the update would not be a weighted sum of this round's gradients.
+            UnsupportedTraining: the update would not be a weighted sum of this round's gradients.
         """
         if not isinstance(optimizer, torch.optim.SGD):
-            raise ConfigError(
+            raise UnsupportedTraining(
                 f"{_PROBLEM}, but the loop uses {type(optimizer).__name__}; use torch.optim.SGD, {_REMEDY}"
             )
-        for group, names in zip(optimizer.param_groups, groups, strict=True):
+        for group, names in zip(optimizer.param_groups, groups):
             rate = float(group["lr"])
             momentum = group["momentum"]
             if group["maximize"]:
-                raise ConfigError(f"{_PROBLEM}, which must minimize; negate the loss instead of setting maximize")
+                raise UnsupportedTraining(
+                    f"{_PROBLEM}, which must minimize; negate the loss instead of setting maximize"
+                )
 
             for name in names:
                 self._base_rate = self._base_rate or float(group.get("initial_lr", rate))
                 velocity = gradient = 1.0 - self._proximal * self._displacement[name]
                 if momentum and optimizer.state.get(parameters[name], {}).get("momentum_buffer") is not None:
                     if name not in self._velocity:
-                        raise ConfigError(
+                        raise UnsupportedTraining(
                             f"{_PROBLEM}, but the loop keeps momentum from an earlier round; create the optimizer anew"
                             f" in each round, set its momentum to 0, {_REMEDY}"
                         )
@@ -79,14 +81,14 @@ class SGDTrace:
         """Return ``displacement`` and ``base_rate``, the learning rate before any schedule.
 
         Raises:
-            ConfigError: no step moved the model, or the parameters differ in their step sizes.
+            UnsupportedTraining: no step moved the model, or the parameters differ in their step sizes.
         """
         low = min(self._displacement.values(), default=0.0)
         high = max(self._displacement.values(), default=0.0)
         if not 0 < high < math.inf:
-            raise ConfigError(f"{_PROBLEM}, but the loop took no step with a positive learning rate")
+            raise UnsupportedTraining(f"{_PROBLEM}, but the loop took no step with a positive learning rate")
         if not math.isclose(low, high):
-            raise ConfigError(
+            raise UnsupportedTraining(
                 f"{_PROBLEM}, but their sizes differ between layers (in total {low:.3g} and {high:.3g}); use one"
                 f" learning rate and number of steps for all layers, {_REMEDY}"
             )

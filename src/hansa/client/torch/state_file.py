@@ -13,7 +13,7 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
 
-from hansa.errors import ConfigError
+from hansa.client.round_spec import UnsupportedTraining
 
 _CONTAINERS: Final[Mapping[str, Callable[[list[Any]], Any]]] = {
     "list": list,
@@ -28,7 +28,7 @@ def write_state(path: Path, state: Any) -> None:
     """Write tensors, arrays, numbers, strings and bytes, nested in lists, tuples, sets and dicts.
 
     Raises:
-        ConfigError: the state holds another kind of object.
+        UnsupportedTraining: the state holds another kind of object.
     """
     tensors: dict[str, torch.Tensor] = {}
 
@@ -36,7 +36,7 @@ def write_state(path: Path, state: Any) -> None:
         if isinstance(value, np.generic):
             value = value.item()
 
-        if value is None or isinstance(value, int | float | str):
+        if value is None or isinstance(value, (int, float, str)):
             return value
         if isinstance(value, bytes):
             return ["bytes", value.hex()]
@@ -55,7 +55,7 @@ def write_state(path: Path, state: Any) -> None:
             if isinstance(value, kind):
                 return [kind.__name__, [encode(item, f"{where}[{index}]") for index, item in enumerate(value)]]
 
-        raise ConfigError(
+        raise UnsupportedTraining(
             f"{where} is a {type(value).__name__}, which cannot be saved between rounds; store tensors, numbers,"
             " strings, lists and dicts, such as a state_dict"
         )

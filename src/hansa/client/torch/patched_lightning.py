@@ -1,0 +1,154 @@
+"""``client.patch`` for a Lightning ``Trainer``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, final
+
+from hansa.client import loop
+from hansa.client.round_spec import RoundSpec
+from hansa.client.session import get_session
+from hansa.client.torch.lightning_round import RoundCallback, make_callback
+from hansa.client.torch.patched_trainer import FormerState, PatchedTrainer, TrainedRound
+from hansa.client.torch.resuming import ResumePoint
+
+
+@final
+class PatchedLightning(PatchedTrainer):
+    """Replaces the trainer's ``fit`` and ``validate``. The arguments are those of :func:`hansa.client.patch`."""
+
+    def __init__(self, trainer: Any, restore_state: bool, epochs: int | None, steps: int | None) -> None:
+        super().__init__(trainer, restore_state)
+        if not (epochs or steps):  # Lightning writes "no limit" as None or -1
+            epochs = max(trainer.max_epochs or 0, 0)
+            steps = max(trainer.max_steps, 0)
+        if not (epochs or steps):
+            epochs = 1
+        self._epochs = epochs or None
+        self._steps = steps or None
+
+        base = next(kind for kind in reversed(type(trainer).__mro__) if kind.__name__ == "Trainer")
+        self._package = sys.modules[base.__module__.partition(".trainer")[0]]
+        self._fit = trainer.fit
+        self._validate = trainer.validate
+        trainer.fit = self.fit
+        trainer.validate = self.validate
+
+    def fit(
+        self,
+        model: Any,
+        train_dataloaders: Any = None,
+        val_dataloaders: Any = None,
+        datamodule: Any = None,
+        **kwargs: Any,
+    ) -> None:
+        """Serve the run's tasks, in place of ``Trainer.fit``."""
+        if datamodule is None and hasattr(train_dataloaders, "prepare_data"):
+            datamodule = train_dataloaders
+            train_dataloaders = None
+
+        fit = partial(self._fit, model, train_dataloaders, val_dataloaders, datamodule, **kwargs)
+        loop.declare_model(model)
+        if get_session().folder is None:
+            loop.announce_local_training()
+            fit()
+            return
+
+        def evaluate() -> tuple[int, dict[str, float]]:
+            return self._summarize(self._validate(model, val_dataloaders, verbose=False, datamodule=datamodule))
+
+        has_validation_data = (
+            val_dataloaders is not None
+            or _overrides(model, "val_dataloader")
+            or _overrides(datamodule, "val_dataloader")
+        )
+        validates = has_validation_data and _overrides(model, "validation_step")
+        self.serve(model, partial(self._train_round, fit), evaluate if validates else None)
+
+    def validate(self, model: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Validate, in place of ``Trainer.validate``."""
+        module = self.trainer.lightning_module if model is None else model
+        return self.serve_evaluation(module, partial(self._validate, model, *args, **kwargs), self._summarize)
+
+    def convert_state(self, former: FormerState, elapsed: int) -> dict[str, Any]:
+        checkpoint = {
+            "global_step": former.steps,
+            "optimizer_states": former.optimizers,
+            "lr_schedulers": former.schedulers,
+        }
+        return {"rounds": elapsed, "checkpoint": checkpoint, "cursor": {"epoch": former.epochs, "batch": 0}}
+
+    def _train_round(self, fit: Callable[[], None], point: ResumePoint, spec: RoundSpec) -> TrainedRound:
+        trainer = self.trainer
+        if spec.steps is not None:
+            epochs, steps = None, spec.steps
+        elif spec.epochs is not None:
+            epochs, steps = spec.epochs, None
+        else:
+            epochs, steps = self._epochs, self._steps
+
+        if point.state:
+            trainer.num_sanity_val_steps = 0
+        if not self.restore_state:
+            point = _restart(point, keeps_position=epochs is None)
+
+        # The limits span the run, so that schedules do too. The callback ends the round.
+        trainer.fit_loop.max_epochs = -1 if epochs is None else epochs * point.rounds
+        trainer.fit_loop.epoch_loop.max_steps = -1 if steps is None else steps * point.rounds
+        trainer.should_stop = False
+
+        callback = make_callback(
+            self._package, RoundCallback, point, epochs=epochs, steps=steps, own_loader=True, own_validation=True
+        )
+        trainer.callbacks.insert(0, callback)
+        try:
+            fit()
+        finally:
+            trainer.callbacks.remove(callback)
+
+        state = callback.state
+        if not self.restore_state:
+            state = _select_data_order(state)
+
+        streamed = callback.loss.examples // max(1, callback.epochs_run) * trainer.world_size
+        examples = _count_examples(trainer.train_dataloader) or streamed
+        return TrainedRound(None, examples, callback.loss.report().get("loss", 0.0), state)
+
+    def _summarize(self, results: list[Mapping[str, float]]) -> tuple[int, dict[str, float]]:
+        metrics = {name.removeprefix("val_"): value for result in results for name, value in result.items()}
+        return _count_examples(self.trainer.val_dataloaders) or 1, metrics
+
+
+def _select_data_order(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the part of a trainer's state that decides which batches come next."""
+    return {name: state[name] for name in ("rng", "cursor") if name in state}
+
+
+def _restart(point: ResumePoint, keeps_position: bool) -> ResumePoint:
+    """Return the start of a training of one round. With ``keeps_position``, it still finishes an unfinished epoch."""
+    state = _select_data_order(point.state)
+    cursor = state.pop("cursor", None)
+    if cursor is not None and keeps_position:
+        state["cursor"] = {**cursor, "epoch": 0}
+
+    return ResumePoint(elapsed=0, rounds=1, state=state)
+
+
+def _overrides(instance: Any, method: str) -> bool:
+    """Return whether the user's class defines a Lightning hook."""
+    return sum(method in vars(base) for base in type(instance).__mro__) > 1
+
+
+def _count_examples(data: Any) -> int:
+    """Return the number of examples in a loader or a collection of loaders; 0 if they have no length."""
+    if isinstance(data, Mapping):
+        return sum(_count_examples(part) for part in data.values())
+    if isinstance(data, (list, tuple)) and data and hasattr(data[0], "dataset"):
+        return sum(_count_examples(part) for part in data)
+
+    try:
+        return len(data.dataset if hasattr(data, "batch_sampler") else data)
+    except TypeError:
+        return 0
