@@ -45,7 +45,7 @@ class FedBN(Synchronous):
     50
 
     Args:
-        weights: ``"uniform"`` as in the paper, or ``"examples"``; the plan's mean must weight by examples, its default.
+        weights: ``"uniform"`` as in the paper, or ``"examples"``, which ``mean()`` and ``secure_sum()`` honour.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 

@@ -52,7 +52,7 @@ class FedRep(Synchronous):
     Args:
         head: names or glob patterns (``"classifier.*"``) of the local tensors; empty selects the output layer.
         head_epochs: epochs of head training per round.
-        weights: ``"uniform"`` as in the paper, or ``"examples"``; the plan's mean must weight by examples, its default.
+        weights: ``"uniform"`` as in the paper, or ``"examples"``, which ``mean()`` and ``secure_sum()`` honour.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 

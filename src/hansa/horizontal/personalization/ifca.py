@@ -58,7 +58,7 @@ class IFCA(Synchronous):
 
     Args:
         clusters: the number of cluster models; 1 is FedAvg with the same weights.
-        weights: ``"uniform"`` as in the paper, or ``"examples"``; the plan's mean must weight by examples, its default.
+        weights: ``"uniform"`` as in the paper, or ``"examples"``, which ``mean()`` and ``secure_sum()`` honour.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
