@@ -307,7 +307,6 @@ def test_read_only_arrays_cause_no_warning() -> None:
         ("vectorized", {"model": dropout_net}, LocalWork(), "cannot be batched"),
         ("vectorized", {"model": FunctionalDropoutNet}, LocalWork(), "cannot be batched"),
         ("vectorized", {"model": linear(), "optimizer": Adam()}, LocalWork(), "Adam, not SGD"),
-        ("compiled", {"model": linear()}, LocalWork(full_batch=True), "full batch|compiler"),
     ],
 )
 def test_explicit_engine_reports_why_unsupported(

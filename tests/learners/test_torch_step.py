@@ -2,18 +2,23 @@
 
 import copy
 import random
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, TensorDataset
 
+import hansa as hs
+from hansa.algorithms import Algorithm, Synchronous, fedavg_step
+from hansa.core.capabilities import Feature, Requirements, find_conflicts
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
-from hansa.learners import Torch
+from hansa.errors import ConfigError
+from hansa.learners import DPSGDConfig, Pretrained, Torch
 from hansa.learners.optimizers import SGD, AdamW
 from hansa.learners.torch.global_rng import seed_from
 
@@ -206,7 +211,7 @@ SETTINGS = {
     "accumulation": {
         "accumulate_grad_batches": 2,
         "steps": 3,
-        "loss": {"name": "cross_entropy", "weight": [1.0, 5.0, 2.0]},
+        "loss": {"name": "cross_entropy", "weight": [1, 5, 2]},
     },
     "bfloat16": {"precision": "bfloat16"},
     "layers": {"layer_lr_scales": {"head": 0.1, "body.0": 0}, "buffers": "local"},
@@ -231,3 +236,276 @@ def test_neutral_work_trains_exactly_as_no_work_does(settings, source):
         update = fit(learner, SOURCES[source](), **terms, **work)
         np.testing.assert_array_equal(update.delta.array, expected.delta.array, err_msg=name)
         assert (update.weight, update.scalars) == (expected.weight, expected.scalars), name
+
+
+PLAIN = Torch(model=make_plain_net, batch_size=BATCH_SIZE, optimizer=SGD(0.5))
+PLAIN_START = PLAIN.init(Key.root(0), ARRAYS)
+
+
+def shrink_representation(batch):
+    return (batch.example_weights * batch.representation.square().sum(1)).sum()
+
+
+@pytest.mark.parametrize("loss", [{"name": "cross_entropy", "weight": [1, 5, 2]}, nn.CrossEntropyLoss(reduction="sum")])
+@pytest.mark.parametrize("data", [ARRAYS, LocalData(lambda: TensorDataset(X, Y))], ids=["arrays", "dataset"])
+def test_an_accumulated_step_equals_one_on_the_union_of_its_batches(loss, data):
+    work = {"step_rule": sam, "loss_term": lambda batch: batch.outputs.square().mean(), "logit_offsets": np.arange(3.0)}
+    learner = replace(PLAIN, loss=loss, optimizer=SGD(0.05))
+    expected = fit(learner, data, batch_size=14, **work)
+
+    assert_close(fit(replace(learner, accumulate_grad_batches=3), data, **work), expected.delta.array)
+    assert_close(fit(learner, data, full_batch=True, **work), expected.delta.array)
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("data", [ARRAYS, LocalData(Augmented)], ids=["arrays", "dataset"])
+def test_the_batch_size_of_the_work_replaces_that_of_the_learner(data, accumulate):
+    learner = replace(LEARNER, accumulate_grad_batches=accumulate)
+    expected = fit(replace(learner, batch_size=4), data)
+    np.testing.assert_array_equal(fit(learner, data, batch_size=4).delta.array, expected.delta.array)
+
+
+def test_example_weights_follow_sample_and_class_weights():
+    seen = []
+
+    def record(step):
+        seen.append(step.example_weights)
+        return step.gradient()
+
+    sample_weights = np.arange(1.0, 15.0)
+    fit(PLAIN, Examples(X.numpy(), Y.numpy(), weights=sample_weights), step_rule=record, steps=1)
+    fit(replace(PLAIN, loss={"name": "cross_entropy", "weight": [1, 5, 2]}), step_rule=record, steps=1)
+
+    rows = ROWS[0].numpy()
+    for shares, weights in zip(seen, [sample_weights[rows], np.array([1, 5, 2])[Y[rows]]], strict=True):
+        np.testing.assert_allclose(shares, weights / weights.sum(), rtol=1e-6)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_new_batch_differs_from_the_own_one_and_adds_no_step(form):
+    def compare(step):
+        own = step.gradient()
+        new = step.gradient(new_batch=True)
+        assert not np.allclose(own, new)
+        np.testing.assert_array_equal(step.gradient(), new)
+        return own
+
+    assert fit(PLAIN, FORMS[form], step_rule=compare, epochs=2).scalars["steps"] == 6
+
+
+def test_a_rule_sees_and_moves_only_what_is_trained():
+    def make_partly_frozen():
+        module = make_plain_net()
+        module[0].weight.requires_grad_(False)
+        return module
+
+    def push_everything(step):
+        gradient = full_model.replaced(step.gradient())
+        assert gradient["2.weight"].any()
+        assert not gradient["0.bias"].any()
+        assert not gradient["0.weight"].any()
+        assert step.learning_rate == 0.25
+        np.testing.assert_array_equal(step.params, full_model.flat)
+        return np.ones(full_model.size)
+
+    learner = replace(PLAIN, model=make_partly_frozen, layer_lr_scales={"0.bias": 0, "2.bias": 0.1})
+    full_model = learner.with_frozen(learner.init(Key.root(0), ARRAYS), ARRAYS)
+    update = learner.fit(full_model, ARRAYS, LocalWork(steps=1, lr_scale=0.5, step_rule=push_everything), KEY)
+
+    changes = {name: value.mean() for name, value in full_model.replaced(update.delta.array).tensors().items()}
+    assert changes == pytest.approx({"0.weight": 0, "0.bias": 0, "2.weight": -0.25, "2.bias": -0.025}, abs=1e-6)
+
+
+def test_a_reference_under_autocast_has_its_own_weights():
+    def term(batch):
+        with torch.autocast("cpu", enabled=False):
+            expected = LEARNER.to_native(OTHER)(batch.inputs).detach()
+        torch.testing.assert_close(batch.reference(OTHER.flat).outputs, expected, atol=0.05, rtol=0)
+        return 0
+
+    assert fit(replace(LEARNER, precision="bfloat16"), loss_term=term).scalars["steps"] == 3
+
+
+def test_references_use_the_own_statistics_of_a_party_that_keeps_them():
+    trained = START.layout.trained
+    with_own_statistics = START.replaced(np.concatenate([OTHER.flat[:trained], START.flat[trained:]]))
+
+    def rule(step):
+        expected = LEARNER.represent(with_own_statistics, X[ROWS[0]].numpy())
+        gradient = step.gradient()
+        np.testing.assert_allclose(step.representation(OTHER.flat), expected, atol=1e-6)
+        return gradient
+
+    assert fit(replace(LEARNER, buffers="local"), step_rule=rule, steps=1).scalars["steps"] == 1
+
+
+def test_a_representation_below_which_nothing_trains_has_no_gradient():
+    def rule(step):
+        assert not step.representation_vjp(step.representation()).any()
+        return step.gradient()
+
+    learner = Torch(model=lambda: nn.Linear(4, 3))
+    assert fit(learner, step_rule=rule).scalars["steps"] == 1
+    assert not learner.representation_vjp(learner.init(KEY, ARRAYS), ARRAYS.x, ARRAYS.x).any()
+
+
+class WithOwnLoss(nn.Sequential):
+    def __init__(self):
+        super().__init__(*make_plain_net())
+
+    def forward(self, features, labels=None):
+        logits = super().forward(features)
+        return {"loss": F.cross_entropy(logits, labels), "logits": logits}
+
+
+def test_a_model_with_its_own_loss_gets_offsets_and_a_loss_term():
+    data = FORMS["stream of dicts"]
+    work = LocalWork(logit_offsets=np.array([1.0, 0.0, -np.inf]), loss_term=shrink_representation)
+    update = replace(PLAIN, model=WithOwnLoss).fit(PLAIN_START, data, work, KEY)
+    assert_close(update, PLAIN.fit(PLAIN_START, ARRAYS, work, KEY).delta.array)
+
+
+@pytest.mark.parametrize("engine", ["sequential", "vectorized"])
+@pytest.mark.parametrize("label_smoothing", [0.0, 0.3])
+def test_minus_infinity_removes_a_class(engine, label_smoothing):
+    data = Examples(X.numpy(), Y.numpy() % 2)
+    learner = replace(PLAIN, engine=engine, loss=nn.CrossEntropyLoss(label_smoothing=label_smoothing))
+    update = fit(learner, data, logit_offsets=np.array([0.0, 1.0, -np.inf]), full_batch=True)
+
+    # The removed class takes its share of the smoothing with it.
+    module = PLAIN.to_native(PLAIN_START)
+    targets = (1 - label_smoothing) * F.one_hot(Y % 2) + label_smoothing / 3
+    loss = F.cross_entropy(module(X)[:, :2] + torch.tensor([0.0, 1.0]), targets)
+    gradients = torch.autograd.grad(loss, list(module.parameters()))
+
+    assert_close(update, -0.5 * torch.cat([part.ravel() for part in gradients]).numpy())
+    assert np.isfinite(update.scalars["loss"])
+
+
+@pytest.mark.parametrize(
+    ("activation", "loss"),
+    [
+        (nn.LogSoftmax(1), "nll"),
+        (nn.LogSoftmax(1), lambda output, target: -output[range(len(target)), target].mean()),
+        (nn.Softmax(1), lambda output, target: F.nll_loss(output.log(), target)),
+    ],
+)
+def test_offsets_act_before_a_final_softmax(activation, loss):
+    offsets = np.array([0.5, -2.0, 0.0])
+    learner = replace(PLAIN, model=lambda: nn.Sequential(*make_plain_net(), activation), loss=loss)
+    assert_close(fit(learner, logit_offsets=offsets), fit(PLAIN, logit_offsets=offsets).delta.array)
+
+
+def test_a_single_output_takes_any_offset():
+    data = Examples(X.numpy(), np.ones(len(X), np.float32))
+    logits = Torch(model=lambda: nn.Linear(4, 1), loss="bce_with_logits")
+    probabilities = Torch(model=lambda: nn.Sequential(nn.Linear(4, 1), nn.Sigmoid()), loss=nn.BCELoss())
+
+    expected = fit(logits, data, logit_offsets=np.array([0.7])).delta.array
+    assert_close(fit(probabilities, data, logit_offsets=np.array([0.7])), expected)
+
+    for offset in (np.inf, -np.inf):
+        update = fit(logits, data, logit_offsets=np.array([offset]))
+        assert not update.delta.array.any()
+        assert np.isfinite(update.scalars["loss"])
+
+
+MIXED_WORKS = [
+    LocalWork(),
+    LocalWork(step_rule=sam),
+    LocalWork(step_rule=lambda step: -step.gradient()),
+    LocalWork(loss_term=shrink_representation),
+    LocalWork(logit_offsets=np.array([1.0, 0.0, -1.0])),
+    LocalWork(logit_offsets=np.array([0.0, -np.inf, 0.0])),
+    LocalWork(batch_size=2),
+]
+
+
+@pytest.mark.parametrize("engine", ["auto", "low_rank", "layerwise", "vectorized"])
+def test_no_engine_ignores_or_mixes_up_the_works_of_a_call(engine):
+    works = [work for work in MIXED_WORKS * 4 if engine == "auto" or work.loss_term is None]
+    updates = replace(PLAIN, engine=engine).fit_many(PLAIN_START, [ARRAYS] * len(works), works, [KEY] * len(works))
+
+    sequential = replace(PLAIN, engine="sequential")
+    for update, work in zip(updates, works, strict=True):
+        assert_close(update, sequential.fit(PLAIN_START, ARRAYS, work, KEY).delta.array)
+
+
+@pytest.mark.parametrize(
+    ("settings", "feature", "expected"),
+    [
+        ({"engine": "vectorized"}, Feature.LOGIT_OFFSETS, []),
+        ({"engine": "vectorized"}, Feature.STEP_RULE, ["warning"]),
+        ({"engine": "vectorized"}, Feature.LOSS_TERM, ["error"]),
+        ({"engine": "low_rank"}, Feature.GRADIENT_CORRECTION, ["error"]),
+        ({"engine": "compiled"}, Feature.FULL_BATCH, ["warning"]),
+        ({"dp_sgd": DPSGDConfig(noise_multiplier=1.0)}, Feature.STEP_RULE, ["error"]),
+    ],
+)
+def test_a_setting_that_limits_the_steps_is_named_before_round_one(settings, feature, expected):
+    (setting,) = settings
+    head = replace(PLAIN, **settings)
+    for learner in (head, Pretrained(base=nn.Identity, head=head)):
+        conflicts = find_conflicts([Requirements(name="Mine", features={feature})], learner.capabilities())
+        assert [conflict.severity for conflict in conflicts] == expected
+        assert all(setting in conflict.message for conflict in conflicts)
+
+
+@pytest.mark.parametrize("work", MIXED_WORKS[1:])
+def test_dp_sgd_rejects_what_its_accountant_does_not_cover(work):
+    with pytest.raises(ConfigError, match=r"Torch\.dp_sgd"):
+        replace(PLAIN, dp_sgd=DPSGDConfig(noise_multiplier=1.0)).fit_many(PLAIN_START, [ARRAYS], [work], [KEY])
+
+
+@pytest.mark.parametrize(
+    ("work", "message"),
+    [
+        ({"step_rule": lambda step: None}, "the result of a step rule must be a flat array"),
+        ({"step_rule": lambda step: step.gradient(step.params[1:])}, "the point of a gradient must be"),
+        ({"step_rule": lambda step: step.representation_vjp(np.ones(3))}, "the cotangent must have"),
+        ({"loss_term": lambda batch: batch.outputs.sum(1)}, "must return a scalar"),
+        ({"loss_term": lambda batch: batch.outputs.sum().item()}, "a tensor that PyTorch can differentiate"),
+        ({"logit_offsets": np.zeros(2)}, "has 2 values, but the model has 3 outputs"),
+        ({"logit_offsets": np.full(3, -np.inf)}, "at least one class"),
+    ],
+)
+def test_a_mistake_in_the_algorithm_is_explained(work, message):
+    with pytest.raises(ConfigError, match=message):
+        fit(PLAIN, **work)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Customized(Synchronous):
+    """Gives each client another value of one field of its work."""
+
+    field: str
+
+    def requirements(self):
+        return Requirements(features={Feature[self.field.upper()]})
+
+    def algorithm(self, learner):
+        def work(local):
+            share = float(local.data.y.mean())
+            values = {
+                "batch_size": 3 + int(10 * share) % 3,
+                "logit_offsets": np.array([share, 0.0, -share]),
+                "step_rule": lambda step: share * sam(step),
+                "loss_term": lambda batch: share * shrink_representation(batch),
+            }
+            return LocalWork(round=local.round, **{self.field: values[self.field]})
+
+        return Algorithm(fedavg_step, work=work)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("field", ["batch_size", "logit_offsets", "step_rule", "loss_term"])
+def test_workers_give_the_same_model(field):
+    data = hs.data.from_parties({name: (X.numpy()[first:], Y.numpy()[first:]) for first, name in enumerate("abcd")})
+    plan = hs.Plan(Customized(rounds=2, cohort=4, field=field), PLAIN)
+
+    alone = hs.simulate(plan, data).raise_if_failed().params.flat
+    with_workers = hs.simulate(plan, data, workers=2).raise_if_failed().params.flat
+    fedavg = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=4), PLAIN), data).params.flat
+
+    np.testing.assert_allclose(with_workers, alone, atol=1e-6)
+    assert not np.allclose(alone, fedavg, atol=1e-3)

@@ -234,14 +234,21 @@ def training_key(name: str, start: Array, data: Examples, work: LocalWork, rng: 
         data, work, rng: the arguments of the training.
 
     Raises:
-        ConfigError: the training would not match the learner's privacy event: the algorithm overrides the steps or
-            trains part of the model, the examples are weighted, or ``rng`` is public.
+        ConfigError: the training would not match the learner's privacy event: the algorithm overrides the steps,
+            changes the loss or trains part of the model, the examples are weighted, or ``rng`` is public.
     """
     if work.trainable is not None:
         raise ConfigError(
             f"{name}.dp_sgd clips the gradient of the whole model, but this algorithm trains some tensors only"
         )
-    if work.steps is not None or work.epochs is not None or work.full_batch:
+    if work.has_callables or work.logit_offsets is not None:
+        raise ConfigError(
+            f"{name}.dp_sgd bounds the gradient of the learner's own loss, but this algorithm changes the loss or the step;"
+            " use FedAvg"
+        )
+
+    step_settings = (work.steps, work.epochs, work.batch_size, work.batches_per_step)
+    if work.full_batch or any(setting is not None for setting in step_settings):
         raise ConfigError(
             f"{name}.dp_sgd counts the learner's own steps, but this algorithm sets others; use FedAvg, with the learner's epochs"
             " and batch_size"

@@ -44,6 +44,7 @@ def find_conflicts(
     if offered is not None:
         for requirements in required:
             conflicts += _compare_features(requirements, offered)
+            conflicts += _report_fallbacks(requirements, offered)
             conflicts += _compare_optimizer(requirements, offered)
             conflicts += _check_proximal_stability(requirements, offered)
             conflicts += _check_dp_sgd(requirements, offered)
@@ -87,6 +88,14 @@ def _compare_features(required: Requirements, offered: Capabilities) -> Iterator
             " supports, and may ignore that; give it a method capabilities() that lists its features"
         )
         yield Conflict("warning", "feature.undeclared", "learner", message)
+
+
+def _report_fallbacks(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
+    """Report the features for which the learner departs from one of its settings."""
+    for feature in Feature:
+        if feature in required.features and feature in offered.fallbacks:
+            message = f"{required.name} needs {feature.value}, for which the learner {offered.name} {offered.fallbacks[feature]}"
+            yield Conflict("warning", "feature.fallback", "learner", message)
 
 
 def _compare_optimizer(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:

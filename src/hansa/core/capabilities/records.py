@@ -29,6 +29,8 @@ class Capabilities:
 
     Args:
         features: the requests that it carries out.
+        fallbacks: for a feature that it carries out only by departing from one of its settings, a warning for the user, as a
+            predicate such as "trains with another engine".
         optimizer: its local optimizer; None if the user's own code builds it, or if there is none.
         settings: its training settings by name, from :func:`~hansa.config.settings.read_settings`. Algorithms can override those named ``epochs``,
             ``steps`` and ``batch_size``.
@@ -45,6 +47,7 @@ class Capabilities:
     """
 
     features: Collection[Feature] = frozenset()
+    fallbacks: Mapping[Feature, str] = field(default_factory=dict)
     optimizer: OptimizerInfo | None = None
     settings: Mapping[str, TrainingSetting] = field(default_factory=dict)
     data_options: Collection[str] = ()

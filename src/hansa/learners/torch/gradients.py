@@ -80,7 +80,9 @@ def backpropagate_representation(config: TrainConfig, cached: CachedModule, x: A
         seed(0)
         for first in range(0, len(x), size):
             features = _represent(config, cached, x[first : first + size])
-            total += _backpropagate(features, cached.trained, tensor_of(output_grad[first : first + size]).to(features))
+            if features.requires_grad:  # it does not if nothing before the last layer is trained
+                cotangent = tensor_of(output_grad[first : first + size]).to(features)
+                total += _backpropagate(features, cached.trained, cotangent)
 
     return array_of(total)
 

@@ -1,4 +1,12 @@
-"""The PyTorch learner: ``Torch`` adapts a module."""
+"""The PyTorch learner: ``Torch`` adapts a module.
+
+This module holds the learner's settings and its interface. The work is done elsewhere in the package:
+
+* ``training`` sends the parties to ``engines`` for arrays, or to ``lazy`` for loaders. The sequential engine and the lazy loop
+  share the gradient of a step, in ``step``.
+* ``evaluation`` and ``gradients`` run a fixed model.
+* ``model`` builds the module, and keeps its tensors in one flat buffer.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +14,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, final
 
-import msgspec
 import numpy as np
 import torch
 from torch import nn
@@ -22,9 +29,6 @@ from hansa.core.learner import (
     Metrics,
     Scale,
     apply_start_values,
-    fit_sequentially,
-    get_initial_values,
-    make_frozen_mask,
 )
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
@@ -37,15 +41,13 @@ from hansa.core.tensor import Array, Dense
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.learners.metrics import MetricSpec
-from hansa.learners.minibatches import Minibatches, minibatches
-from hansa.learners.optimizer_state import fit_with_kept_state, is_state_loaded
+from hansa.learners.optimizer_state import fit_with_kept_state
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.dispatch import Dispatcher
-from hansa.learners.torch.engines.dp_sgd import fit_private
 from hansa.learners.torch.engines.dp_trials import check_model, select_method
 from hansa.learners.torch.engines.module_cache import get_cached_module
-from hansa.learners.torch.engines.selection import ENGINES
+from hansa.learners.torch.engines.selection import ENGINES, get_fallback_features, get_rejected_features
 from hansa.learners.torch.evaluation import evaluate_parties, predict_outputs
 from hansa.learners.torch.gradients import (
     backpropagate_representation,
@@ -55,19 +57,18 @@ from hansa.learners.torch.gradients import (
     forward_segment,
 )
 from hansa.learners.torch.lazy.evaluation import compute_lazy_gradient, evaluate_lazy, predict_lazy
-from hansa.learners.torch.lazy.training import Duration, fit_lazy
+from hansa.learners.torch.lazy.training import Duration
 from hansa.learners.torch.losses.named import (
     Loss,
     LossSpec,
     check_class_weights,
     check_last_layer,
     infer_scale,
-    mask_unlabelled,
     prepare_target,
     resolve_loss,
 )
 from hansa.learners.torch.losses.per_example import make_stateless
-from hansa.learners.torch.losses.sample_weights import aggregation_weight, require_per_example, with_sample_weights
+from hansa.learners.torch.losses.sample_weights import require_per_example, with_sample_weights
 from hansa.learners.torch.losses.serialization import serialize_loss
 from hansa.learners.torch.metrics import Metric, resolve_metrics
 from hansa.learners.torch.model.buffers import describe_constant_buffers, find_running_statistics
@@ -84,15 +85,15 @@ from hansa.learners.torch.model.module import (
     init_params,
     tensor_of,
 )
-from hansa.learners.torch.model.padding import make_zero_update, pad_gradient, pad_updates
+from hansa.learners.torch.model.padding import pad_gradient
 from hansa.learners.torch.model.roles import check_lora_roles, list_module_tensors
+from hansa.learners.torch.training import LocalTraining, has_lazy_data
 from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, PrivateSteps, refuse_private, require_noise
 
-_STEP_FEATURES = {Feature.BATCH_SIZE, Feature.STEP_RULE, Feature.LOSS_TERM, Feature.LOGIT_OFFSETS}
 _FEATURES = (
     BASIC_FEATURES
     | PARTIAL_TRAINING
-    | _STEP_FEATURES
+    | {Feature.BATCH_SIZE, Feature.STEP_RULE, Feature.LOSS_TERM, Feature.LOGIT_OFFSETS}
     | {Feature.TRAINING_LOSS, Feature.REPRESENTATIONS, Feature.SPLIT_TRAINING}
 )
 _TRAINING_SETTINGS = (
@@ -110,6 +111,8 @@ _TRAINING_SETTINGS = (
     "keep_optimizer",
 )
 _PRECISIONS = {"float32": None, "bfloat16": torch.bfloat16, "float16": torch.float16}
+
+# The limits on the parties that train in one call; see Torch.clients_per_batch.
 _CHUNK_BYTES = 160 * 2**20
 _MAX_CHUNK = 100
 _MAX_CHUNK_LARGE_MODEL = 25
@@ -145,6 +148,9 @@ class Torch:
 
     Lazy data is read one batch at a time, in the forms of :mod:`hansa.learners.torch.lazy.forward`; a party's own
     ``DataLoader`` keeps its batch size and sampler. ``dp_sgd`` and the fast engines need arrays.
+
+    An algorithm's step rule, loss term and logit offsets (see :mod:`hansa.core.local_step`) apply inside the learner's own
+    steps, on arrays and on lazy data. ``dp_sgd`` supports none of them.
 
     Frozen parameters (``requires_grad=False``) keep their initial values and are never sent: each party builds them from
     the same seed, and raises a ``ConfigError`` if its values differ. Results hold up to 128 MiB of them.
@@ -216,60 +222,20 @@ class Torch:
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs", "steps", "max_grad_norm", "drop_last", "device", "expected_fits")
         coerce_fields(self, "accumulate_grad_batches", "evaluation_batch_size", "keep_optimizer")
-        if not (isinstance(self.model, str | nn.Module) or callable(self.model)):
-            raise ConfigError(
-                f"Torch.model must be a module, a module factory or 'package.module:Name', not {self.model!r}"
-            )
-        if not isinstance(self.optimizer, SGD | Adam | AdamW):
-            raise ConfigError(
-                f"Torch.optimizer must be SGD, Adam or AdamW from hansa.learners.optimizers, not {self.optimizer!r}"
-            )
 
-        if isinstance(self.optimizer, Adam | AdamW):  # a plan gives a list, but learners must be hashable
-            beta_1, beta_2 = self.optimizer.betas
-            object.__setattr__(self, "optimizer", replace(self.optimizer, betas=(beta_1, beta_2)))
-
-        for name in ("batch_size", "epochs", "accumulate_grad_batches"):
-            validation.count(f"Torch.{name}", getattr(self, name))
-
-        for name in ("steps", "evaluation_batch_size"):
-            if getattr(self, name) is not None:
-                validation.count(f"Torch.{name}", getattr(self, name))
-
-        if self.max_grad_norm is not None:
-            validation.positive("Torch.max_grad_norm", self.max_grad_norm)
-
-        validation.count("Torch.expected_fits", self.expected_fits, least=0)
-        for name, value, choices in (
-            ("buffers", self.buffers, ("average", "local")),
-            ("engine", self.engine, ("auto", *ENGINES)),
-            ("precision", self.precision, tuple(_PRECISIONS)),
-        ):
-            if value not in choices:
-                raise ConfigError(f"Torch.{name} {value!r} is unknown; {nearest(str(value), choices)}")
-
-        if self.dp_sgd is not None and (self.engine not in ("auto", "sequential") or self.precision != "float32"):
-            raise ConfigError("Torch.dp_sgd needs engine 'auto' or 'sequential', and precision 'float32'")
-        if self.dp_sgd is not None and self.accumulate_grad_batches > 1:
-            raise ConfigError(
-                "Torch.dp_sgd splits each batch into microbatches itself; remove Torch.accumulate_grad_batches, and multiply"
-                " batch_size by it"
-            )
-
-        if self.keep_optimizer and self.engine not in ("auto", "sequential"):
-            raise ConfigError(f"Torch.engine {self.engine!r} cannot keep the optimizer's state; use engine='auto'")
-
+        self._check_model_and_optimizer()
+        self._check_ranges_and_choices()
         check_layers(self.layer_lr_scales, self.unfreeze_at_round)
         check_roles("Torch.roles", self.roles)
-        if self.dp_sgd is not None and (self.layer_lr_scales or self.unfreeze_at_round):
-            raise ConfigError(
-                "Torch.dp_sgd does not support per-layer settings; remove Torch.layer_lr_scales and Torch.unfreeze_at_round"
-            )
+        self._check_combinations()
 
-        if isinstance(self.metrics, str):
-            object.__setattr__(self, "metrics", (self.metrics,))
-        elif self.metrics is not None:
-            object.__setattr__(self, "metrics", tuple(self.metrics))
+        # A plan gives lists, but a learner must be hashable.
+        if isinstance(self.optimizer, Adam | AdamW):
+            beta_1, beta_2 = self.optimizer.betas
+            object.__setattr__(self, "optimizer", replace(self.optimizer, betas=(beta_1, beta_2)))
+        if self.metrics is not None:
+            metrics = (self.metrics,) if isinstance(self.metrics, str) else tuple(self.metrics)
+            object.__setattr__(self, "metrics", metrics)
 
         object.__setattr__(self, "loss", serialize_loss(self.loss))
         loss = resolve_loss(self.loss)
@@ -279,24 +245,79 @@ class Torch:
         object.__setattr__(self, "resolved_loss", loss)
         object.__setattr__(self, "resolved_metrics", resolve_metrics(self.metrics, loss))
 
+    def _check_model_and_optimizer(self) -> None:
+        if not (isinstance(self.model, str | nn.Module) or callable(self.model)):
+            raise ConfigError(
+                f"Torch.model must be a module, a module factory or 'package.module:Name', not {self.model!r}"
+            )
+        if not isinstance(self.optimizer, SGD | Adam | AdamW):
+            raise ConfigError(
+                f"Torch.optimizer must be SGD, Adam or AdamW from hansa.learners.optimizers, not {self.optimizer!r}"
+            )
+
+    def _check_ranges_and_choices(self) -> None:
+        for name in ("batch_size", "epochs", "accumulate_grad_batches"):
+            validation.count(f"Torch.{name}", getattr(self, name))
+
+        for name in ("steps", "evaluation_batch_size"):
+            if getattr(self, name) is not None:
+                validation.count(f"Torch.{name}", getattr(self, name))
+
+        validation.count("Torch.expected_fits", self.expected_fits, least=0)
+        if self.max_grad_norm is not None:
+            validation.positive("Torch.max_grad_norm", self.max_grad_norm)
+
+        for name, value, choices in (
+            ("buffers", self.buffers, ("average", "local")),
+            ("engine", self.engine, ("auto", *ENGINES)),
+            ("precision", self.precision, tuple(_PRECISIONS)),
+        ):
+            if value not in choices:
+                raise ConfigError(f"Torch.{name} {value!r} is unknown; {nearest(str(value), choices)}")
+
+    def _check_combinations(self) -> None:
+        """Reject settings that a fast engine or DP-SGD cannot follow."""
+        if self.keep_optimizer and self._names_fast_engine:
+            raise ConfigError(f"Torch.engine {self.engine!r} cannot keep the optimizer's state; use engine='auto'")
+
+        if self.dp_sgd is None:
+            return
+
+        if self._names_fast_engine or self.precision != "float32":
+            raise ConfigError("Torch.dp_sgd needs engine 'auto' or 'sequential', and precision 'float32'")
+        if self.accumulate_grad_batches > 1:
+            raise ConfigError(
+                "Torch.dp_sgd splits each batch into microbatches itself; remove Torch.accumulate_grad_batches, and multiply"
+                " batch_size by it"
+            )
+        if self._has_layer_settings:
+            raise ConfigError(
+                "Torch.dp_sgd does not support per-layer settings; remove Torch.layer_lr_scales and Torch.unfreeze_at_round"
+            )
+
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
         is_private = self.dp_sgd is not None
-        has_layer_rates = bool(self.layer_lr_scales or self.unfreeze_at_round)
+        features = DP_SGD_FEATURES if is_private else _FEATURES - get_rejected_features(self.engine)
+        fallback = f"trains with the slower engine 'sequential' in place of {self.engine!r}; use engine='auto'"
+
+        optimizer = replace(
+            self.optimizer.describe(), has_layer_rates=self._has_layer_settings, keeps_state=self.keep_optimizer
+        )
 
         # The model may handle missing values, and a custom loss censored times.
         data_options = ("weight", "missing") if isinstance(self.loss, str) else ("weight", "missing", "event")
+
         return Capabilities(
-            features=DP_SGD_FEATURES if is_private else _FEATURES,
-            optimizer=replace(
-                self.optimizer.describe(), has_layer_rates=has_layer_rates, keeps_state=self.keep_optimizer
-            ),
+            features=features,
+            fallbacks=dict.fromkeys(get_fallback_features(self.engine), fallback),
+            optimizer=optimizer,
             settings=read_settings(self, *_TRAINING_SETTINGS),
             data_options=data_options,
-            lazy_data="unsupported" if self._array_setting else "supported",
+            lazy_data="unsupported" if self._limiting_setting else "supported",
             uses_dp_sgd=is_private,
             has_local_tensors=has_local_tensors(self),
-            limited_by=self._array_setting,
+            limited_by=self._limiting_setting,
         )
 
     def init(self, rng: Key, example: Examples) -> Params:
@@ -314,10 +335,12 @@ class Torch:
             require_noise(self.dp_sgd)
             return check_lora_roles(init_lora(self.model, rng), self.roles)
 
+        model = with_roles(self.model, self.roles)
         if isinstance(example, LocalData):  # only its batches tell how to call the model
-            return init_params(with_roles(self.model, self.roles), example.shape or None, rng, trial=False)
+            return init_params(model, example.shape or None, rng, trial=False)
 
-        params = init_params(with_roles(self.model, self.roles), example.shape, rng)
+        # Trial passes find the mistakes in the model and the loss before round 1.
+        params = init_params(model, example.shape, rng)
         cached = get_cached_module(self._make_config(), params, example.shape)
         check_class_weights(self.resolved_loss, cached.output_shape(example.shape))
         check_last_layer(self.resolved_loss, cached.traced_output(example.shape))
@@ -370,7 +393,7 @@ class Torch:
 
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:
         """Return the buffers that a forward pass in training mode changes."""
-        return find_running_statistics(self._load(params, example.shape)[1], example)
+        return find_running_statistics(self._load_module(params, example.shape), example)
 
     def list_tensors(self, params: Params) -> list[TensorSpec]:
         """Return the module's parameters and buffers with their roles."""
@@ -385,49 +408,11 @@ class Torch:
 
         if group == "head" and not example.shape:
             return find_head(build(with_roles(self.model, self.roles), None, 0), params.layout)
-        return find_layers(self._load(params, example.shape)[1], group, example.shape)
+        return find_layers(self._load_module(params, example.shape), group, example.shape)
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train from ``params`` on ``data``; ``scalars`` holds ``steps`` and, without :attr:`dp_sgd`, ``loss``."""
-        if not isinstance(data, LocalData):
-            return self.fit_many(params, [data], [work], [rng])[0]
-
-        self._check_lazy()
-        models, works = apply_start_values(params, [work])
-        model = get_initial_values(models)[0]
-        (work,) = apply_unfreezing(works, model.layout, self.layer_lr_scales, self.unfreeze_at_round)
-        make_frozen_mask(model.layout, work.trainable)  # only to validate the names
-        if self.keep_optimizer and not is_state_loaded([work]):
-            return self._fit_with_kept_state(model, [data], [work], [rng])[0]
-
-        config = self._make_config(training=True, batch_size=work.batch_size)
-        cached = get_cached_module(config, model, data.shape)
-        exchanged = cached.extract_exchanged(model)
-        origin = tensor_of(exchanged.flat).to(cached.device)
-        duration = Duration(self.epochs, self.steps, self.drop_last)
-
-        return pad_updates([fit_lazy(config, cached, origin, data, work, duration, rng)], exchanged, model)[0]
-
-    @property
-    def _array_setting(self) -> str:
-        """The setting that needs the examples as arrays; empty if there is none."""
-        fast_engine = "" if self.engine in ("auto", "sequential") else f"engine {self.engine!r}"
-        return fast_engine if self.dp_sgd is None else "dp_sgd"
-
-    def _check_lazy(self) -> None:
-        setting = self._array_setting
-        if setting:
-            raise ConfigError(
-                f"Torch.{setting} needs arrays, but the data is read lazily; remove the setting, or load the data with"
-                " hs.data.arrays or from an npz, csv or parquet source"
-            )
-
-    def privacy_event(self, examples: int) -> DPSGDEvent | None:
-        """Return the privacy event of one local training on this many examples, or None without :attr:`dp_sgd`."""
-        if self.dp_sgd is None:
-            return None
-        steps = self._minibatches(examples, LocalWork()).steps if examples else 0
-        return PrivateSteps(self.dp_sgd, examples, self.batch_size, steps).release
+        return self.fit_many(params, [data], [work], [rng])[0]
 
     def fit_many(
         self,
@@ -443,75 +428,19 @@ class Torch:
         """
         if not datas:
             return []
-
-        # Lazy data cannot be batched. fit trains on it directly, and calls this method only for arrays.
-        if any(issubclass(kind, LocalData) for kind in set(map(type, datas))):
-            return fit_sequentially(self.fit, params, datas, works, rngs)
+        if self._limiting_setting and has_lazy_data(datas):
+            self._check_lazy()
 
         params, works = apply_start_values(params, works)
-        works = apply_unfreezing(
-            works, get_initial_values(params)[0].layout, self.layer_lr_scales, self.unfreeze_at_round
-        )
-        if self.keep_optimizer and not is_state_loaded(works):
-            return self._fit_with_kept_state(params, datas, works, rngs)
+        layout = params.layout if isinstance(params, Params) else params[0].layout
+        works = apply_unfreezing(works, layout, self.layer_lr_scales, self.unfreeze_at_round)
 
-        if len({(work.trainable, work.batch_size) for work in works}) > 1:
-            return self._fit_by_trainable_set(params, datas, works, rngs)
+        training = self._make_training(self._make_config(training=True))
+        if not self.keep_optimizer:
+            return training.fit_many(params, datas, works, rngs)
 
-        counts = list(map(len, datas))
-        model, start = get_initial_values(params)
-        make_frozen_mask(model.layout, works[0].trainable)  # only to validate the names
-        if not any(counts):
-            return [make_zero_update(model, self.dp_sgd is not None) for _ in datas]
-
-        example = datas[next(index for index, count in enumerate(counts) if count)]
-        config = self._make_config(training=True, batch_size=works[0].batch_size)
-        cached = get_cached_module(config, model, example.shape)
-        exchanged = cached.extract_exchanged(model)
-        if self.dp_sgd is None:  # both depend on the examples, which DP-SGD allows only for the clipped gradient
-            config = replace(config, loss=mask_unlabelled(config.loss, datas))
-            cached.check_reproducible(example)
-
-        if not isinstance(params, Params) and exchanged.size < model.size:  # frozen values differ by party
-            return fit_sequentially(self.fit, params, datas, works, rngs)
-
-        origin = tensor_of(exchanged.flat if start.ndim == 1 else start).to(cached.device)
-        if self.dp_sgd is not None:
-            steps = [self._minibatches(n, work) if n else None for n, work in zip(counts, works, strict=True)]
-            use_loop = self.engine == "sequential"
-            updates = fit_private(
-                config,
-                cached,
-                privacy=self.dp_sgd,
-                start=origin,
-                datas=datas,
-                works=works,
-                schedules=steps,
-                rngs=rngs,
-                use_loop=use_loop,
-            )
-            return pad_updates(updates, exchanged, model)
-
-        dispatcher = Dispatcher(config, cached, self.engine, self.expected_fits, example)
-        results = dispatcher.train(origin, datas, counts, works, rngs, self._minibatches)
-        updates = [make_zero_update(exchanged, is_private=False) if update is None else update for update in results]
-        weighted_datas = [data for data in datas if data.weights is not None]
-        if config.loss.normalizing_weights or weighted_datas:
-            weights = [aggregation_weight(config.loss, data) for data in datas]
-            updates = [Update(u.delta, weight, u.scalars) for u, weight in zip(updates, weights, strict=True)]
-
-        return pad_updates(updates, exchanged, model)
-
-    def _fit_with_kept_state(
-        self,
-        params: Params | Sequence[Params],
-        datas: Sequence[Examples],
-        works: Sequence[LocalWork],
-        rngs: Sequence[Key],
-    ) -> list[Update]:
-        """Train each party from its optimizer's state. The works must already name the tensors that are trained."""
         return fit_with_kept_state(
-            self.fit_many,
+            training.fit_many,
             self.optimizer,
             params,
             datas,
@@ -520,42 +449,21 @@ class Torch:
             to_array=lambda moment: array_of(torch.as_tensor(moment)),
         )
 
-    def _fit_by_trainable_set(
-        self,
-        params: Params | Sequence[Params],
-        datas: Sequence[Examples],
-        works: Sequence[LocalWork],
-        rngs: Sequence[Key],
-    ) -> list[Update]:
-        """Group the parties by their set of trainable tensors, and train each group in one call."""
-        by_party: dict[int, Update] = {}
-        for trains in dict.fromkeys((work.trainable, work.batch_size) for work in works):
-            members = [index for index, work in enumerate(works) if (work.trainable, work.batch_size) == trains]
-            models = params if isinstance(params, Params) else [params[index] for index in members]
-            updates = self.fit_many(
-                models, [datas[i] for i in members], [works[i] for i in members], [rngs[i] for i in members]
-            )
-            by_party |= zip(members, updates, strict=True)
+    def privacy_event(self, examples: int) -> DPSGDEvent | None:
+        """Return the privacy event of one local training on this many examples, or None without :attr:`dp_sgd`."""
+        if self.dp_sgd is None:
+            return None
 
-        return [by_party[index] for index in range(len(datas))]
-
-    def _minibatches(self, count: int, work: LocalWork) -> Minibatches:
-        if work.batch_size is not None:  # like the learner's own, it is the size of each accumulated batch
-            work = msgspec.structs.replace(work, batch_size=work.batch_size * self.accumulate_grad_batches)
-
-        return minibatches(
-            count,
-            work,
-            batch_size=self.batch_size * self.accumulate_grad_batches,
-            epochs=self.epochs,
-            steps=self.steps,
-            drop_last=self.drop_last,
-        )
+        training = self._make_training(self._make_config())
+        steps = training.make_schedule(examples, LocalWork()).steps if examples else 0
+        return PrivateSteps(self.dp_sgd, examples, self.batch_size, steps).release
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return the means over ``data`` of ``loss`` and the metrics."""
         if isinstance(data, LocalData) and len(data):
-            return evaluate_lazy(*self._load(params, data.shape), self.resolved_metrics, data, self.metrics is None)
+            config, cached = self._load(params, data.shape)
+            return evaluate_lazy(config, cached, self.resolved_metrics, data, optional=self.metrics is None)
+
         return self.evaluate_many(params, [data])[0]
 
     def evaluate_many(self, params: Params, datas: Sequence[Examples]) -> list[Metrics]:
@@ -591,16 +499,12 @@ class Torch:
         """
         if params.layout.omits_base:  # the server must not build the base
             return warn_unverified(self.model, params.layout)
-        modes = self._load(params, example.shape)[1].mode_note if example.shape and all(example.shape) else ""
-        buffers = describe_constant_buffers(params.layout, lambda: self.list_running_statistics(params, example))
-        return "; ".join(filter(None, (modes, buffers, self._check_engine(params, example))))
 
-    def _check_engine(self, params: Params, example: Examples) -> str:
-        if self.engine == "sequential" or self.dp_sgd is not None or not example.labelled:
-            return ""
-        config = self._make_config()
-        cached = get_cached_module(config, params, example.shape)
-        return Dispatcher(config, cached, self.engine, self.expected_fits, example).check()
+        has_fixed_shape = bool(example.shape) and all(example.shape)
+        mode_note = self._load_module(params, example.shape).mode_note if has_fixed_shape else ""
+        buffer_note = describe_constant_buffers(params.layout, lambda: self.list_running_statistics(params, example))
+        engine_note = self._check_engine(params, example)
+        return "; ".join(note for note in (mode_note, buffer_note, engine_note) if note)
 
     @property
     def keeps_statistics(self) -> bool:
@@ -624,12 +528,18 @@ class Torch:
     def predict(self, params: Params, x: Array | LocalData | DataLoader[Any] | Dataset[Any]) -> Array:
         """Return the model's outputs for features ``x`` or lazy data, as in evaluation: shape (n, ...)."""
         if isinstance(x, LocalData | DataLoader | Dataset):
-            return predict_lazy(*self._load(params, ()), x if isinstance(x, LocalData) else LocalData(lambda: x))
-        return predict_outputs(*self._load(params, x.shape[1:]), x)
+            data = x if isinstance(x, LocalData) else LocalData(lambda: x)
+            config, cached = self._load(params, ())
+            return predict_lazy(config, cached, data)
+
+        config, cached = self._load(params, x.shape[1:])
+        return predict_outputs(config, cached, x)
 
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale, such as logits, on which the loss reads the outputs."""
-        return infer_scale(self.resolved_loss, self._load(params, x.shape[1:])[1].traced_output(x.shape[1:]))
+        shape = x.shape[1:]
+        output = self._load_module(params, shape).traced_output(shape)
+        return infer_scale(self.resolved_loss, output)
 
     def gradient(self, params: Params, data: Examples) -> Array:
         """Return the gradient of :meth:`evaluate`'s loss: shape (size,), 0 for non-trainable elements."""
@@ -644,9 +554,8 @@ class Torch:
             if isinstance(data, LocalData):
                 row[: cached.trained_size] = compute_lazy_gradient(config, cached, data)
             else:
-                row[: cached.trained_size] = compute_gradient(
-                    config, cached, with_sample_weights(config.loss, [data]), data
-                )
+                loss = with_sample_weights(config.loss, [data])
+                row[: cached.trained_size] = compute_gradient(config, cached, loss, data)
 
         return Dense(grads)
 
@@ -656,12 +565,15 @@ class Torch:
         Raises:
             ConfigError: its last trained layer is not linear.
         """
-        return compute_representation(*self._load(params, x.shape[1:]), x)
+        config, cached = self._load(params, x.shape[1:])
+        return compute_representation(config, cached, x)
 
     def representation_vjp(self, params: Params, x: Array, cotangent: Array) -> Array:
         """Backpropagate ``cotangent``, a gradient with respect to the output of :meth:`represent`, to the parameters."""
         refuse_private("Torch", self.dp_sgd)
-        return pad_gradient(backpropagate_representation(*self._load(params, x.shape[1:]), x, cotangent), params)
+        config, cached = self._load(params, x.shape[1:])
+        gradient = backpropagate_representation(config, cached, x, cotangent)
+        return pad_gradient(gradient, params)
 
     def forward(self, params: Params, x: Array, rng: Key) -> Array:
         """Return the model's outputs for features ``x`` as in training, with dropout from ``rng``: shape (n, ...).
@@ -681,8 +593,12 @@ class Torch:
         """
         refuse_private("Torch", self.dp_sgd)
         reject_layer_settings(self.layer_lr_scales, self.unfreeze_at_round)
-        grad, input_grad = backward_segment(*self._load(params, x.shape[1:]), x, slope, rng)
-        return pad_gradient(grad, params), np.zeros(x.shape, params.flat.dtype) if input_grad is None else input_grad
+
+        config, cached = self._load(params, x.shape[1:])
+        grad, input_grad = backward_segment(config, cached, x, slope, rng)
+        if input_grad is None:
+            input_grad = np.zeros(x.shape, params.flat.dtype)
+        return pad_gradient(grad, params), input_grad
 
     def loss_and_grad(self, output: Array, y: Array) -> tuple[float, Array]:
         """Return the mean loss of ``output`` against ``y``, and its gradient with respect to ``output``."""
@@ -692,14 +608,60 @@ class Torch:
         (grad_output,) = torch.autograd.grad(value, leaf)
         return float(value.detach()), array_of(grad_output)
 
+    @property
+    def _names_fast_engine(self) -> bool:
+        return self.engine not in ("auto", "sequential")
+
+    @property
+    def _has_layer_settings(self) -> bool:
+        return bool(self.layer_lr_scales or self.unfreeze_at_round)
+
+    @property
+    def _limiting_setting(self) -> str:
+        """The setting that rules out lazy data and some of an algorithm's requests; empty if there is none."""
+        if self.dp_sgd is not None:
+            return "dp_sgd"
+        if self._names_fast_engine:
+            return f"engine {self.engine!r}"
+        return ""
+
+    def _check_lazy(self) -> None:
+        if self._limiting_setting:
+            raise ConfigError(
+                f"Torch.{self._limiting_setting} needs arrays, but the data is read lazily; remove the setting, or load the"
+                " data with hs.data.arrays or from an npz, csv or parquet source"
+            )
+
+    def _check_engine(self, params: Params, example: Examples) -> str:
+        if self.engine == "sequential" or self.dp_sgd is not None or not example.labelled:
+            return ""
+
+        config = self._make_config()
+        cached = get_cached_module(config, params, example.shape)
+        return Dispatcher(config, cached, self.engine, self.expected_fits, example).check()
+
+    def _load_module(self, params: Params, shape: tuple[int, ...]) -> CachedModule:
+        _, cached = self._load(params, shape)
+        return cached
+
     def _load(self, params: Params, shape: tuple[int, ...]) -> tuple[TrainConfig, CachedModule]:
-        """Return the module with the values of ``params``, for examples of ``shape``."""
+        """Return the settings, and the module with the values of ``params``, for examples of ``shape``."""
         config = self._make_config()
         cached = get_cached_module(config, params, shape)
         cached.load(tensor_of(cached.extract_exchanged(params).flat).to(cached.device))
         return config, cached
 
-    def _make_config(self, training: bool = False, batch_size: int | None = None) -> TrainConfig:
+    def _make_training(self, config: TrainConfig) -> LocalTraining:
+        return LocalTraining(
+            config=config,
+            duration=Duration(self.epochs, self.steps, self.drop_last),
+            engine=self.engine,
+            expected_fits=self.expected_fits,
+            dp_sgd=self.dp_sgd,
+        )
+
+    def _make_config(self, training: bool = False) -> TrainConfig:
+        """Return the settings that the engines read. Only ``training`` requires the learner's device."""
         # A factor of 1 changes nothing, and a factor of 0 freezes the layer, which the trainable set expresses.
         needs_layer_rates = bool(set(self.layer_lr_scales.values()) - {0, 1})
 
@@ -708,7 +670,7 @@ class Torch:
             device=resolve_device("Torch", self.device, required=training),
             loss=self.resolved_loss,
             optimizer=self.optimizer,
-            batch_size=batch_size or self.batch_size,
+            batch_size=self.batch_size,
             clip_gradient=self.max_grad_norm,
             autocast=_PRECISIONS[self.precision],
             buffers=self.buffers,

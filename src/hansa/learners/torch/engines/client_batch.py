@@ -46,6 +46,7 @@ from hansa.learners.torch.engines.vectorized import (
     compiled_step,
     fit_vectorized,
     make_step,
+    stack_logit_offsets,
 )
 from hansa.learners.torch.model.module import CachedModule
 
@@ -177,6 +178,7 @@ class ClientBatch:
                 start=self._start(group),
                 works=works,
                 data=self._pad_batches(group),
+                offsets=stack_logit_offsets(self.cached, config.loss, x_shape, works),
             )
 
         # Copies of the last party fill the group up to the compiled size.
@@ -184,9 +186,12 @@ class ClientBatch:
         works = [self.works[party] for party in padded]
         start = self._start(padded)
         data = self._pad_batches(padded, width=config.batch_size)
+        offsets = stack_logit_offsets(self.cached, config.loss, x_shape, works)
         compiled = partial(self._get_compiled_step, x_shape, terms)
         try:
-            return fit_vectorized(self.cached, make=compiled, terms=terms, start=start, works=works, data=data)
+            return fit_vectorized(
+                self.cached, make=compiled, terms=terms, start=start, works=works, data=data, offsets=offsets
+            )
         except RuntimeError as error:
             cause = str(error).strip().partition("\n")[0]
             raise ConfigError(

@@ -16,7 +16,13 @@ from hansa.learners.minibatches import Minibatches
 from hansa.learners.torch.engines.client_batch import ClientBatch
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.equivalence_check import analyze_model, explain_fallback, find_mismatch
-from hansa.learners.torch.engines.selection import EngineName, ModelAnalysis, require_engine, select_engine
+from hansa.learners.torch.engines.selection import (
+    EngineName,
+    ModelAnalysis,
+    needs_fallback,
+    require_engine,
+    select_engine,
+)
 from hansa.learners.torch.model.module import CachedModule
 
 _DIFFERENT_MODELS = "parties have different models"
@@ -101,7 +107,7 @@ class Dispatcher:
         self, analysis: ModelAnalysis | None, shared: bool, work: LocalWork, schedule: Minibatches, parties: int
     ) -> EngineName:
         """Return an engine that supports the work and passes its trial; ``shared`` if all parties start from one model."""
-        if analysis is None or work.step_rule is not None or work.logit_offsets is not None:
+        if analysis is None or needs_fallback(self.engine, work):
             return "sequential"
 
         traits = analysis.traits

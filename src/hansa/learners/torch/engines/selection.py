@@ -5,17 +5,17 @@ engine      supports
 ==========  ===========================================================================================================
 sequential  everything
 low_rank    chains of dense layers and elementwise activations; a named loss; SGD, momentum, Nesterov, weight decay, the
-            proximal term; no linear term, no gradient clipping
+            proximal term; no linear term, no logit offsets, no gradient clipping
 layerwise   traceable models on a CPU whose parameters are in dense, 2-D convolutional, GroupNorm and LayerNorm layers,
             without buffers; dropout; otherwise as ``low_rank``
 vectorized  models that ``torch.func.vmap`` takes, without buffers, without randomness, whose examples do not depend on
-            each other; a named loss; SGD and every term of the work
+            each other; a named loss; SGD, the proximal and linear terms, logit offsets
 compiled    the same in fixed shapes, so no full batch; needs a C++ compiler
 ==========  ===========================================================================================================
 
-No engine but ``sequential`` trains a model with hooks, or keeps the optimizer's state between rounds.
-Before its first use for a model, an engine trains a few real
-examples and must equal the plain module; see :mod:`hansa.learners.torch.engines.equivalence_check`.
+No engine but ``sequential`` trains a model with hooks, keeps the optimizer's state between rounds, or runs an algorithm's
+step rule or loss term. Before its first use for a model, an engine trains a few real examples and must equal the plain
+module; see :mod:`hansa.learners.torch.engines.equivalence_check`.
 
 With ``"auto"`` on a CPU:
 
@@ -37,6 +37,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias, get_args
 
+from hansa.core.capabilities import Feature, list_features
 from hansa.core.learner import LocalWork
 from hansa.errors import ConfigError
 from hansa.learners.minibatches import Minibatches
@@ -54,6 +55,21 @@ COMPILED_SIZE = 300_000
 COMPILED_FITS = 20_000
 GPU_SIZE = 2_000_000
 MAX_LAYERWISE_ACTIVATION = 2**23
+
+_REJECTED_FEATURES = {
+    "low_rank": {Feature.LOSS_TERM, Feature.GRADIENT_CORRECTION, Feature.INITIAL_PARAMS, Feature.FROZEN_TENSORS},
+    "layerwise": {Feature.LOSS_TERM, Feature.GRADIENT_CORRECTION, Feature.INITIAL_PARAMS, Feature.FROZEN_TENSORS},
+    "vectorized": {Feature.LOSS_TERM},
+    "compiled": {Feature.LOSS_TERM},
+}
+
+# Plans that combine a named engine with FedSAM, MOON or Per-FedAvg have always run, so their requests give only a warning.
+_FALLBACK_FEATURES = {
+    "low_rank": {Feature.STEP_RULE, Feature.LOGIT_OFFSETS},
+    "layerwise": {Feature.STEP_RULE, Feature.LOGIT_OFFSETS},
+    "vectorized": {Feature.STEP_RULE},
+    "compiled": {Feature.STEP_RULE, Feature.FULL_BATCH},
+}
 
 
 @dataclass(frozen=True)
@@ -93,15 +109,8 @@ class ModelTraits:
 
 def unsupported_reason(engine: EngineName, traits: ModelTraits, work: LocalWork) -> str:
     """Return why ``engine`` does not support ``work``; empty if it does."""
-    if engine != "sequential":
-        if get_optimizer_state(work) is not None:
-            return "the learner keeps its optimizer's state"
-        if work.step_rule is not None:
-            return "the algorithm has a step rule"
-        if work.loss_term is not None:
-            return "the algorithm adds a loss term"
-        if work.logit_offsets is not None:
-            return "the algorithm adds offsets to the logits"
+    if engine != "sequential" and get_optimizer_state(work) is not None:
+        return "the learner keeps its optimizer's state"
 
     if engine in ("low_rank", "layerwise"):
         model_reason = traits.no_low_rank if engine == "low_rank" else traits.no_layerwise
@@ -114,14 +123,32 @@ def unsupported_reason(engine: EngineName, traits: ModelTraits, work: LocalWork)
 
     if engine in ("vectorized", "compiled") and traits.no_vmap:
         return traits.no_vmap
+    if engine == "compiled" and not traits.compiler:
+        return "no C++ compiler is installed; install g++ or clang++"
 
-    if engine == "compiled":
-        if not traits.compiler:
-            return "no C++ compiler is installed; install g++ or clang++"
-        if work.full_batch:
-            return "a full batch has no fixed shape"
-
+    if engine != "sequential" and work.loss_term is not None:
+        return "the algorithm adds a loss term"
+    if needs_fallback(engine, work):
+        return "it does not support the algorithm's steps"
     return ""
+
+
+def get_rejected_features(engine: str) -> frozenset[Feature]:
+    """Return the requests that a learner cannot offer with this value of ``Torch.engine``."""
+    return frozenset(_REJECTED_FEATURES.get(engine, ()))
+
+
+def get_fallback_features(engine: str) -> frozenset[Feature]:
+    """Return the requests that ``sequential`` carries out in place of this value of ``Torch.engine``."""
+    return frozenset(_FALLBACK_FEATURES.get(engine, ()))
+
+
+def needs_fallback(engine: str, work: LocalWork) -> bool:
+    """Return whether ``sequential`` must carry out ``work`` in place of this value of ``Torch.engine``."""
+    has_plain_steps = work.step_rule is None and work.logit_offsets is None and not work.full_batch
+    if has_plain_steps:  # listing the features would scan each party's gradient correction
+        return False
+    return not get_fallback_features(engine).isdisjoint(list_features(work))
 
 
 def select_engine(

@@ -29,6 +29,7 @@ from hansa.core.learner import LocalWork
 from hansa.core.tensor import MAX_NORM, Array, Dense, Rows
 from hansa.learners.optimizers import SGD
 from hansa.learners.torch.engines.minibatches import PaddedBatches
+from hansa.learners.torch.losses.logit_offsets import LogitOffsets, add_offsets
 from hansa.learners.torch.losses.named import Loss
 from hansa.learners.torch.model.device import move_for_float64
 from hansa.learners.torch.model.module import CachedModule, tensor_of
@@ -47,6 +48,7 @@ class Terms:
         proximal, linear: whether the objective has these terms.
         clip: the gradient's maximum L2 norm; None for no limit.
         trains: the names of the tensors that are trained; None for all.
+        has_offsets: whether any party has logit offsets.
     """
 
     momentum: float
@@ -56,6 +58,7 @@ class Terms:
     linear: bool
     clip: float | None
     trains: frozenset[str] | None = None
+    has_offsets: bool = False
 
     @staticmethod
     def of(sgd: SGD, works: Sequence[LocalWork], clip: float | None) -> Terms:
@@ -68,6 +71,7 @@ class Terms:
             linear=any(work.gradient_correction is not None for work in works),
             clip=clip,
             trains=works[0].trainable,
+            has_offsets=any(work.logit_offsets is not None for work in works),
         )
 
 
@@ -78,6 +82,7 @@ def fit_vectorized(
     start: torch.Tensor,
     works: Sequence[LocalWork],
     data: PaddedBatches,
+    offsets: Tensors,
 ) -> tuple[Tensors, list[float]]:
     """Train the parties; return their deltas, one stacked tensor for each parameter, and their mean training losses.
 
@@ -88,6 +93,7 @@ def fit_vectorized(
         terms: the terms of the steps.
         start: the received model, shape (size,), or each party's own, shape (parties, size).
         works, data: one work for each party, and the parties' batches.
+        offsets: from :func:`stack_logit_offsets`.
     """
     size = cached.trained_size
     shared = start.ndim == 1
@@ -117,6 +123,7 @@ def fit_vectorized(
             rates[:, index].clone(),
             proximal,
             linear,
+            offsets,
         )
         step_losses.append(losses)
 
@@ -134,6 +141,25 @@ def _stack_linear_terms(cached: CachedModule, works: Sequence[LocalWork]) -> Ten
     zero = np.zeros(size)
     rows = [zero if work.gradient_correction is None else np.asarray(work.gradient_correction)[:size] for work in works]
     return _split(cached, tensor_of(np.stack(rows)).to(cached.device, cached.dtype))
+
+
+def stack_logit_offsets(
+    cached: CachedModule, loss: Loss, x_shape: tuple[int, ...], works: Sequence[LocalWork]
+) -> Tensors:
+    """Return one tensor of shape (parties, outputs), with zeros for a party without offsets; no tensor if no party has any."""
+    given = {
+        party: LogitOffsets(work.logit_offsets, loss)
+        for party, work in enumerate(works)
+        if work.logit_offsets is not None
+    }
+    if not given:
+        return []
+
+    output_shape = cached.output_shape(x_shape)
+    stacked = torch.zeros(len(works), output_shape[0] if output_shape else 1, dtype=cached.dtype)
+    for party, offsets in given.items():
+        stacked[party] = offsets.get_values(output_shape)
+    return [stacked.to(cached.device)]
 
 
 @final
@@ -220,9 +246,9 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
     """Return a pure function for one SGD step of several parties.
 
     It takes weights and velocity (one stacked tensor per parameter, or unstacked if ``shared``), the proximal origin,
-    features, targets, example weights, learning rates, proximal coefficients and linear terms. It returns the stacked new
-    weights (their delta from the origin if ``last``), the velocity and each party's loss. With shared weights, the forward
-    pass is one large batch.
+    features, targets, example weights, learning rates, proximal coefficients, linear terms and logit offsets. It returns
+    the stacked new weights (their delta from the origin if ``last``), the velocity and each party's loss. With shared
+    weights, the forward pass is one large batch.
     """
     names = cached.layout.names[: len(cached.trained)]
     module = cached.module
@@ -232,23 +258,31 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
     trainable = [index for index, is_frozen in enumerate(frozen) if not is_frozen]
 
     def objective(
-        trainable_weights: Tensors, weights: Tensors, x: torch.Tensor, y: torch.Tensor, example_weights: torch.Tensor
+        trainable_weights: Tensors,
+        weights: Tensors,
+        x: torch.Tensor,
+        y: torch.Tensor,
+        example_weights: torch.Tensor,
+        offsets: Tensors,
     ) -> torch.Tensor:
         """Return one party's batch loss, as a function of the trainable weights alone."""
         parameters = dict(zip(names, weights, strict=True))
         for index, part in zip(trainable, trainable_weights, strict=True):
             parameters[names[index]] = part
         output = functional_call(module, parameters, (x,))
+        if terms.has_offsets:
+            output = add_offsets(loss, output, offsets[0])
         return (each(output, y) * example_weights).sum()
 
     weight_axis = None if shared else 0
-    batched = vmap(grad_and_value(objective), in_dims=(weight_axis, weight_axis, 0, 0, 0))
+    offset_axis = 0 if terms.has_offsets else None
+    batched = vmap(grad_and_value(objective), in_dims=(weight_axis, weight_axis, 0, 0, 0, offset_axis))
 
     def compute_gradients(
-        weights: Tensors, x: torch.Tensor, y: torch.Tensor, example_weights: torch.Tensor
+        weights: Tensors, x: torch.Tensor, y: torch.Tensor, example_weights: torch.Tensor, offsets: Tensors
     ) -> tuple[Tensors, torch.Tensor]:
         """Return the stacked gradient of every parameter, zero for a frozen one, and each party's loss."""
-        trainable_grads, losses = batched([weights[i] for i in trainable], weights, x, y, example_weights)
+        trainable_grads, losses = batched([weights[i] for i in trainable], weights, x, y, example_weights, offsets)
         if terms.trains is None:
             return list(trainable_grads), losses
 
@@ -268,8 +302,9 @@ def make_step(cached: CachedModule, loss: Loss, terms: Terms, shared: bool = Fal
         rate: torch.Tensor,
         proximal: torch.Tensor,
         linear: Tensors,
+        offsets: Tensors,
     ) -> tuple[Tensors, Tensors, torch.Tensor]:
-        gradients, losses = compute_gradients(weights, x, y, example_weights)
+        gradients, losses = compute_gradients(weights, x, y, example_weights, offsets)
 
         if terms.proximal:
             gradients = [

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import chain, count, islice
 from typing import Any, final
@@ -66,7 +67,8 @@ def fit_lazy(
     ):
         seed(seed_from(rng.child("torch")))
         batches, size = open_batches(cached.module, data, config.batch_size, shuffle=True)
-        first_pass = _run_epochs(training, batches, work, duration)
+        with closing(training):
+            first_pass = _run_epochs(training, batches, work, duration)
 
     # The buffers follow the trained parameters in the flat buffer. Local ones get a delta of zero.
     if config.buffers == "local" and not work.statistics:
@@ -154,8 +156,9 @@ class _Training:
 
         objective = Objective(config, cached, self.caller, origin, work)
         self.trainable = objective.trainable
-        extra_steps = self._iter_extra_steps(data)
-        self._gradients = StepGradients(objective, work.step_rule, lambda _step, _draw: next(extra_steps), rng)
+        self._gradients = StepGradients(objective, work.step_rule, self._draw_batches, rng)
+        self._second_reader = self._read_again(data)  # it opens the data only if a step rule asks for a new batch
+        self._position = 0  # of the current step in its epoch
 
         self.steps = 0
         self.examples = 0
@@ -166,7 +169,8 @@ class _Training:
     def run_epoch(self, batches: Iterator[Batch], epoch: int, max_steps: int | None) -> int:
         """Train on ``batches`` until they or the steps run out; return the number of examples read."""
         before = self.examples
-        for batches_of_step in self._group_into_steps(batches):
+        for position, batches_of_step in enumerate(self._group_into_steps(batches)):
+            self._position = position
             rate = learning_rate(self._config.optimizer, self._work, epoch, self.steps)
             result = self._gradients.compute(self.steps, batches_of_step, rate)
             if self.trainable:
@@ -182,6 +186,10 @@ class _Training:
 
         return self.examples - before
 
+    def close(self) -> None:
+        """Release the second reader, which may hold open files and worker processes."""
+        self._second_reader.close()
+
     def _group_into_steps(self, batches: Iterator[Batch]) -> Iterator[Iterable[Batch]]:
         """Yield the batches of each step. Several are read on demand, so that only one has to be in memory."""
         further_batches = None if self._work.full_batch else self._config.accumulate - 1
@@ -191,22 +199,25 @@ class _Training:
             else:
                 yield chain([first], islice(batches, further_batches))
 
-    def _iter_extra_steps(self, data: LocalData) -> Iterator[list[Batch]]:
-        """Yield the batches that a step rule draws besides those of the epochs, from a second reader of the data."""
-        reader, _ = open_batches(self._cached.module, data.derive(_copy_loader), self._config.batch_size, shuffle=True)
+    def _draw_batches(self, _step: int, _draw: int) -> list[Batch]:
+        """Return a new batch for a step rule, split for accumulation."""
+        position, batches = next(self._second_reader)
+        if position == self._position:  # a loader that does not shuffle has given the step's own batch
+            _, batches = next(self._second_reader)
+        return batches
 
-        # A loader that does not shuffle would repeat each step's own batch, so this reader stays one step ahead.
-        is_ahead = False
+    def _read_again(self, data: LocalData) -> Generator[tuple[int, list[Batch]], None, None]:
+        """Yield each step's position in its epoch and its batches, endlessly, without disturbing the training's reader."""
+        batches, _ = open_batches(self._cached.module, data.derive(_copy_loader), self._config.batch_size, shuffle=True)
         while True:
-            epoch = _iter_epoch(self.caller, reader, drop_last=not self._work.full_batch)
-            is_empty = True
-            for batches_of_step in map(list, self._group_into_steps(epoch)):
-                is_empty = False
-                if is_ahead:
-                    yield batches_of_step
-                is_ahead = True
+            # A short last batch would give a noisier gradient, and BatchNorm rejects a single example.
+            epoch = _iter_epoch(self.caller, batches, drop_last=not self._work.full_batch)
 
-            if is_empty:
+            position = None
+            for position, batches_of_step in enumerate(self._group_into_steps(epoch)):
+                yield position, list(batches_of_step)
+
+            if position is None:
                 raise DataError(
                     "the loader yields no batches when it is opened again; return a new iterator in each call"
                 )

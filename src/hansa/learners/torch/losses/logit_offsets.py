@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final, final
 
 import numpy as np
@@ -31,61 +32,85 @@ class LogitOffsets:
         loss: the loss that receives the adjusted outputs.
 
     Raises:
-        ConfigError: ``values`` is not a vector of numbers.
+        ConfigError: ``values`` is not a vector of numbers, or leaves no class in the softmax.
     """
 
     def __init__(self, values: Array, loss: Loss) -> None:
-        self._values = torch.tensor(np.array(values, np.float64))
-        if self._values.ndim != 1 or self._values.isnan().any():
+        numbers = np.array(values, np.float64)
+        if numbers.ndim != 1 or np.isnan(numbers).any():
             raise ConfigError(f"LocalWork.logit_offsets must be a vector without NaN, not {values!r}")
 
-        self._has_infinity = bool(self._values.isinf().any())
-        self._takes_log_probabilities = loss.name.startswith("nll")
-
-        has_softmax = loss.kind in ("classes", "free") and len(self._values) > 1
-        self._removes_classes = has_softmax and self._has_infinity
-        if self._removes_classes and (self._values.isposinf().any() or self._values.isneginf().all()):
+        leaves_no_softmax = np.isposinf(numbers).any() or np.isneginf(numbers).all()
+        if leaves_no_softmax and _has_softmax(loss, len(numbers)):
             raise ConfigError(
                 "LocalWork.logit_offsets must leave at least one class in the softmax, and none can be plus infinity"
             )
 
-    def add_to(self, outputs: torch.Tensor) -> torch.Tensor:
-        """Return the adjusted outputs. If the model ends in a softmax or sigmoid, the offsets act before it.
+        self._loss = loss
+        self._values = torch.from_numpy(numbers)
+        self._are_finite = bool(np.isfinite(numbers).all())
+
+    def get_values(self, output_shape: tuple[int, ...]) -> torch.Tensor:
+        """Return the offsets for a model with this shape of one example's output.
 
         Raises:
-            ConfigError: the number of offsets differs from that of the outputs.
+            ConfigError: their number differs from that of the outputs.
         """
-        last_operation = name_last_operation(outputs)
-        if self._takes_log_probabilities or last_operation.startswith("LogSoftmaxBackward"):
-            return self._add_to_logits(outputs).log_softmax(1)
-
-        if last_operation.startswith("SoftmaxBackward"):
-            log_probabilities = outputs.clamp(min=torch.finfo(outputs.dtype).tiny).log()
-            return self._add_to_logits(log_probabilities).softmax(1)
-
-        if last_operation.startswith("SigmoidBackward"):
-            log_odds = outputs.logit(eps=torch.finfo(outputs.dtype).eps)
-            return self._add_to_logits(log_odds).sigmoid()
-
-        return self._add_to_logits(outputs)
-
-    def _add_to_logits(self, logits: torch.Tensor) -> torch.Tensor:
-        width = logits.shape[1] if logits.ndim > 1 else 1
+        width = output_shape[0] if output_shape else 1
         if len(self._values) != width:
             raise ConfigError(
                 f"LocalWork.logit_offsets has {len(self._values)} values, but the model has {width} outputs"
             )
+        return self._values
 
-        # Any axes after the classes, such as the positions of a sequence, share the offsets.
-        position_axes = [1] * (logits.ndim - 2)
-        offsets = self._values.to(logits.dtype).to(logits.device).view(width, *position_axes)
-        shifted = logits + offsets
-        if not self._has_infinity:
-            return shifted
+    def add_to(self, outputs: torch.Tensor) -> torch.Tensor:
+        """Return the adjusted outputs of a batch."""
+        offsets = self.get_values(tuple(outputs.shape[1:])).to(outputs.dtype).to(outputs.device)
+        shift = partial(add_offsets, self._loss, offsets=offsets, are_finite=self._are_finite)
 
-        if self._removes_classes:
+        # A custom loss may take probabilities, as nn.BCELoss does. The offsets then act before the model's last activation.
+        activation = name_last_operation(outputs) if self._loss.kind == "free" else ""
+        if activation.startswith("LogSoftmaxBackward"):
+            return shift(outputs).log_softmax(1)
+        if activation.startswith("SoftmaxBackward"):
+            log_probabilities = outputs.clamp(min=torch.finfo(outputs.dtype).tiny).log()
+            return shift(log_probabilities).softmax(1)
+        if activation.startswith("SigmoidBackward"):
+            log_odds = outputs.logit(eps=torch.finfo(outputs.dtype).eps)
+            return shift(log_odds).sigmoid()
+
+        return shift(outputs)
+
+
+def add_offsets(loss: Loss, logits: torch.Tensor, offsets: torch.Tensor, *, are_finite: bool = False) -> torch.Tensor:
+    """Return ``logits`` plus ``offsets``. No branch depends on their values, so ``vmap`` and the compiler accept this.
+
+    Args:
+        loss: the loss that receives the result.
+        logits: shape (n, outputs, ...), or (n,) for a single output.
+        offsets: shape (outputs,).
+        are_finite: whether it is known that no offset is infinite, which saves work.
+    """
+    # Any axes after the classes, such as the positions of a sequence, share the offsets.
+    width = offsets.shape[0]
+    position_axes = [1] * (logits.ndim - 2)
+    offsets = offsets.view(width, *position_axes)
+    shifted = logits + offsets
+
+    if not are_finite:
+        if _has_softmax(loss, width):
             # The removed classes follow the others' normalizer, so their log-probability is constant and has no gradient.
             replacement = shifted.logsumexp(1, keepdim=True) - _INFINITE_MARGIN
         else:
             replacement = offsets.sign() * _INFINITE_MARGIN
-        return torch.where(offsets.isinf(), replacement, shifted)
+        shifted = torch.where(offsets.isinf(), replacement, shifted)
+
+    # Log-probabilities must be normalized again, or the offsets would only add a constant to the loss.
+    if loss.name.startswith("nll"):
+        return shifted.log_softmax(1)
+    return shifted
+
+
+def _has_softmax(loss: Loss, outputs: int) -> bool:
+    """Return whether the outputs compete in a softmax. A custom loss on several outputs is taken to have one."""
+    return loss.kind in ("classes", "free") and outputs > 1

@@ -282,8 +282,9 @@ def to_tensor_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return settings with each list of numbers, and each weight, as a tensor."""
     converted = {}
     for name, value in settings.items():
-        is_scalar_weight = isinstance(value, int | float) and name in ("weight", "pos_weight")
-        if isinstance(value, list) or is_scalar_weight:
+        if name in ("weight", "pos_weight") and isinstance(value, list | int | float):
+            converted[name] = torch.tensor(value, dtype=torch.get_default_dtype())  # a plan may give whole numbers
+        elif isinstance(value, list):
             converted[name] = torch.tensor(value)
         else:
             converted[name] = value

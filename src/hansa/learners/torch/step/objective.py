@@ -109,7 +109,7 @@ class Objective:
         self, batch: Batch, before_pass: Callable[[Batch], None] | None, *, separates_term: bool
     ) -> tuple[Prediction, list[Gradients]]:
         """Return a batch's prediction, and the gradients of its objective: as a whole, or of the loss and of the term."""
-        predictions = []
+        predictions: list[Prediction] = []  # of the latest forward pass
 
         def compute_values() -> list[torch.Tensor]:
             if before_pass is not None:

@@ -1,0 +1,209 @@
+"""The local training of ``Torch``: sends each party to the lazy loop, to DP-SGD or to an engine for arrays."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal, final
+
+import msgspec
+import torch
+
+from hansa.core.examples import Examples, LocalData
+from hansa.core.learner import LocalWork, fit_sequentially, get_initial_values, make_frozen_mask
+from hansa.core.params import Params
+from hansa.core.rng import Key
+from hansa.core.update import Update
+from hansa.learners.minibatches import Minibatches, minibatches
+from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.dispatch import Dispatcher
+from hansa.learners.torch.engines.dp_sgd import fit_private
+from hansa.learners.torch.engines.module_cache import get_cached_module
+from hansa.learners.torch.engines.selection import EngineName
+from hansa.learners.torch.lazy.training import Duration, fit_lazy
+from hansa.learners.torch.losses.named import mask_unlabelled
+from hansa.learners.torch.losses.sample_weights import aggregation_weight
+from hansa.learners.torch.model.module import CachedModule, tensor_of
+from hansa.learners.torch.model.padding import make_zero_update, pad_updates
+from hansa.privacy.dp_sgd import DPSGDConfig
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class LocalTraining:
+    """Trains parties with the settings of a ``Torch`` learner.
+
+    The learner has already folded ``LocalWork.initial_params`` into the models, and its frozen layers into
+    ``LocalWork.trainable``.
+
+    Args:
+        config: the model and the settings of a step.
+        duration: the learner's epochs or steps.
+        engine, expected_fits, dp_sgd: the learner's settings of these names.
+    """
+
+    config: TrainConfig
+    duration: Duration
+    engine: EngineName | Literal["auto"]
+    expected_fits: int
+    dp_sgd: DPSGDConfig | None
+
+    def fit_many(
+        self,
+        params: Params | Sequence[Params],
+        datas: Sequence[Examples],
+        works: Sequence[LocalWork],
+        rngs: Sequence[Key],
+    ) -> list[Update]:
+        """Train each party, from one model or each from its own."""
+        if has_lazy_data(datas):  # it cannot be batched
+            return fit_sequentially(self._fit_alone, params, datas, works, rngs)
+
+        # An engine needs one set of trainable tensors and one batch size for all of its parties.
+        group_keys = [(work.trainable, work.batch_size) for work in works]
+        distinct_keys = dict.fromkeys(group_keys)
+        if len(distinct_keys) == 1:
+            return self._fit_arrays(params, datas, works, rngs)
+
+        by_party: dict[int, Update] = {}
+        for key in distinct_keys:
+            members = [party for party, group_key in enumerate(group_keys) if group_key == key]
+            updates = self._fit_arrays(
+                params if isinstance(params, Params) else [params[party] for party in members],
+                [datas[party] for party in members],
+                [works[party] for party in members],
+                [rngs[party] for party in members],
+            )
+            by_party.update(zip(members, updates, strict=True))
+
+        return [by_party[party] for party in range(len(datas))]
+
+    def make_schedule(self, examples: int, work: LocalWork) -> Minibatches:
+        """Return the steps of a party with this many examples. A step's examples are those of all batches that it accumulates."""
+        accumulate = self.config.accumulate
+        if work.batch_size is not None:
+            work = msgspec.structs.replace(work, batch_size=work.batch_size * accumulate)
+
+        return minibatches(
+            examples,
+            work,
+            batch_size=self.config.batch_size * accumulate,
+            epochs=self.duration.epochs,
+            steps=self.duration.steps,
+            drop_last=self.duration.drop_last,
+        )
+
+    def _fit_alone(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
+        if not isinstance(data, LocalData):
+            return self._fit_arrays(params, [data], [work], [rng])[0]
+
+        make_frozen_mask(params.layout, work.trainable)  # only to validate the names
+        config = self._get_config(work)
+        cached = get_cached_module(config, params, data.shape)
+        exchanged = cached.extract_exchanged(params)
+        origin = tensor_of(exchanged.flat).to(cached.device)
+
+        update = fit_lazy(config, cached, origin, data, work, self.duration, rng)
+        return pad_updates([update], exchanged, params)[0]
+
+    def _fit_arrays(
+        self,
+        params: Params | Sequence[Params],
+        datas: Sequence[Examples],
+        works: Sequence[LocalWork],
+        rngs: Sequence[Key],
+    ) -> list[Update]:
+        """Train parties that have the same trainable tensors and batch size."""
+        model, start = get_initial_values(params)
+        make_frozen_mask(model.layout, works[0].trainable)  # only to validate the names
+
+        example = next((data for data in datas if len(data)), None)
+        if example is None:
+            return [make_zero_update(model, is_private=self.dp_sgd is not None) for _ in datas]
+
+        config = self._get_config(works[0])
+        cached = get_cached_module(config, model, example.shape)
+        exchanged = cached.extract_exchanged(model)
+
+        # The module holds one party's frozen values at a time, so parties that each bring their own cannot share a call.
+        has_frozen_values = exchanged.size < model.size
+        if has_frozen_values and not isinstance(params, Params):
+            return fit_sequentially(self._fit_alone, params, datas, works, rngs)
+
+        is_shared = start.ndim == 1
+        origin = tensor_of(exchanged.flat if is_shared else start).to(cached.device)
+        if self.dp_sgd is not None:
+            updates = self._run_dp_sgd(self.dp_sgd, cached, origin, datas, works, rngs)
+        else:
+            results = self._run_engines(config, cached, example, origin, datas, works, rngs)
+            updates = [
+                make_zero_update(exchanged, is_private=False) if result is None else result for result in results
+            ]
+            updates = self._reweight(updates, datas)
+
+        return pad_updates(updates, exchanged, model)
+
+    def _run_engines(
+        self,
+        config: TrainConfig,
+        cached: CachedModule,
+        example: Examples,
+        origin: torch.Tensor,
+        datas: Sequence[Examples],
+        works: Sequence[LocalWork],
+        rngs: Sequence[Key],
+    ) -> list[Update | None]:
+        """Return each party's update; None for a party without examples."""
+        # Both of these read the examples, which DP-SGD allows only for the clipped gradient.
+        config = replace(config, loss=mask_unlabelled(config.loss, datas))
+        cached.check_reproducible(example)
+
+        dispatcher = Dispatcher(config, cached, self.engine, self.expected_fits, example)
+        counts = list(map(len, datas))
+        return dispatcher.train(origin, datas, counts, works, rngs, self.make_schedule)
+
+    def _run_dp_sgd(
+        self,
+        dp_sgd: DPSGDConfig,
+        cached: CachedModule,
+        origin: torch.Tensor,
+        datas: Sequence[Examples],
+        works: Sequence[LocalWork],
+        rngs: Sequence[Key],
+    ) -> list[Update]:
+        schedules = [
+            self.make_schedule(len(data), work) if len(data) else None for data, work in zip(datas, works, strict=True)
+        ]
+        return fit_private(
+            self.config,
+            cached,
+            privacy=dp_sgd,
+            start=origin,
+            datas=datas,
+            works=works,
+            schedules=schedules,
+            rngs=rngs,
+            use_loop=self.engine == "sequential",
+        )
+
+    def _reweight(self, updates: list[Update], datas: Sequence[Examples]) -> list[Update]:
+        """Weight the updates by sample and class weights, if there are any; the engines weight them by examples."""
+        loss = self.config.loss
+        weighted_datas = [data for data in datas if data.weights is not None]
+        if not loss.normalizing_weights and not weighted_datas:
+            return updates
+
+        return [
+            Update(update.delta, aggregation_weight(loss, data), update.scalars)
+            for update, data in zip(updates, datas, strict=True)
+        ]
+
+    def _get_config(self, work: LocalWork) -> TrainConfig:
+        if work.batch_size is None:
+            return self.config
+        return replace(self.config, batch_size=work.batch_size)
+
+
+def has_lazy_data(datas: Sequence[Examples]) -> bool:
+    """Return whether any party's data is read lazily."""
+    return any(issubclass(kind, LocalData) for kind in set(map(type, datas)))
