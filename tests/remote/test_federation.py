@@ -196,6 +196,24 @@ def test_commands_list_check_and_track(tmp_path: Path, monkeypatch: pytest.Monke
     use_federation(tmp_path, cell)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("check", [True, False])
+def test_submission_warns_of_an_overridden_setting(tmp_path: Path, capsys: Any, check: bool) -> None:
+    plan = hs.Plan(hs.FedSGD(rounds=1, cohort=2), replace(PLAN.learner, epochs=5), name="hearts")
+    file = tmp_path / "plan.toml"
+    file.write_text(plan.to_toml())
+
+    def cell(fed: Federation) -> None:
+        with pytest.warns(UserWarning, match="overrides the learner's epochs = 5"):
+            fed.submit(plan, check=check)
+
+        with pytest.raises(SystemExit):
+            main(["submit", str(file), "--check" if check else "--no-check", "--home", str(fed.home)])
+        assert capsys.readouterr().err.count("warning: FedSGD overrides the learner's epochs = 5") == 1
+
+    use_federation(tmp_path, cell)
+
+
 def test_names_from_nodes_are_escaped() -> None:
     from hansa.console.operations.data_page import render_data  # needs the console extra
 

@@ -36,7 +36,7 @@ from hansa.core.renames.interfaces import with_standard_names
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, PlanError, nearest
 from hansa.learners.metric_distribution import smaller_is_better
-from hansa.learners.metrics import direction
+from hansa.learners.metrics import Better, direction
 from hansa.privacy.lineage import make_unknown, select_data_inputs
 from hansa.privacy.statement import Statement
 
@@ -463,6 +463,11 @@ class SavedRun:
         return dict(value) if isinstance(value, Mapping) else {}
 
     @property
+    def directions(self) -> dict[str, Better]:
+        """The directions that the learner's own metrics declare, by name. Only a simulation records them."""
+        return {name: better for name, better in self.table("directions").items() if better in ("larger", "smaller")}
+
+    @property
     def virtual(self) -> bool:
         """Whether the run used a simulated clock. Runs by earlier hub versions are recognized by their run id."""
         return bool(self.status.get("virtual", "run" not in self.table("settings")))
@@ -644,16 +649,28 @@ def _find_tail_offset(file: BinaryIO, window: int) -> int:
     return 0
 
 
-@lru_cache(maxsize=4096)
-def is_quality_metric(metric: str) -> bool:
+def is_quality_metric(metric: str, *, directions: Mapping[str, Better] | None = None) -> bool:
     """Return whether a metric measures model quality and has a known direction (higher or lower is better).
 
     >>> is_quality_metric("test_accuracy")
     True
     >>> [is_quality_metric(name) for name in ("contributors", "party_count", "train_steps", "test_width")]
     [False, False, False, False]
+
+    Args:
+        metric: the name in the round metrics.
+        directions: those that the run's own metrics declare; see :attr:`SavedRun.directions`.
     """
-    return metric.startswith(("train_", "test_", "party_")) and direction(metric) is not None
+    if not metric.startswith(("train_", "test_", "party_")):
+        return False
+    if directions:
+        return direction(metric, directions) is not None
+    return _has_direction_by_name(metric)
+
+
+@lru_cache(maxsize=4096)
+def _has_direction_by_name(metric: str) -> bool:
+    return direction(metric) is not None
 
 
 def names(records: Sequence[RoundRecord]) -> list[str]:
@@ -661,24 +678,27 @@ def names(records: Sequence[RoundRecord]) -> list[str]:
     return list(dict.fromkeys(metric for record in records for metric in record.metrics))
 
 
-def select_primary_metric(records: Sequence[RoundRecord]) -> str:
+def select_primary_metric(records: Sequence[RoundRecord], *, directions: Mapping[str, Better] | None = None) -> str:
     """Select the primary metric, preferring central test over per-party over training metrics, and scores over losses.
 
     ROC AUC is preferred to accuracy, which is misleading under class imbalance. Returns an empty string if the records have
-    no quality metric.
+    no quality metric. ``directions`` are as for :func:`is_quality_metric`.
     """
     available = names(records)
 
     def is_candidate(name: str) -> bool:
         is_summary_of_parties = name.endswith(("_mean", "_median", "_worst_decile"))
-        if not is_quality_metric(name) or is_summary_of_parties:
+        if not is_quality_metric(name, directions=directions) or is_summary_of_parties:
             return False
         return any(finite(record.metrics.get(name)) is not None for record in records)
 
     for prefix in ("test_", "party_", "train_"):
         candidates = [name for name in available if name.startswith(prefix) and is_candidate(name)]
         if candidates:
-            return min(candidates, key=lambda name: (smaller_is_better(name), not name.endswith("roc_auc")))
+            return min(
+                candidates,
+                key=lambda name: (smaller_is_better(name, directions=directions), not name.endswith("roc_auc")),
+            )
 
     return ""
 

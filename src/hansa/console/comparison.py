@@ -104,7 +104,7 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
     ``runs`` are the first of ``total`` runs, as many as there are distinct line styles.
     """
     # The runs' primary metrics come first.
-    primary_metrics = [saved_run.select_primary_metric(run.records) for run in runs]
+    primary_metrics = [saved_run.select_primary_metric(run.records, directions=run.directions) for run in runs]
     all_metrics = [name for run in runs for name in saved_run.names(run.records)]
     metrics = dict.fromkeys([name for name in primary_metrics if name] + all_metrics)
 
@@ -120,7 +120,8 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
         else:
             chart = _draw_single_values(f"{title}, evaluated once", series, metric)
 
-        is_main = saved_run.is_quality_metric(metric) and not metric.endswith(("_mean", "_median", "_worst_decile"))
+        is_quality = any(saved_run.is_quality_metric(metric, directions=run.directions) for run in runs)
+        is_main = is_quality and not metric.endswith(("_mean", "_median", "_worst_decile"))
         if not is_main and metric != "epsilon":
             others.append(chart)
         elif is_curve:

@@ -218,7 +218,7 @@ def _render_bar(matches: int, total: int, selection: Selection, page: int, size:
     )
 
 
-def _render_sort_link(key: str, label: str, selection: Selection) -> str:
+def _render_sort_link(key: str, label: str, rows: Sequence[RunRow], selection: Selection) -> str:
     """Render a link that sorts by a column, best or newest first, or reverses the current order."""
     content = text(label).replace(".", ".<wbr>")  # A dotted setting may wrap after each dot.
 
@@ -230,7 +230,8 @@ def _render_sort_link(key: str, label: str, selection: Selection) -> str:
         content += "&nbsp;↓"
         descending = False
     elif kind in ("final", "best"):
-        descending = not smaller_is_better(name)
+        directions = {metric: better for row in rows for metric, better in row.directions.items()}
+        descending = not smaller_is_better(name, directions=directions)
     else:
         descending = key == "began"
 
@@ -256,12 +257,12 @@ def _render_table(rows: Sequence[RunRow], columns: Sequence[str], selection: Sel
 
 def _render_heading(key: str, rows: Sequence[RunRow], selection: Selection) -> str:
     """Render a column's heading, which sorts by it. A metric has a second link, which sorts by its best value."""
-    links = _render_sort_link(key, _label(key), selection)
+    links = _render_sort_link(key, _label(key), rows, selection)
 
     best_key = key.replace("final:", "best:", 1)
     is_metric = best_key != key
     if is_metric and _has_values(rows, best_key):
-        links += f"<small>{_render_sort_link(best_key, 'best', selection)}</small>"
+        links += f"<small>{_render_sort_link(best_key, 'best', rows, selection)}</small>"
 
     sorted_by = ""
     if selection.sort.removeprefix("-") in (key, best_key):

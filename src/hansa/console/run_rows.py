@@ -11,6 +11,7 @@ from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.config.respell import to_standard
+from hansa.learners.metrics import Better
 from hansa.reporting import facts
 from hansa.reporting.compare import flat, summarize_run
 
@@ -34,6 +35,7 @@ class RunRow:
         final, best: each metric's last value (None if not finite), and the best of each quality metric.
         primary: the name of its primary metric, if any.
         settings: the plan's settings by dotted name, from :func:`flatten_settings`.
+        directions: those that the run's own metrics declare, if it records them.
     """
 
     key: str
@@ -51,6 +53,7 @@ class RunRow:
     best: Mapping[str, float] = field(default_factory=dict)
     primary: str = ""
     settings: Mapping[str, Any] = field(default_factory=dict)
+    directions: Mapping[str, Better] = field(default_factory=dict, kw_only=True)
 
     @property
     def protocol(self) -> str:
@@ -83,11 +86,13 @@ def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     return flattened
 
 
-def select_primary(final: Mapping[str, float | None], best: Mapping[str, float]) -> str:
+def select_primary(
+    final: Mapping[str, float | None], best: Mapping[str, float], *, directions: Mapping[str, Better] | None = None
+) -> str:
     """Return the primary metric, as the run's report selects it."""
     metrics = {name: best[name] for name in final if name in best}
     record = RoundRecord(round=0, metrics=metrics, parties={}, note="", time=0.0, seconds=0.0)
-    return saved_run.select_primary_metric([record])
+    return saved_run.select_primary_metric([record], directions=directions)
 
 
 def make_row(run: SavedRun, modified: float) -> RunRow:
@@ -109,7 +114,8 @@ def make_row(run: SavedRun, modified: float) -> RunRow:
         epsilon_bound=_read_claimed_epsilon(run) if started else None,
         final=summary.final,
         best=summary.best,
-        primary=select_primary(summary.final, summary.best),
+        primary=select_primary(summary.final, summary.best, directions=run.directions),
+        directions=run.directions,
         settings=flatten_settings(facts.read_settings(run)),
     )
 

@@ -118,7 +118,11 @@ def _render_signature(run: SavedRun) -> list[str]:
 
 def _render_results(run: SavedRun) -> list[str]:
     """Return the table of the final metrics, without the training metrics and the means over parties."""
-    metrics = {name: finite(value) for name, value in run.metrics.items() if saved_run.is_quality_metric(name)}
+    metrics = {
+        name: finite(value)
+        for name, value in run.metrics.items()
+        if saved_run.is_quality_metric(name, directions=run.directions)
+    }
 
     rows = []
     for name, value in metrics.items():

@@ -112,10 +112,10 @@ def _pool_metric(
     return pooled if math.isfinite(pooled) else None
 
 
-def smaller_is_better(metric: str) -> bool:
-    """Return whether lower values of the named metric are better, as for a loss.
+def smaller_is_better(metric: str, *, directions: Mapping[str, Better] | None = None) -> bool:
+    """Return whether lower values of the named metric are better, as for a loss. Declared ``directions`` precede its name.
 
     >>> smaller_is_better("test_loss"), smaller_is_better("party_perplexity"), smaller_is_better("accuracy")
     (True, True, False)
     """
-    return direction(metric) == "smaller"
+    return direction(metric, directions) == "smaller"

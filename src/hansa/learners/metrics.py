@@ -23,6 +23,7 @@ Across parties, a metric equals its value on the pooled examples wherever possib
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -127,6 +128,19 @@ class Metric:
 
 MetricSpec: TypeAlias = str | Metric | Callable[..., Any]
 """A metric in a learner's settings: a name, a value, or a function ``(targets, predictions) -> number``."""
+
+
+def _load_declaration(metric: Metric) -> Metric:
+    """Return the :class:`Metric` that a bare import path names, whose settings would otherwise be lost; else ``metric``.
+
+    This is not done when a learner is built, because a machine may parse a plan without importing what it names.
+    """
+    is_bare_path = isinstance(metric.function, str) and metric == Metric(metric.function)
+    if not is_bare_path:
+        return metric
+
+    imported = metric._load_function()
+    return imported if isinstance(imported, Metric) else metric
 
 
 def _metric(
@@ -477,9 +491,11 @@ _LARGER: Final = re.compile(
     "|pearson|spearman|kappa|mcc|iou|jaccard|dice|bleu|rouge|meteor|ndcg|mrr|likelihood|similarity|reward|gain|lift|ks|ppv|npv"
     "|true|agreement|hits|concordance"
 )
+_MODEL_PREFIXES: Final = ("common_", "tuned_", "prior_", "local_", "neighbours_", "own_", "other_")
+"""The prefixes with which personalization baselines and cross-site evaluation name the model that a metric measures."""
 
 
-def direction(name: str, known: Mapping[str, Metric] | None = None) -> Better | None:
+def direction(name: str, known: Mapping[str, Metric | Better] | None = None) -> Better | None:
     """Return the direction in which the named metric improves, or None if it cannot be inferred.
 
     >>> direction("test_perplexity"), direction("party_f1_worst_decile"), direction("neg_log_loss"), direction("width")
@@ -487,20 +503,22 @@ def direction(name: str, known: Mapping[str, Metric] | None = None) -> Better | 
 
     Args:
         name: a metric name, optionally with a run's prefixes and suffixes (``test_*``, ``party_*_mean``, ...).
-        known: the learner's custom metrics, which declare their direction.
+        known: the learner's custom metrics, which declare their direction, or those directions.
     """
     stem = name.removeprefix("test_").removeprefix("party_").removeprefix("train_")
+    candidates = [name, stem]  # a custom metric's own name may have one of the prefixes or suffixes
     for suffix in ("_worst_decile", "_median", "_mean"):
         stem = stem.removesuffix(suffix)
+        candidates.append(stem)
+    candidates += [stem.removeprefix(prefix) for prefix in _MODEL_PREFIXES]
 
-    metric = (known or {}).get(stem)
+    known = known or {}
+    metric = next((known[candidate] for candidate in candidates if candidate in known), None)
     if metric is None and stem in registry.names("metrics"):
         metric = registry.find("metrics", stem)
 
-    if metric is not None and metric.better is not None:
-        return metric.better
-
-    return _guess_direction(stem)
+    declared = metric.better if isinstance(metric, Metric) else metric
+    return declared or _guess_direction(stem)
 
 
 def _guess_direction(stem: str) -> Better | None:
@@ -584,9 +602,22 @@ def _is_applicable(metric: Metric, is_regression: bool, has_probabilities: bool)
 
 
 def own_metrics(learner: object) -> dict[str, Metric]:
-    """Return the :class:`Metric` objects in a learner's settings, by name."""
-    specs = getattr(learner, "metrics", None) or ()
-    return {metric.name: metric for metric in specs if isinstance(metric, Metric)}
+    """Return the :class:`Metric` objects that a learner's settings hold or name, by their names in the results."""
+    metrics = {}
+    for spec in getattr(learner, "metrics", None) or ():
+        if isinstance(spec, Metric):
+            metrics[spec.name] = spec
+        elif isinstance(spec, str) and ":" in spec:
+            named = Metric(spec)
+            with contextlib.suppress(ConfigError):  # a server need not have the parties' modules
+                metrics[named.name] = _load_declaration(named)
+
+    return metrics
+
+
+def list_declared_directions(learner: object) -> dict[str, Better]:
+    """Return the direction of each of a learner's own metrics that declares one, by name."""
+    return {name: metric.better for name, metric in own_metrics(learner).items() if metric.better is not None}
 
 
 def probabilities(logits: Array) -> Array:
@@ -614,7 +645,8 @@ def measure(metrics: Mapping[str, Metric], target: Array, score: Array, *, numbe
         numbers: whether the scores are regression predictions.
     """
     results: dict[str, float] = {}
-    for name, metric in metrics.items():
+    for name, given in metrics.items():
+        metric = _load_declaration(given)
         if numbers and metric.reads == "scores":
             _require_binary_targets(name, target)
 

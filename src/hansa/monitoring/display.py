@@ -44,11 +44,12 @@ def render_summary(run: SavedRun) -> str:
         notes += run.statement.summarize()
     head += "".join(f"<br>{text(note)}" for note in notes if note)
 
-    metric = saved_run.select_primary_metric(run.records)
+    metric = saved_run.select_primary_metric(run.records, directions=run.directions)
     baselines = headline.get_baselines(metric, run.table("baselines"))
     points = [(record.round, value) for record, value in saved_run.series(run.records, metric)]
     if baselines:
-        comparison = f'<div style="max-width: 34rem">{headline.render_result_chart(metric, points, baselines)}</div>'
+        chart = headline.render_result_chart(metric, points, baselines, directions=run.directions)
+        comparison = f'<div style="max-width: 34rem">{chart}</div>'
     else:
         comparison = ""
 

@@ -29,7 +29,7 @@ from hansa.remote import job as jobs
 from hansa.remote.job import Job, notify
 from hansa.remote.plan_source import PlanSource, Roles, read_source
 from hansa.remote.run import RemoteRun
-from hansa.remote.submission import check_source, submit_source
+from hansa.remote.submission import check_source, list_plan_warnings, submit_source
 from hansa.reporting.svg_charts import text
 from hansa.simulation.run import Run
 
@@ -195,9 +195,9 @@ class Federation:
                 join_timeout=join_timeout,
                 roles=roles,
             )
-            if check:
-                for warning in check_source(credentials, source):
-                    warnings.warn(warning, stacklevel=2)
+            texts = check_source(credentials, source) if check else list_plan_warnings(source)
+            for text in texts:
+                warnings.warn(text, stacklevel=2)
 
             run = submit_source(credentials, source, build_model, notify)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from hansa.data.forms import check_options
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.wire import api
@@ -14,8 +15,13 @@ from hansa.remote.plan_check import check_plan
 from hansa.remote.plan_source import Notify, PlanSource, pack
 
 
+def list_plan_warnings(source: PlanSource) -> list[str]:
+    """Return the warnings about the plan's own settings; none if this machine lacks a library to parse it."""
+    return [] if source.plan is None else check_options(source.plan)
+
+
 def check_source(credentials: Credentials, source: PlanSource) -> list[str]:
-    """Check a plan against the data catalogue, if the hub has one, and return the warnings.
+    """Check a plan against the data catalogue, if the hub has one, and return its warnings and the plan's own.
 
     Raises:
         PlanError: nodes would refuse the plan, or fail on it.
@@ -34,7 +40,7 @@ def check_source(credentials: Credentials, source: PlanSource) -> list[str]:
             )
         raise PlanError(errors, source.label)
 
-    return findings.warnings
+    return list_plan_warnings(source) + findings.warnings
 
 
 def submit_source(credentials: Credentials, source: PlanSource, build_model: bool, notify: Notify) -> str:

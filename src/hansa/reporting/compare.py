@@ -26,6 +26,7 @@ from hansa.config.toml import tables_of
 from hansa.core.escaping import printable
 from hansa.errors import ConfigError, nearest
 from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.metrics import Better
 from hansa.privacy.lineage import compose, deduplicate
 from hansa.reporting import facts
 from hansa.reporting.svg_charts import shorten
@@ -113,6 +114,7 @@ class Comparison:
         settings: each setting that differs, with its value in each run's plan; None where a plan does not have it.
         display_settings: the same in the standard spelling; ``settings`` has the canonical one.
         privacy: sentences on the DP guarantee of each run, and of all runs together.
+        directions: those that the runs' own metrics declare.
     """
 
     rows: tuple[Row, ...]
@@ -120,6 +122,7 @@ class Comparison:
     settings: Mapping[str, tuple[Any, ...]]
     display_settings: Mapping[str, tuple[Any, ...]] = field(default_factory=dict, kw_only=True, compare=False)
     privacy: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
+    directions: Mapping[str, Better] = field(default_factory=dict, kw_only=True, compare=False)
 
     @property
     def repeats(self) -> bool:
@@ -206,7 +209,7 @@ class Comparison:
     def _metric_lines(self, metric: str) -> list[list[str]]:
         """Return the line of a metric's final values, and one of its best values if any run was better earlier."""
         final_line = [metric, *(_format_metric(row.final, metric) for row in self.rows)]
-        if saved_run.is_quality_metric(metric):
+        if saved_run.is_quality_metric(metric, directions=self.directions):
             final_line += self._spread_cell([row.final.get(metric) for row in self.rows])
 
         was_better_earlier = any(metric in row.best and row.best[metric] != row.final.get(metric) for row in self.rows)
@@ -243,7 +246,7 @@ class Comparison:
 
         lines = [["mean ± std", *heads]]
         for metric in self._metrics():
-            if saved_run.is_quality_metric(metric):
+            if saved_run.is_quality_metric(metric, directions=self.directions):
                 cells = [str(by_metric.get(metric, "-")) for by_metric in spreads]
                 lines.append([f"  {metric}", *cells])
         return lines
@@ -285,7 +288,7 @@ class Comparison:
 
     def _target_lines(self, metric: str, value: float) -> list[list[str]]:
         """Return the lines that say when each run first met the target."""
-        sign = "<=" if smaller_is_better(metric) else ">="
+        sign = "<=" if smaller_is_better(metric, directions=self.directions) else ">="
         reached = [row.reached for row in self.rows]
         rounds = ["-" if point is None else f"{point.round:,}" for point in reached]
         seconds = ["-" if point is None else f"{point.seconds:,.1f}" for point in reached]
@@ -332,7 +335,9 @@ def compare_runs(
         rows = tuple(replace(row, name=name) for row, name in zip(rows, names, strict=True))
 
     displayed = _fill_in_defaults(standard, runs)
-    return Comparison(rows, target, canonical, display_settings=displayed, privacy=_describe_privacy(runs, rows))
+    directions = {name: better for run in runs for name, better in run.directions.items()}
+    privacy = _describe_privacy(runs, rows)
+    return Comparison(rows, target, canonical, display_settings=displayed, privacy=privacy, directions=directions)
 
 
 def _fill_in_defaults(
@@ -405,14 +410,15 @@ def _final_spreads(runs: Sequence[Row]) -> dict[str, MeanStd]:
 def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
     """Return a run's totals, and its final and best metrics."""
     records = run.records
+    directions = run.directions
     final: dict[str, float | None] = {}
     best: dict[str, float] = {}
     for record in records:
         for metric, raw in record.metrics.items():
             value = finite(raw)
             final[metric] = value
-            if value is not None and saved_run.is_quality_metric(metric):
-                better = min if smaller_is_better(metric) else max
+            if value is not None and saved_run.is_quality_metric(metric, directions=directions):
+                better = min if smaller_is_better(metric, directions=directions) else max
                 best[metric] = better(best.get(metric, value), value)
 
     seconds = run.number("seconds")
@@ -447,7 +453,7 @@ def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
 
 def _find_target_round(run: SavedRun, metric: str, goal: float) -> TimeToTarget | None:
     """Return the first round in which a metric was at least as good as ``goal``; None if there is none."""
-    minimize = smaller_is_better(metric)
+    minimize = smaller_is_better(metric, directions=run.directions)
     seconds = 0.0
     for record in run.records:
         seconds += record.seconds

@@ -90,14 +90,14 @@ def render_party_charts(run: SavedRun, only: str = "", skip: str = "") -> list[s
         selected = [name for name in names if name == strip_split(only)]
     else:
         selected = [name for name in names if name != strip_split(skip)]
-    return [_party_chart(last, metric) for metric in selected]
+    return [_party_chart(run, last, metric) for metric in selected]
 
 
-def _party_chart(last: RoundRecord, metric: str) -> str:
+def _party_chart(run: SavedRun, last: RoundRecord, metric: str) -> str:
     """Chart a metric of each party, with the worst decile marked: as bars, or as a histogram if there are many."""
     values = {party: party_metrics[metric] for party, party_metrics in last.parties.items() if metric in party_metrics}
-    minimize = smaller_is_better(metric)
-    is_quality_metric = saved_run.is_quality_metric(f"party_{metric}")
+    minimize = smaller_is_better(metric, directions=run.directions)
+    is_quality_metric = saved_run.is_quality_metric(f"party_{metric}", directions=run.directions)
 
     # The worst first; a value that is not finite counts as worse than any number.
     ordered = sorted(values, key=lambda party: _badness(values[party], minimize), reverse=True)
@@ -130,8 +130,8 @@ def metrics(run: SavedRun) -> str:
         finite_points = [(record, value) for record, value in points if value is not None]
 
         best_cells = ["", ""]
-        if finite_points and saved_run.is_quality_metric(metric):
-            pick = min if smaller_is_better(metric) else max
+        if finite_points and saved_run.is_quality_metric(metric, directions=run.directions):
+            pick = min if smaller_is_better(metric, directions=run.directions) else max
             best_record, best_value = pick(finite_points, key=lambda point: point[1])
             best_cells = [number(best_value), str(best_record.round)]
 
@@ -216,7 +216,7 @@ def curves(run: SavedRun) -> str:
     has_virtual_time = run.virtual and len({record.time for record in records}) > 1
     if has_virtual_time:
         for chart, metrics in groups.items():
-            if any(saved_run.is_quality_metric(metric) for metric in metrics.values()):
+            if any(saved_run.is_quality_metric(metric, directions=run.directions) for metric in metrics.values()):
                 charts.append(_render_curve(run, chart, metrics, virtual=True))
 
     return f'<div class="charts">{"".join(charts)}</div>'
@@ -238,7 +238,7 @@ def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
 
         # Skip constant counters, unless they are a limit drawn in an existing chart.
         varies = len(set(values)) > 1
-        if saved_run.is_quality_metric(metric) or varies or chart in groups:
+        if saved_run.is_quality_metric(metric, directions=run.directions) or varies or chart in groups:
             groups.setdefault(chart, {})[line] = metric
 
     return groups
@@ -377,7 +377,7 @@ def _defaults(run: SavedRun) -> list[tuple[str, Any]]:
 
 def _render_party_metrics(run: SavedRun) -> str:
     # The primary metric's chart is in the section on the participants.
-    charts = render_party_charts(run, skip=saved_run.select_primary_metric(run.records))
+    charts = render_party_charts(run, skip=saved_run.select_primary_metric(run.records, directions=run.directions))
     return f'<div class="charts">{join_blocks(charts)}</div>' if charts else ""
 
 

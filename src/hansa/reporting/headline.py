@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from hansa.artifacts.strict_json import finite
 from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.metrics import Better
 from hansa.reporting import svg_charts
 from hansa.reporting.svg_charts import Series, number
 
@@ -124,7 +125,12 @@ def get_party_baselines(metric: str, metrics: Mapping[str, float]) -> dict[str, 
 
 
 def render_result_chart(
-    metric: str, points: Sequence[tuple[float, float | None]], baselines: Mapping[str, float], vertical: bool = False
+    metric: str,
+    points: Sequence[tuple[float, float | None]],
+    baselines: Mapping[str, float],
+    vertical: bool = False,
+    *,
+    directions: Mapping[str, Better] | None = None,
 ) -> str:
     """Render the result as SVG: a bar chart if there are baselines, otherwise a learning curve.
 
@@ -133,11 +139,12 @@ def render_result_chart(
         points: (round, value) pairs; the last finite value is the result.
         baselines: the baselines, as returned by :func:`get_baselines`.
         vertical: as for :func:`describe_split`.
+        directions: those that the run's own metrics declare.
     """
     stem = strip_split(metric)
     name = describe_metric(stem)
     name = name[:1].upper() + name[1:]
-    direction = ", lower is better" if smaller_is_better(metric) else ""
+    direction = ", lower is better" if smaller_is_better(metric, directions=directions) else ""
     split = describe_split(metric, vertical)
 
     final = next((value for _, value in reversed(points) if value is not None), None)

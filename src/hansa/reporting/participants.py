@@ -181,7 +181,7 @@ def _render_exclusions(run: SavedRun) -> str:
 
 def _render_quality(run: SavedRun) -> str:
     """Render the chart of the primary metric by party; empty if the parties did not report it."""
-    metric = saved_run.select_primary_metric(run.records)
+    metric = saved_run.select_primary_metric(run.records, directions=run.directions)
     charts = render_party_charts(run, only=metric) if metric else []
     if not charts:
         return ""

@@ -101,7 +101,7 @@ def result_picture(folder: Path) -> str:
         raise ConfigError(f"{folder} has nothing to plot: {_NO_METRIC}")
 
     vertical = facts.get_kind(run).layout == "vertical"
-    return svg_charts.standalone(render_result_chart(metric, points, baselines, vertical))
+    return svg_charts.standalone(render_result_chart(metric, points, baselines, vertical, directions=run.directions))
 
 
 def render_report(run: SavedRun) -> str:
@@ -240,7 +240,7 @@ def _format_date(began: float | None) -> str:
 
 def _get_primary_metric(run: SavedRun) -> tuple[str, _Points, Mapping[str, float]]:
     """Return the primary metric, its values by round and its baseline values."""
-    metric = saved_run.select_primary_metric(run.records)
+    metric = saved_run.select_primary_metric(run.records, directions=run.directions)
     if not metric:
         return "", [], {}
 
@@ -274,7 +274,8 @@ def _render_result(run: SavedRun, at: str) -> str:
     # The console draws the learning curves itself.
     charts = []
     if baselines or (len(points) > 1 and not at):
-        charts.append(render_result_chart(metric, points, baselines, vertical=kind.layout == "vertical"))
+        vertical = kind.layout == "vertical"
+        charts.append(render_result_chart(metric, points, baselines, vertical, directions=run.directions))
     charts += classification.draw_classification(run)
     grid = f'<div class="charts">{join_blocks(charts)}</div>' if charts else ""
 
@@ -303,7 +304,8 @@ def _render_lead(run: SavedRun, metric: str, points: _Points, baselines: Mapping
 
     first_round, first = points[0]
     initial = first if first_round == 0 else None
-    return lead + paragraph(describe_result(final, initial, baselines, smaller_is_better(metric)))
+    minimize = smaller_is_better(metric, directions=run.directions)
+    return lead + paragraph(describe_result(final, initial, baselines, minimize))
 
 
 def _choose_subject(run: SavedRun, last_round: int) -> str:

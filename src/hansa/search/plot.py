@@ -17,7 +17,9 @@ MAX_CHARTED_SETTINGS: Final = 3
 """The maximum number of hyperparameters that get a chart."""
 
 
-def plot_search(trials: Sequence[Trial], metric: str, space: Mapping[str, Range | tuple[Any, ...]]) -> str:
+def plot_search(
+    trials: Sequence[Trial], metric: str, space: Mapping[str, Range | tuple[Any, ...]], *, minimize: bool | None = None
+) -> str:
     """Render the search's charts as a standalone SVG document.
 
     >>> from hansa.search import Trial
@@ -29,9 +31,13 @@ def plot_search(trials: Sequence[Trial], metric: str, space: Mapping[str, Range 
         trials: the search's trials; only completed ones with a value are plotted.
         metric: the objective metric.
         space: the search space, by setting.
+        minimize: whether a smaller value is better; None infers it from the metric's name.
     """
+    if minimize is None:
+        minimize = smaller_is_better(metric)
+
     completed = [(trial, trial.value) for trial in trials if trial.state == "complete" and trial.value is not None]
-    progress_chart = _plot_progress(completed, metric)
+    progress_chart = _plot_progress(completed, metric, minimize)
 
     setting_charts: list[str] = []
     for setting, values in space.items():
@@ -44,11 +50,11 @@ def plot_search(trials: Sequence[Trial], metric: str, space: Mapping[str, Range 
     return svg_charts.standalone(progress_chart, *setting_charts)
 
 
-def _plot_progress(completed: Sequence[tuple[Trial, float]], metric: str) -> str:
+def _plot_progress(completed: Sequence[tuple[Trial, float]], metric: str, minimize: bool) -> str:
     """Chart each trial's value by its number, with the best value so far."""
     numbers = [trial.number for trial, _ in completed]
     values = [value for _, value in completed]
-    best_so_far = accumulate(values, min if smaller_is_better(metric) else max)
+    best_so_far = accumulate(values, min if minimize else max)
 
     series = [
         _scatter("trial", list(zip(numbers, values, strict=True))),

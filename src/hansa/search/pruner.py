@@ -12,7 +12,6 @@ from statistics import median
 from typing import Final, final
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
-from hansa.learners.metric_distribution import smaller_is_better
 from hansa.search.settings import Search
 
 _MIN_TRIALS: Final = 4
@@ -37,7 +36,7 @@ class MedianPruner:
     def __init__(self, search: Search, curves: Sequence[Mapping[int, float]]) -> None:
         self._search = search
         self._curves = curves
-        self._sign = -1.0 if smaller_is_better(search.metric) else 1.0  # larger signed values are better
+        self._sign = -1.0 if search.minimizes else 1.0  # larger signed values are better
         self._best = -math.inf
         self.pruned = False
         self.last: float | None = None

@@ -9,7 +9,6 @@ from typing import Any, Literal, final
 from hansa.artifacts.saved_run import read_run
 from hansa.artifacts.strict_json import dumps
 from hansa.errors import ConfigError, MissingExtra
-from hansa.learners.metric_distribution import smaller_is_better
 from hansa.search.settings import Search
 from hansa.search.space import Range, read
 from hansa.search.trial import Trial
@@ -45,7 +44,7 @@ class Sampler:
         self._values = read(search.space)
         self._space = {name: _to_distribution(values) for name, values in self._values.items()}
 
-        direction: Literal["minimize", "maximize"] = "minimize" if smaller_is_better(search.metric) else "maximize"
+        direction: Literal["minimize", "maximize"] = "minimize" if search.minimizes else "maximize"
         self._study = optuna.create_study(direction=direction)
         self._pending: dict[int, Any] = {}  # Optuna's trials that were sampled but have not finished, by number
         self.curves: list[Mapping[int, float]] = []

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any, final
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, final
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.errors import ConfigError
+from hansa.learners.metrics import Metric, direction
 from hansa.search.space import read
 
 
@@ -27,6 +29,8 @@ class Search:
             results, so changing this changes which trials are sampled.
         epsilon: the privacy budget of the whole search; required if the plan has a privacy budget, and optional with
             ``label_epsilon``.
+        mode: ``"max"`` if a larger metric is better, ``"min"`` if a smaller one is; ``"auto"`` takes the direction that the
+            metric declares, or else that its name implies.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -39,6 +43,7 @@ class Search:
     prune: bool = True
     parallel: int = 1
     epsilon: float | None = None
+    mode: Literal["auto", "max", "min"] = field(default="auto", kw_only=True)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -46,7 +51,33 @@ class Search:
             raise ConfigError(f"[search] trials must be at least 1, not {self.trials}")
 
         validation.count("[search] parallel", self.parallel)
+        validation.choice("[search] mode", self.mode, ("auto", "max", "min"))
         if not self.space:
             raise ConfigError("[search] space is empty; add at least one setting")
 
         read(self.space)
+
+    @property
+    def minimizes(self) -> bool:
+        """Whether a smaller metric is better. With the mode ``"auto"``, only its name can tell."""
+        if self.mode == "auto":
+            return direction(self.metric) == "smaller"
+        return self.mode == "min"
+
+
+def resolve_mode(search: Search, known: Mapping[str, Metric]) -> Search:
+    """Return the search with a mode of ``"max"`` or ``"min"``, given the metrics that the learner's settings define.
+
+    Raises:
+        ConfigError: neither the search nor the metric tells its direction.
+    """
+    if search.mode != "auto":
+        return search
+
+    better = direction(search.metric, known)
+    if better is None:
+        raise ConfigError(
+            f"[search] metric: is a larger {search.metric!r} better, or a smaller? Check its spelling, and set mode to 'max'"
+            " or 'min'"
+        )
+    return replace(search, mode="min" if better == "smaller" else "max")

@@ -23,6 +23,7 @@ from hansa.core.privacy.claim import DPClaim
 from hansa.errors import ConfigError, HansaError, nearest
 from hansa.plan import Plan
 from hansa.privacy.claims import list_claims
+from hansa.search.plan_warnings import hide_shown_warnings
 from hansa.search.pruner import MedianPruner
 from hansa.search.settings import Search
 from hansa.search.trial import Trial
@@ -104,9 +105,15 @@ class TrialRunner:
         folder = self.folder / f"trial-{provisional.number}"
         pruner = MedianPruner(search, curves)
         try:
-            run = simulate(
-                plan, settings=build_settings(tables), folder=folder, replace=True, trackers=[pruner], progress=False
-            )
+            with hide_shown_warnings(plan, is_first_trial=provisional.number == 1):
+                run = simulate(
+                    plan,
+                    settings=build_settings(tables),
+                    folder=folder,
+                    replace=True,
+                    trackers=[pruner],
+                    progress=False,
+                )
             if run.status == "completed" and search.metric not in run.metrics:
                 raise ConfigError(
                     f"[search] metric: the run has no {search.metric!r}; {nearest(search.metric, run.metrics)}"

@@ -10,7 +10,7 @@ The search folder holds one run folder per trial, and:
 
     search.json    the settings that identify the search, so that no other one resumes from the folder
     trials.jsonl   one record per trial, saved after each batch of concurrent trials
-    best.toml      the plan with the best trial's settings
+    best.toml      the plan with the best trial's settings, and absolute paths
     search.svg     the charts
 
 Source: Kuo et al., "On Noisy Evaluation in Federated Hyperparameter Tuning", MLSys 2023, for the evaluation; Akiba et
@@ -41,16 +41,18 @@ from hansa.core.platforms import replace_file
 from hansa.core.privacy.claim import format_epsilon
 from hansa.core.privacy.relation import Relation
 from hansa.errors import ConfigError
-from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.metrics import own_metrics
 from hansa.monitoring.run_folder import add_ancestors, holds_run
 from hansa.privacy.lineage import compose_claims
 from hansa.privacy.renyi_filter import RELATIONS
+from hansa.search.plan_paths import make_paths_absolute
+from hansa.search.plan_warnings import WarningLog
 from hansa.search.plot import plot_search
 from hansa.search.sampler import Sampler
-from hansa.search.settings import Search
+from hansa.search.settings import Search, resolve_mode
 from hansa.search.space import read
 from hansa.search.trial import Trial
-from hansa.search.trial_runner import TrialRunner, get_trial_budget, with_settings
+from hansa.search.trial_runner import INTERRUPTED_NOTE, TrialRunner, get_trial_budget, with_settings
 from hansa.simulation.parallel_runs import process_pool_map
 from hansa.simulation.settings import TABLES
 
@@ -104,13 +106,15 @@ def tune(
 
     Raises:
         MissingExtra: the ``search`` extra is not installed.
-        ConfigError: the plan has no ``[search]`` table, a setting is unknown, or the folder holds a different search.
+        ConfigError: the plan has no ``[search]`` table, a setting or the metric's direction is unknown, or the folder holds a
+            different search.
     """
     plan, tables = plans.load(file, {**TABLES, "search": Search})
     if "search" not in tables:
         raise ConfigError(f"{file} has no [search] table; add one with the search space")
 
     search = _apply_overrides(tables["search"], change or {})
+    search = resolve_mode(search, own_metrics(plan.learner))
     get_trial_budget(plan, search)  # rejects an unaccounted privacy loss before anything is written
     data = {name: table for name, table in tables_of(read_toml_text(file)).items() if name != "search"}
     runner = TrialRunner(search, data, file, folder)
@@ -121,12 +125,14 @@ def tune(
         trials = [_charge_labels(trial, runner) for trial in trials]
 
     _run_trials(trials, runner, watch)
-    (folder / PLOT).write_text(plot_search(trials, search.metric, read(search.space)), encoding="utf-8")
+    plot = plot_search(trials, search.metric, read(search.space), minimize=search.minimizes)
+    (folder / PLOT).write_text(plot, encoding="utf-8")
 
-    best = _select_best(trials, search.metric)
+    best = _select_best(trials, search.minimizes)
     best_plan = ""
     if best is not None:
-        best_plan = plans.to_toml(to_standard(with_settings(data, best.settings)))
+        best_tables = to_standard(with_settings(data, best.settings))
+        best_plan = plans.to_toml(make_paths_absolute(best_tables, file.parent))
         (folder / BEST).write_text(best_plan, encoding="utf-8")
 
     return SearchResult(trials, best, best_plan, privacy=_describe_spend(trials, runner))
@@ -144,6 +150,7 @@ def _run_trials(trials: list[Trial], runner: TrialRunner, watch: Callable[[Trial
     """Run the remaining trials in batches, appending each to ``trials`` and saving them after every batch."""
     folder = runner.folder
     sampler = Sampler(runner.search, folder, trials)
+    warning_log = WarningLog()
     with ExitStack() as stack:
         stack.callback(_link_trials, folder, trials)  # also after an interruption
         parallel_map = stack.enter_context(process_pool_map(runner.search.parallel))
@@ -151,6 +158,11 @@ def _run_trials(trials: list[Trial], runner: TrialRunner, watch: Callable[[Trial
             batch = _sample_batch(trials, sampler, runner)
             if not batch:
                 break
+
+            for pending in batch:
+                if pending.note == INTERRUPTED_NOTE:  # its plan is valid
+                    plan, _ = runner.plan(pending.number, pending.settings)
+                    warning_log.show_new(plan)
 
             # Save the provisional records of DP trials first, so that their privacy loss counts even after a crash.
             if any(pending.epsilon for pending in batch):
@@ -206,7 +218,7 @@ def _link_trials(folder: Path, trials: Sequence[Trial]) -> None:
 
 def _apply_overrides(search: Search, change: Mapping[str, Any]) -> Search:
     """Return the search with some settings changed. Its space cannot be overridden."""
-    unknown = change.keys() - {"metric", "trials", "seed", "prune", "parallel", "epsilon"}
+    unknown = change.keys() - {"metric", "mode", "trials", "seed", "prune", "parallel", "epsilon"}
     if unknown:
         raise ConfigError(f"a search has no setting {min(unknown)!r}")
     return replace(search, **change)
@@ -276,8 +288,8 @@ def _save_trials(folder: Path, trials: Sequence[Trial]) -> None:
     replace_file(temporary, folder / TRIALS)
 
 
-def _select_best(trials: Sequence[Trial], metric: str) -> Trial | None:
+def _select_best(trials: Sequence[Trial], minimize: bool) -> Trial | None:
     """Return the completed trial with the best value; None if none completed."""
     completed = [trial for trial in trials if trial.state == "complete" and trial.value is not None]
-    pick = min if smaller_is_better(metric) else max
+    pick = min if minimize else max
     return pick(completed, key=lambda trial: trial.value or 0.0) if completed else None

@@ -57,6 +57,7 @@ from hansa.errors import (
     nearest,
 )
 from hansa.learners.error_hints import remedy
+from hansa.learners.metrics import list_declared_directions
 from hansa.monitoring.run_folder import RunFolder
 from hansa.plan import Plan
 from hansa.privacy.lineage import Ancestor
@@ -318,6 +319,8 @@ class Session:
 
         if self.folder is not None:
             self.folder.write_features(self.data)
+            directions = list_declared_directions(self.plan.learner)
+            self.folder.annotate({"directions": directions} if directions else {})
             self.folder.annotate({"plan_data": False} if self.ignores_plan_data else {})
 
     def _settings_to_record(self) -> dict[str, Any]:

@@ -60,9 +60,9 @@ def submit(
     source = plan_source.read_source(file, override_code(overrides, code), hint)
     source = source.place(data=data, parties=parties, min_parties=min_parties, server=server, join_timeout=timeout)
     credentials = client.credentials_at(home_dir)
-    if check:
-        for warning in submission.check_source(credentials, source):
-            hint(f"warning: {warning}")
+    warnings = submission.check_source(credentials, source) if check else submission.list_plan_warnings(source)
+    for warning in warnings:
+        hint(f"warning: {warning}")
 
     run = submission.submit_source(credentials, source, build_model, hint)
     if watch:

@@ -41,11 +41,16 @@ def tune(
         Path | None, typer.Option(metavar="DIR", help="The output folder. If it holds this search, the search resumes.")
     ] = None,
     json: Json = False,
+    *,
+    mode: Annotated[
+        str | None,
+        typer.Option(metavar="max|min", help="Whether to maximize or minimize. Default: from [search], or the metric."),
+    ] = None,
 ) -> None:
     """Run a hyperparameter search over a plan's settings."""
     require_for_plan(file, Need("search"))
     folder = out or numbered(Path("runs", f"{file.stem}-search-*"))
-    options = {"trials": trials, "metric": metric, "parallel": parallel}
+    options = {"trials": trials, "metric": metric, "mode": mode, "parallel": parallel}
     overrides: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
 
     def print_trial(trial: Trial) -> None:
