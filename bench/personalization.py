@@ -47,7 +47,8 @@ def measure(size: Size) -> Iterator[Figure]:
     data = hs.data.load("sklearn:digits").partition(rows, parties=size.of(PARTIES, 2), seed=0, test=0.0)
     for name, (protocol, steps) in PROTOCOLS.items():
         for kind, learner in LEARNERS.items():
-            sides = [(protocol, learner), (hs.FedAvg, replace(learner, **steps))]
+            batched = replace(learner, batch_size=steps.get("batch_size", BATCH))
+            sides = [(protocol, batched), (hs.FedAvg, replace(learner, **steps))]
             times = [[time_round(*side, data, size.of(3, 1)) for side in sides] for _ in range(size.of(5, 1))]
             personalized, fedavg = (median(column) for column in zip(*times, strict=True))
             yield Figure(

@@ -14,7 +14,6 @@ import hansa as hs
 from hansa.aggregation import Contribution
 from hansa.config import registry
 from hansa.core.examples import Examples
-from hansa.core.learner import LocalWork
 from hansa.core.params import Params
 from hansa.core.protocol import CollectRequest
 from hansa.core.rng import Key
@@ -113,15 +112,6 @@ def test_fedlc_lowers_logits_of_rare_classes_during_training() -> None:
     np.testing.assert_allclose(params["weight"], -0.5 * grad.T @ x / 12, atol=1e-7)
     np.testing.assert_allclose(params["bias"], -0.5 * grad.mean(0), atol=1e-7)
     assert not params["weight"][1].any()
-
-
-@pytest.mark.parametrize("kind", [hs.FedSAM, hs.PerFedAvg])
-def test_custom_local_steps_preserve_client_weight(kind: Any) -> None:
-    learner, (x, y) = LeastSquares(), DATA.arrays[0]
-    weighted = Examples(x, y, weights=np.full(len(y), 2.5))
-    params = learner.init(Key.root(0), weighted)
-    update = kind(**settings()).algorithm(learner).fit(params, weighted, LocalWork(1), Key.root(1))
-    assert update.weight == 2.5 * len(y)
 
 
 def test_bias_probe_tolerates_large_logits() -> None:
@@ -225,10 +215,6 @@ def test_unsupported_configuration_is_rejected() -> None:
     for kind in (hs.FedCM, hs.MimeLite):
         with pytest.raises(PlanError, match="needs a learner whose optimizer is SGD"):
             hs.Plan(kind(**settings()), adam)
-    decayed: Any = hs.learners.MLP(optimizer=hs.SGD(0.1, weight_decay=0.01))
-    for own_steps in (hs.FedSAM, hs.MOON, hs.PerFedAvg, hs.PFedMe):
-        with pytest.raises(PlanError, match="needs SGD without weight decay"):
-            hs.Plan(own_steps(**settings()), decayed)
     with pytest.raises(ConfigError, match=r"FedExP\.max_server_learning_rate must be at least 1"):
         hs.FedExP(**settings(most=0.5))
 
@@ -329,8 +315,7 @@ def test_moons_steps_follow_the_gradient_of_its_objective() -> None:
     for _ in range(2):
         w = w - 0.2 * np.array([(objective(w + h) - objective(w - h)) / 2e-6 for h in perturbations])
     local = ClientRound(2, received, {}, {"last model": last.flat})
-    (local_pass,) = algorithm.passes(local)  # type: ignore[misc]
-    update, slots = algorithm.report(local, local_pass.fit(received, rows, local_pass.work, Key.root(2)))  # type: ignore[misc]
+    update, slots = algorithm.report(local, learner.fit(received, rows, algorithm.work(local), Key.root(2)))
     np.testing.assert_allclose(slots["last model"], w, atol=1e-7)
     np.testing.assert_allclose(update.delta.array, w - received.flat, atol=1e-7)
 

@@ -151,11 +151,9 @@ def test_perfedavg_personalizes_with_one_gradient_step() -> None:
     train, personalized = DATA.shard(0).train, outcome.personal(DATA.names[0], DATA.shard(0).train)
     adapted = model(outcome) - 0.2 * learner.gradient(outcome.params, train)
     np.testing.assert_allclose(personalized.flat, adapted, atol=1e-12)
-    with pytest.raises(PlanError, match="needs gradients, which Softmax does not return"):
-        hs.PerFedAvg(rounds=1, cohort=1).algorithm(hs.learners.Softmax(private=hs.learners.DPSGDConfig(1.0, bound=1.0)))
-    one_example = SmallData([(np.ones((1, 2)), np.ones(1))])
-    failed = run(hs.PerFedAvg(rounds=1, cohort=1), one_example, learner)
-    assert "needs 2 training examples" in str(failed.failures[0].error)
+    private = hs.learners.Softmax(private=hs.learners.DPSGDConfig(1.0, bound=1.0))
+    with pytest.raises(PlanError, match=r"its own gradients in each local step.* with dp_sgd"):
+        hs.Plan(hs.PerFedAvg(rounds=1, cohort=1), private)
 
 
 def test_pfedme_matches_closed_form() -> None:

@@ -115,9 +115,3 @@ def test_global_model_without_statistics_is_not_a_baseline() -> None:
     evaluation = hs.Evaluation(compare=hs.horizontal.PersonalizationBaselines(("common",)))
     with pytest.raises(ConfigError, match="no complete global model"):
         hs.simulate(plan(hs.FedAvg(rounds=1, cohort=3, evaluation=evaluation)), DATA).raise_if_failed()
-
-
-@pytest.mark.parametrize("kind", [hs.PerFedAvg, hs.PFedMe])
-def test_gradient_based_algorithms_reject_running_statistics(kind: Any) -> None:
-    with pytest.raises(ConfigError, match="cannot train a model with running statistics"):
-        hs.simulate(plan(kind(rounds=1, cohort=3)), DATA).raise_if_failed()

@@ -171,7 +171,7 @@ def test_personalized_state_survives_restart(protocol: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "settings", "trainings"), [(hs.Ditto, {}, 2), (hs.PFedMe, {"local_steps": 3, "batch_size": 4}, 3)]
+    ("kind", "settings", "trainings"), [(hs.Ditto, {}, 2), (hs.PFedMe, {"local_steps": 3, "batch_size": 4}, 1)]
 )
 def test_local_passes_are_batched_across_clients(
     kind: Any, settings: Any, trainings: int, monkeypatch: pytest.MonkeyPatch

@@ -344,7 +344,6 @@ def check_invariants(run, has_local_statistics=False):
 
 
 NEEDS_OTHER_MODEL = {
-    **dict.fromkeys(("fedsam", "moon", "perfedavg", "pfedme"), "running statistics"),
     **dict.fromkeys(("fedex_lora", "flora", "hetlora", "rolora"), "LoRA|lora"),
     "ifca": "local tensors",
 }

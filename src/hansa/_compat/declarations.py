@@ -6,6 +6,7 @@ the records, :mod:`hansa._compat.former_attributes` derives the attributes in tu
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
@@ -71,9 +72,11 @@ def derive_capabilities(learner: Any) -> Capabilities:
     else:
         assumed |= OPTIONS.keys() - {"weight"}
 
+    optimizer = _describe_optimizer(learner)
     return Capabilities(
         features=features,
-        optimizer=_describe_optimizer(learner),
+        emulated=_list_emulated_features(learner, optimizer),
+        optimizer=optimizer,
         settings=_read_settings(learner),
         data_options=data_options,
         lazy_data="preferred" if getattr(learner, "reads_local_data", False) else "unsupported",
@@ -81,6 +84,23 @@ def derive_capabilities(learner: Any) -> Capabilities:
         has_local_tensors=has_local_tensors(learner),
         assumed=assumed,
     )
+
+
+def _list_emulated_features(learner: Any, optimizer: OptimizerInfo | None) -> list[Feature]:
+    """Return the features for which earlier releases ran their own steps on the learner, or shifted its biases."""
+    if uses_dp_sgd(learner):
+        return []
+
+    trains_parts = getattr(learner, "trains_parts", False)
+    emulated = [Feature.LOGIT_OFFSETS] if trains_parts else []
+    if optimizer is not None and not optimizer.has_layer_rates:
+        # pFedMe needed no method `gradient`, because one step of plain SGD reveals the gradient too.
+        is_plain_sgd = not optimizer.has_state and not optimizer.weight_decay
+        has_constant_rate = optimizer.schedule_unit in (None, "rounds")
+        if isinstance(learner, SupportsGradients) or (trains_parts and is_plain_sgd and has_constant_rate):
+            emulated.append(Feature.STEP_RULE)
+
+    return emulated
 
 
 def _describe_optimizer(learner: Any) -> OptimizerInfo | None:
@@ -95,12 +115,15 @@ def _describe_optimizer(learner: Any) -> OptimizerInfo | None:
 
 
 def _read_settings(learner: Any) -> dict[str, TrainingSetting]:
-    """Return the training settings that the learner has under their usual names. A class attribute is a field's default."""
+    """Return the training settings that the learner has under their usual names."""
+    parameters = inspect.signature(type(learner).__init__).parameters
+
     settings = {}
     for name in ("optimizer", "batch_size", "epochs"):
         if hasattr(learner, name):
             value = getattr(learner, name)
-            settings[name] = TrainingSetting(value, value == getattr(type(learner), name, None))
+            default = parameters[name].default if name in parameters else getattr(type(learner), name, None)
+            settings[name] = TrainingSetting(value, value == default)
 
     return settings
 

@@ -257,7 +257,6 @@ INTERNAL: Final = {
     "hansa.horizontal.fedsam": "hansa.horizontal.optimization.fedsam",
     "hansa.horizontal.fedsgd": "hansa.horizontal.optimization.fedsgd",
     "hansa.horizontal.flora": "hansa.horizontal.lora.flora",
-    "hansa.horizontal.gradients": "hansa.horizontal.engine.gradient_steps",
     "hansa.horizontal.hetlora": "hansa.horizontal.lora.hetlora",
     "hansa.horizontal.histograms": "hansa.horizontal.gbdt.client",
     "hansa.horizontal.ifca": "hansa.horizontal.personalization.ifca",

@@ -42,7 +42,7 @@ from hansa.core.capabilities.records import FULL_BATCH
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Extra
 from hansa.core.learner import Learner, LocalWork, SupportsRepresentations
-from hansa.core.local_step import ForwardPass, LossTerm, StepContext, StepRule, TrainingBatch
+from hansa.core.local_step import ForwardPass, LossTerm, StepContext, StepRule, TrainingBatch, VectorizedRule
 from hansa.core.params import Layout, Params
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array, Tensor
@@ -60,7 +60,10 @@ from hansa.horizontal.engine.algorithm import (
     get_positive_scalar,
     pack_vectors,
 )
+from hansa.horizontal.engine.label_counts import count_labels, count_logits
 from hansa.horizontal.engine.layer_names import match_tensors, select_batch_norm, select_head
+from hansa.horizontal.engine.local_settings import get_overrides, select_changed
+from hansa.horizontal.engine.logit_adjustment import to_output_offsets
 from hansa.horizontal.engine.server import Synchronous
 
 __all__ = [
@@ -81,6 +84,7 @@ __all__ = [
     "StepContext",
     "StepRule",
     "TrainingBatch",
+    "VectorizedRule",
     "Layout",
     "Params",
     "ThreatModel",
@@ -101,6 +105,11 @@ __all__ = [
     "get_optimizer",
     "get_positive_scalar",
     "pack_vectors",
+    "count_labels",
+    "count_logits",
+    "to_output_offsets",
+    "get_overrides",
+    "select_changed",
     "match_tensors",
     "select_batch_norm",
     "select_head",

@@ -69,7 +69,7 @@ class VectorizedRule:
     """Marks a step rule that is also correct for many clients at once, which makes the simulation of small models faster.
 
     A learner may then call it once for all clients whose rules are equal, with vectors of shape (clients, size). The rule may use
-    only ``params``, ``learning_rate`` and ``gradient``, and must not mix the rows.
+    only ``params``, ``learning_rate`` and ``gradient`` without ``new_batch``, and must not mix the rows.
     """
 
     rule: StepRule

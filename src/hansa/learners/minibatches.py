@@ -142,10 +142,13 @@ def draw_batch(schedule: Minibatches, rng: Key, step: int, draw: int) -> npt.NDA
 
     New batches continue the step's order, and wrap around at its end. A step's batches are thus disjoint while the examples last.
     """
-    order_index, batch_index = divmod(step, schedule.per_order)
-    order = rng.permutation(schedule.examples, order_index)
+    order = rng.permutation(schedule.examples, step // schedule.per_order)
+    return take_batch(schedule, order, step, draw)
 
-    start = batch_index * schedule.batch
+
+def take_batch(schedule: Minibatches, order: npt.NDArray[np.int64], step: int, draw: int) -> npt.NDArray[np.int64]:
+    """Return what :func:`draw_batch` returns, given the step's order of the examples."""
+    start = (step % schedule.per_order) * schedule.batch
     size = schedule.size(step)
     if draw > 0:
         start += size + (draw - 1) * schedule.batch

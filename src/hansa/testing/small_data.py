@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias, final
 
@@ -21,7 +20,10 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Dense, Tensor
 from hansa.core.update import Update
 from hansa.data import FederatedData
-from hansa.learners.optimizers import SGD, learning_rate
+from hansa.learners.logit_offsets import check_offsets
+from hansa.learners.minibatches import batches, minibatches, rates
+from hansa.learners.optimizers import SGD
+from hansa.learners.step_rules import STEP_FEATURES, RuleRunner, StepBatch
 
 Vector: TypeAlias = npt.NDArray[np.float64]
 """A float64 array, as used by test oracles."""
@@ -131,7 +133,7 @@ class LeastSquares:
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
         return Capabilities(
-            features=BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS},
+            features=BASIC_FEATURES | PARTIAL_TRAINING | STEP_FEATURES | {Feature.TRAINING_LOSS},
             optimizer=self.optimizer.describe(),
             settings=read_settings(self, "optimizer", "batch_size", "epochs"),
         )
@@ -156,22 +158,42 @@ class LeastSquares:
         frozen = make_frozen_mask(params.layout, work.trainable)
 
         x = data.x
-        y = data.y
+        offsets = check_offsets(work.logit_offsets, 1)
+        y = data.y if offsets is None else data.y - offsets  # adding to the predictions is subtracting from the targets
+        schedule = minibatches(
+            len(y), work, batch_size=self.batch_size, epochs=self.epochs, steps=None, drop_last=False
+        )
+
+        def compute_gradient(at: Vector, batch: StepBatch) -> Vector:
+            rows = batch.indices
+            return x[rows].T @ (x[rows] @ at - y[rows]) / len(rows)
+
+        runner = None
+        if work.step_rule is not None:
+            runner = RuleRunner(
+                rule=work.step_rule, schedule=schedule, rng=rng, sample_weights=None, compute_gradient=compute_gradient
+            )
+
         w = start.copy()
         velocity = np.zeros_like(start)
         losses = []
-        for step, (epoch, rows) in enumerate(self._batches(len(y), work, rng)):
+        steps = zip(batches(schedule, rng), rates(self.optimizer, work, schedule), strict=True)
+        for step, (rows, rate) in enumerate(steps):
             residual = x[rows] @ w - y[rows]
             losses.append(0.5 * float(np.mean(residual**2)))
 
-            gradient = x[rows].T @ residual / len(rows) + work.proximal * (w - start)
+            gradient = x[rows].T @ residual / len(rows)
+            if runner is not None:
+                gradient = runner.apply(step, w, rate, gradient)
+
+            gradient = gradient + work.proximal * (w - start)
             gradient = gradient + self.optimizer.weight_decay * w
             if work.gradient_correction is not None:
                 gradient = gradient + work.gradient_correction
 
             velocity = self.optimizer.momentum * velocity + gradient
             direction = gradient + self.optimizer.momentum * velocity if self.optimizer.nesterov else velocity
-            w = w - learning_rate(self.optimizer, work, epoch, step) * direction
+            w = w - rate * direction
             if frozen is not None:
                 w = np.where(frozen, start, w)
 
@@ -190,20 +212,6 @@ class LeastSquares:
     def gradients(self, params: Params, datas: Sequence[Examples]) -> Dense:
         """Return one gradient for each of ``datas``."""
         return Dense(np.stack([self.gradient(params, data) for data in datas]))
-
-    def _batches(self, count: int, work: LocalWork, rng: Key) -> Iterator[tuple[int, npt.NDArray[np.int64]]]:
-        """Yield (epoch, row indices) for each minibatch. ``work.steps``, if set, takes precedence over the epochs."""
-        size = count if work.full_batch else self.batch_size
-        epochs = range(work.epochs or self.epochs) if work.steps is None else itertools.count()
-
-        steps = 0
-        for epoch in epochs:
-            order = rng.permutation(count, epoch)
-            for start in range(0, count, size):
-                if steps == work.steps:
-                    return
-                yield epoch, order[start : start + size]
-                steps += 1
 
 
 def row_order(party: str, round: int, count: int, epoch: int = 0, *, seed: int = 0) -> npt.NDArray[np.int64]:

@@ -63,9 +63,9 @@ def test_votes_respect_sample_weights() -> None:
     assert class_one["accuracy"] == np.mean(mask)
     weighted = Examples(train.x, np.repeat([0, 1], 20), weights=np.repeat([3.0, 1.0], 20))
     np.testing.assert_allclose(estimate_log_prior(weighted, 2, 0.0), np.log([1.5, 0.5]))
-    start = hs.FedLC(rounds=1, cohort=1).algorithm(LEARNER).work(ClientRound(1, params, {}, {}, data=weighted)).start
-    assert start is not None
-    np.testing.assert_allclose((start - params.flat)[-3:-1], -(np.array([30.0, 10.0]) ** -0.25))
+    work = hs.FedLC(rounds=1, cohort=1).algorithm(LEARNER).work(ClientRound(1, params, {}, {}, data=weighted))
+    assert work.logit_offsets is not None
+    np.testing.assert_allclose(work.logit_offsets, [-(30**-0.25), -(10**-0.25), -np.inf])
 
 
 def test_large_inputs_avoid_full_distance_matrix() -> None:

@@ -7,7 +7,7 @@ leave one of the user's settings without effect.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from hansa.core.capabilities.data_options import OPTIONS, DataDescription
 from hansa.core.capabilities.features import Feature
@@ -45,6 +45,7 @@ def find_conflicts(
         for requirements in required:
             conflicts += _compare_features(requirements, offered)
             conflicts += _report_fallbacks(requirements, offered)
+            conflicts += _check_emulation(requirements, offered)
             conflicts += _compare_optimizer(requirements, offered)
             conflicts += _check_proximal_stability(requirements, offered)
             conflicts += _check_dp_sgd(requirements, offered)
@@ -70,6 +71,9 @@ def find_conflicts(
 def _compare_features(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
     """Report the features that the learner lacks, and those that it is only assumed to have."""
     available = {*offered.features, *offered.emulated}
+    if Feature.STEP_RULE in list_emulated_features(required, offered):  # the engine then runs the whole loop
+        available |= {Feature.EPOCHS, Feature.STEPS, Feature.BATCH_SIZE, Feature.LR_SCALE}
+
     undeclared = [feature for feature in Feature if feature in required.features and feature not in available]
     assumed = [feature.value for feature in undeclared if feature in offered.assumed]
     missing = [feature.value for feature in undeclared if feature not in offered.assumed]
@@ -96,6 +100,30 @@ def _report_fallbacks(required: Requirements, offered: Capabilities) -> Iterator
         if feature in required.features and feature in offered.fallbacks:
             message = f"{required.name} needs {feature.value}, for which the learner {offered.name} {offered.fallbacks[feature]}"
             yield Conflict("warning", "feature.fallback", "learner", message)
+
+
+def list_emulated_features(required: Requirements, offered: Capabilities) -> list[Feature]:
+    """Return the required features that the engine has to provide in the learner's place."""
+    return [feature for feature in offered.emulated if feature in required.features]
+
+
+def _check_emulation(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
+    """Report what the engine cannot match when it provides a feature in the learner's place."""
+    emulated = list_emulated_features(required, offered)
+    if Feature.STEP_RULE in emulated:
+        message = (
+            f"{required.name} needs {Feature.STEP_RULE.value}, but the learner {offered.name} does not declare what it"
+            " supports, so Hansa runs the steps, possibly without the learner's dropout and gradient clipping; let its"
+            " fit() follow LocalWork.step_rule, and list Feature.STEP_RULE in its capabilities()"
+        )
+        yield Conflict("warning", "feature.emulated", "learner", message)
+
+    if Feature.LOGIT_OFFSETS in emulated and offered.optimizer is not None and offered.optimizer.weight_decay:
+        message = (
+            f"{required.name} shifts the logits of the learner {offered.name} through its output biases, and weight decay"
+            " would shrink that shift; set weight_decay = 0"
+        )
+        yield Conflict("error", "optimizer.unsupported", "learner.optimizer.weight_decay", message)
 
 
 def _compare_optimizer(required: Requirements, offered: Capabilities) -> Iterator[Conflict]:
@@ -313,6 +341,15 @@ def _compare_data_option(
             yield Conflict("error", "option.unsupported", name, message)
 
 
+def explain_array_need(required: Requirements, offered: Capabilities) -> str:
+    """Return why an algorithm cannot run on lazy data with this learner, as a predicate; empty if it can."""
+    if required.needs_arrays:
+        return required.needs_arrays
+
+    emulated = [feature.value for feature in list_emulated_features(required, offered)]
+    return f"provides {' and '.join(emulated)} in the learner's place" if emulated else ""
+
+
 def _check_lazy_data(required: Sequence[Requirements], offered: Capabilities) -> Iterator[Conflict]:
     """Report a learner or protocol that needs arrays, for data that is read lazily."""
     if offered.lazy_data == "unsupported":
@@ -326,9 +363,10 @@ def _check_lazy_data(required: Sequence[Requirements], offered: Capabilities) ->
         yield Conflict("error", "data.lazy", "learner", message)
 
     for requirements in required:
-        if requirements.needs_arrays:
+        reason = explain_array_need(requirements, offered)
+        if reason:
             message = (
-                f"{requirements.name} needs arrays, because it {requirements.needs_arrays}, but the learner"
+                f"{requirements.name} needs arrays, because it {reason}, but the learner"
                 f" {offered.name} reads this data lazily; {_LOAD_ARRAYS}"
             )
             yield Conflict("error", "data.lazy", "protocol", message)

@@ -42,7 +42,8 @@ class Capabilities:
         limited_by: the setting without which it would support more, such as ``"dp_sgd"``; error messages name it.
         assumed: the features, data options and ``"lazy"`` of a learner that declares nothing. Earlier releases took them for
             granted, so using them gives a warning in place of an error.
-        emulated: the features that the engine provides on behalf of a learner that was written for an earlier release.
+        emulated: the features that the engine provides from outside the learner, which ignores them. This needs
+            arrays; see :mod:`hansa.horizontal.engine.emulation`.
         name: the learner's name in messages; by default that of its class.
     """
 
@@ -85,6 +86,7 @@ class Requirements:
             if only the learner reads the examples.
         data_options: the keys of :data:`~hansa.core.capabilities.data_options.OPTIONS` that it honours, or that cannot affect
             its result.
+        prefers_arrays: whether it takes the arrays of data that has both forms, although it can run on the lazy one.
         allows_local_tensors: whether its clients store the tensors whose role is local.
         weights: how an algorithm weights its clients. A synchronous algorithm that leaves this None weights them by examples.
         weight_handling: what a stage does with those weights; None if it passes them on.
@@ -106,6 +108,7 @@ class Requirements:
     rejects_layer_rates: str = ""
     needs_arrays: str = ""
     data_options: Collection[str] = ()
+    prefers_arrays: bool = False
     allows_local_tensors: bool = False
     weights: ClientWeights | None = None
     weight_handling: WeightHandling | None = None

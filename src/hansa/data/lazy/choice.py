@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from hansa.core.capabilities import DataDescription, check_components, get_capabilities, list_requirements
+from hansa.core.capabilities.conflicts import explain_array_need
 from hansa.core.examples import Examples, LocalData
 from hansa.errors import ConfigError
 
@@ -29,11 +30,13 @@ def reads_lazily(plan: Any, in_memory: bool = False) -> bool:
     if _find_array_need(plan):
         return False
 
-    # A protocol that declares nothing may read the rows, so it gets arrays where there are any.
-    if any(record.needs_arrays or "lazy" in record.assumed for record in list_requirements(plan.protocol)):
-        return False
+    capabilities = get_capabilities(plan.learner)
+    for record in list_requirements(plan.protocol):
+        may_read_rows = "lazy" in record.assumed  # a protocol that declares nothing gets arrays where there are any
+        if may_read_rows or record.prefers_arrays or explain_array_need(record, capabilities):
+            return False
 
-    lazy_data = get_capabilities(plan.learner).lazy_data
+    lazy_data = capabilities.lazy_data
     return lazy_data == "preferred" or (lazy_data == "supported" and not in_memory)
 
 

@@ -295,14 +295,14 @@ def _is_equivalent(item: Any, converted: Any) -> bool:
 
 def _has_string_label(item: Any) -> bool:
     """Return whether a sample's label is a string, and all its other fields are numeric."""
-    if not isinstance(item, Mapping | tuple | list) or not isinstance(_get_label(item), str):
+    if not isinstance(item, Mapping | tuple | list) or not isinstance(get_label(item), str):
         return False
     values = item.values() if isinstance(item, Mapping) else item
     other_values = [value for value in values if not _is_numeric(value)]
     return len(item) > 1 and len(other_values) == 1
 
 
-def _get_label(item: Any) -> Any:
+def get_label(item: Any) -> Any:
     """Return a sample's label: its last element, its label field or its attribute ``y``; None if it has none."""
     if isinstance(item, tuple | list):
         return item[-1] if len(item) > 1 else None
@@ -334,7 +334,7 @@ def read_labels(source: Any) -> np.ndarray[Any, Any]:
     labels = []
     with preserve_generators():
         for row in rows:
-            label = np.asarray(_get_label(dataset[int(row)]))
+            label = np.asarray(get_label(dataset[int(row)]))
             if label.size != 1 or label.dtype.kind == "O":
                 return np.zeros(0)
             labels.append(label.item())

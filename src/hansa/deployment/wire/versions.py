@@ -19,7 +19,7 @@ from hansa._compat.sentences import rejects_tag
 from hansa.core.message import Frame, Message, fields_of, tag_in
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import OLDEST, PROTOCOL, SOFTWARE, LogHead, Refused
-from hansa.deployment.wire.plan_summary import REWEIGHTED_PROTOCOLS
+from hansa.deployment.wire.plan_summary import LEARNER_RUN_PROTOCOLS, REWEIGHTED_PROTOCOLS
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import HansaError, VersionMismatch
 
@@ -179,6 +179,8 @@ def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
 def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
     feature, release = FEATURES.get(required, ("its aggregation", "a newer release"))
+    if required == 3 and plan.summary.protocol in LEARNER_RUN_PROTOCOLS:
+        return f"{plan.summary.protocol} with these settings", "0.4.0"
     if required == 3 and plan.summary.protocol in REWEIGHTED_PROTOCOLS:
         return f'{plan.summary.protocol} without mean("uniform")', "0.4.0"
     if plan.bundle:

@@ -146,6 +146,8 @@ class Algorithm:
             because a per-round schedule may have decayed the learning rate to 0 by then.
         output_model: maps (previous iterate, new iterate, round) to the flat model that the run evaluates and returns. Clients
             still train from the iterate. None means the iterate itself.
+        tunes_with_plain_step: whether ``tune`` is one step of plain SGD, without the momentum, moments and weight decay of
+            the learner's optimizer. The learner must run step rules.
         groups: the layer groups that the hooks read from the layout, which the learner declares before round 1.
         nested: whether clients train in an edge's rounds, whose numbers differ from those of the evaluations.
         extras: the tensors that a client sends beside its update, by name. ``server_step`` reads ``mean.extras``. They work
@@ -180,6 +182,7 @@ class Algorithm:
     tune: Callable[[ClientRound], LocalWork] | None = None
     output_model: Callable[[Array, Array, int], Array] | None = field(default=None, kw_only=True)
     groups: tuple[LayerGroup, ...] = field(default=(), kw_only=True)
+    tunes_with_plain_step: bool = field(default=False, kw_only=True)
     nested: bool = field(default=False, kw_only=True)
     extras: Mapping[str, Extra] = field(default_factory=dict, kw_only=True, hash=False)
     compute_extras: Callable[[ClientRound, Params, Update], Slots] | None = field(default=None, kw_only=True)

@@ -24,6 +24,7 @@ from hansa.errors import ConfigError, PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots
 from hansa.horizontal.engine.extra_tensors import prepare_extras
 from hansa.horizontal.engine.personal_layers import PERSONAL_KEY, insert_personal, make_personal_mask, split_personal
+from hansa.horizontal.engine.tuning import select_tuning_fit
 
 STATISTICS_STEPS: Final = 50
 """Steps to estimate running statistics. At the usual momentum of 0.1, 0.5% of their initial values remains."""
@@ -280,7 +281,8 @@ async def personalize(algorithm: Algorithm, learner: Learner, me: Party, local: 
         return model
 
     work = replace(work, statistics=True, initial_params=None if model is params else model.flat)
-    update: Update = await me.compute(learner.fit, params, me.data.train, work, me.rng("tune", local.round))
+    fit = select_tuning_fit(algorithm, learner)
+    update: Update = await me.compute(fit, params, me.data.train, work, me.rng("tune", local.round))
     return model + update.delta.array
 
 
@@ -295,7 +297,8 @@ def fine_tune(algorithm: Algorithm, learner: Learner, local: ClientRound, rng: K
     """
     assert algorithm.tune is not None, "checked by the caller"
     work = replace(algorithm.tune(local), statistics=True)
-    return local.params + learner.fit(local.params, local.data, work, rng).delta.array
+    fit = select_tuning_fit(algorithm, learner)
+    return local.params + fit(local.params, local.data, work, rng).delta.array
 
 
 def assemble_model(algorithm: Algorithm, learner: Learner, local: ClientRound) -> Params:

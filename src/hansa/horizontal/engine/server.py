@@ -54,6 +54,7 @@ from hansa.horizontal.engine.client import (
     make_client_role,
 )
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
+from hansa.horizontal.engine.emulation import emulate_features
 from hansa.horizontal.engine.evaluation import Evaluation, Scores, check_stop, make_best_model_getter, report
 from hansa.horizontal.engine.extra_tensors import check_extras, list_contribution_kinds, size_extras
 from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, require_group_support, select_head
@@ -181,7 +182,8 @@ class Synchronous(Protocol):
         return frozenset(add_local_tensors(self.algorithm(learner), learner).personal_layers(layout))
 
     def make_local_step(self, learner: Learner) -> LocalStep:
-        return partial(compute_stateless_update, add_local_tensors(self.algorithm(learner), learner), learner)
+        algorithm = add_local_tensors(self.algorithm(learner), learner)
+        return partial(compute_stateless_update, emulate_features(algorithm, self, learner), learner)
 
     def terms(self) -> Terms:
         skips = self.missed_quorum == "skip"
@@ -285,6 +287,7 @@ class Synchronous(Protocol):
         self._check_combination(algorithm, learner, aggregation)
         if not type(self).__module__.startswith("hansa."):  # tests verify the declarations of Hansa's own algorithms
             algorithm = guard_work(algorithm, learner)
+        algorithm = emulate_features(algorithm, self, learner)
 
         scores = (Scores,) if self.allowance is None else ()  # under a privacy budget, clients never evaluate
         noise_warning = describe_excess_noise(stages(aggregation), self.cohort)

@@ -12,14 +12,22 @@ from typing import Final, final
 
 import numpy as np
 
+from hansa.algorithms import (
+    Algorithm,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Requirements,
+    Synchronous,
+    ThreatModel,
+    count_labels,
+    count_logits,
+    fedavg_step,
+    to_output_offsets,
+)
 from hansa.config import validation
-from hansa.core.capabilities import PARTIAL_TRAINING, Requirements, get_capabilities
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.privacy.threat_model import ThreatModel
 from hansa.errors import PlanError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, fedavg_step
-from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits, to_output_offsets
-from hansa.horizontal.engine.server import Synchronous
 from hansa.learners.metrics import of_numbers
 
 THREAT_MODEL: Final = ThreatModel(
@@ -27,17 +35,17 @@ THREAT_MODEL: Final = ThreatModel(
     extends="hansa.horizontal.engine.server",
 )
 
-_MISSING_CLASS_MARGIN: Final = 1e4
-"""The margin of a class that a client lacks. Its softmax probability becomes 0, so its logit gets no gradient."""
-
 
 @final
 @dataclass(frozen=True, kw_only=True)
 class FedLC(Synchronous):
-    """FedLC: a client with ``n_y`` examples of class ``y`` lowers that logit by ``tau * n_y ** -0.25`` while training.
+    """FedLC: a client with ``n_y`` examples of class ``y`` lowers that logit by ``tau * n_y ** -0.25`` in its training loss.
 
     Classes that a client lacks drop out of its loss, so a client with a single class learns nothing. The model that is
     sent and evaluated has uncalibrated logits.
+
+    *Differences from the paper*: the softmax keeps the true class in its denominator, as the usual cross-entropy does; the
+    paper's formula leaves it out. Clients are weighted by their numbers of examples, as in FedAvg, on which the paper builds.
 
     >>> FedLC(rounds=50, cohort=10).tau
     1.0
@@ -48,8 +56,7 @@ class FedLC(Synchronous):
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
     Raises:
-        PlanError: the learner cannot start from a model other than the received one, or it uses weight decay, which
-            would shrink the margins.
+        PlanError: the learner is no classifier, or cannot add offsets to its logits.
     """
 
     tau: float = 1.0
@@ -64,20 +71,16 @@ class FedLC(Synchronous):
             raise PlanError([f"FedLC needs a classifier, but {type(learner).__name__} predicts numbers; use FedAvg"])
 
     def requirements(self) -> Requirements:
-        return Requirements(features=PARTIAL_TRAINING, needs_arrays="counts each party's labels")
+        return Requirements(features={Feature.LOGIT_OFFSETS}, prefers_arrays=True)
 
     def algorithm(self, learner: Learner) -> Algorithm:
-        optimizer = get_capabilities(learner).optimizer
-        if optimizer is not None and optimizer.weight_decay:
-            raise PlanError(["FedLC needs an optimizer with weight_decay = 0: weight decay would shrink its margins"])
-
         def work(local: ClientRound) -> LocalWork:
-            classes, end = find_output_bias(learner, local.params, local.data, "FedLC")
-            counts = np.bincount(local.data.y, local.data.normalized_weights(), max(classes, 2))
-            margins = np.where(counts, self.tau * np.maximum(counts, 1) ** -0.25, _MISSING_CLASS_MARGIN)
+            if not len(local.data):
+                return LocalWork(round=local.round)
 
-            # Lowering the output biases lowers the logits. The update is taken from this start.
-            calibrated = shift_logits(local.params, to_output_offsets(-margins, classes), end=end)
-            return LocalWork(local.round, initial_params=calibrated.flat)
+            logits = count_logits(learner, local.params, local.data)
+            counts = count_labels(local.data, classes=max(logits, 2))
+            margins = np.where(counts, self.tau * np.maximum(counts, 1) ** -0.25, np.inf)
+            return LocalWork(round=local.round, logit_offsets=to_output_offsets(-margins, logits))
 
         return Algorithm(fedavg_step, work=work)

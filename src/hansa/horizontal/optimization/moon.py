@@ -8,27 +8,30 @@ Source: Li, He and Song, "Model-Contrastive Federated Learning", CVPR 2021.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, final
+from typing import Final, final
 
 import numpy as np
 
+from hansa.algorithms import (
+    Algorithm,
+    Array,
+    ClientRound,
+    Feature,
+    Learner,
+    LocalWork,
+    Requirements,
+    Slots,
+    StepContext,
+    Synchronous,
+    ThreatModel,
+    Update,
+    fedavg_step,
+    get_overrides,
+    select_changed,
+)
 from hansa.config import validation
-from hansa.core.capabilities import OptimizerConstraint, OptimizerInfo, Requirements
-from hansa.core.examples import Examples
-from hansa.core.learner import Learner, LocalWork, SupportsRepresentations
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.renames.interfaces import with_standard_names
-from hansa.core.rng import Key
-from hansa.core.tensor import Array, Tensor
-from hansa.core.update import Update
-from hansa.errors import PlanError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots, fedavg_step, get_optimizer
-from hansa.horizontal.engine.gradient_steps import forbid_running_statistics, iter_minibatches, require_gradients
-from hansa.horizontal.engine.server import Synchronous
 
 THREAT_MODEL: Final = ThreatModel(
     "The previous local model never leaves its client.",
@@ -41,16 +44,18 @@ _PREVIOUS_MODEL: Final = "last model"
 @final
 @dataclass(frozen=True, kw_only=True)
 class MOON(Synchronous):
-    """MOON: each client minimizes its loss plus a model-contrastive loss, by vanilla SGD.
+    """MOON: each client minimizes its loss plus a model-contrastive loss, with the learner's optimizer.
 
     With the temperature ``t``, the local objective is:
 
         F_i(w) + mu * mean(-log(exp(s_g / t) / (exp(s_g / t) + exp(s_p / t))))
 
     ``s_g`` and ``s_p`` are the cosine similarities of an example's representation to its representation under the
-    global model and under the client's previous local model. The representation is the input to the last layer. In a
-    client's first round ``s_g = s_p``, so that round is FedAvg. The learning rate comes from the learner's SGD; the
-    learner's other training settings are ignored.
+    global model and under the client's previous local model. Those two models are frozen, and run in evaluation mode. In a
+    client's first round ``s_g = s_p``, so that round is FedAvg.
+
+    *Differences from the paper*: the representation is the input of the model's last layer, so the paper's projection head must
+    be part of your model. Clients are weighted by their numbers of examples, as in the paper.
 
     >>> MOON(rounds=50, cohort=10).mu
     1.0
@@ -58,14 +63,13 @@ class MOON(Synchronous):
     Args:
         mu: the weight of the contrastive loss, at least 0; 0 is FedAvg.
         temperature: positive.
-        epochs: local epochs per round.
-        batch_size: the minibatch size.
+        epochs: local epochs per round, in place of the learner's; at this default, the learner's apply.
+        batch_size: the minibatch size, in place of the learner's; at this default, the learner's applies.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
     Raises:
-        PlanError: the learner exposes no representations or gradients, uses DP-SGD, or its optimizer is not SGD without
-            momentum and weight decay.
+        PlanError: the learner has no representations, or does not run step rules, for example because it uses DP-SGD.
     """
 
     mu: float = 1.0
@@ -81,65 +85,45 @@ class MOON(Synchronous):
         validation.count("MOON.batch_size", self.batch_size)
 
     def requirements(self) -> Requirements:
-        reason = "it runs its own SGD steps at that learning rate"
         return Requirements(
-            optimizer=OptimizerConstraint(reason=reason, allows_weight_decay=False),
-            overrides={"epochs": self.epochs, "batch_size": self.batch_size},
-            needs_arrays="draws its own minibatches",
+            features={Feature.STEP_RULE, Feature.REPRESENTATIONS, Feature.EPOCHS, Feature.BATCH_SIZE},
+            overrides=select_changed(self, epochs="epochs", batch_size="batch_size"),
+            remedy="use FedAvg, or the learner MLP or Torch",
         )
 
     def algorithm(self, learner: Learner) -> Algorithm:
-        optimizer = get_optimizer(learner)
-        require_gradients(learner, "MOON")
-        if not isinstance(learner, SupportsRepresentations):
-            raise PlanError(
-                [f"MOON needs a representation, which {type(learner).__name__} does not return; use MLP or Torch"]
-            )
+        overrides = get_overrides(self.requirements(), learner)
 
-        def passes(local: ClientRound) -> Sequence[Pass]:
-            previous = local.params.replaced(local.client_state.get(_PREVIOUS_MODEL, local.params.flat))
-            return (Pass(LocalWork(local.round), fit=partial(_fit, self, learner, optimizer, previous)),)
+        def work(local: ClientRound) -> LocalWork:
+            rule = partial(
+                compute_moon_gradient,
+                global_model=local.params.flat,
+                previous_model=local.client_state.get(_PREVIOUS_MODEL, local.params.flat),
+                mu=self.mu,
+                temperature=self.temperature,
+            )
+            return LocalWork(round=local.round, step_rule=rule, **overrides)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             return update, {_PREVIOUS_MODEL: local.params.flat + update.delta.array}
 
-        return Algorithm(fedavg_step, forbid_running_statistics("MOON"), passes=passes, report=report)
+        return Algorithm(fedavg_step, work=work, report=report)
 
 
-def _fit(
-    settings: MOON,
-    learner: Any,
-    optimizer: OptimizerInfo,
-    previous: Params,
-    params: Params,
-    data: Examples,
-    work: LocalWork,
-    rng: Key,
-) -> Update:
-    """Run the local steps; return the update, with the loss of the received model."""
-    lr = optimizer.get_learning_rate(work.round)
-    model = params
-    steps = 0
-    for batch in iter_minibatches(data, settings.epochs, settings.batch_size, rng):
-        gradient = learner.gradient(model, batch)
-        if settings.mu:
-            z = learner.represent(model, batch.x)
-            z_glob = learner.represent(params, batch.x)
-            z_prev = learner.represent(previous, batch.x)
-            grad_z = compute_contrastive_gradient(z, z_glob, z_prev, settings.temperature)
+def compute_moon_gradient(
+    step: StepContext, global_model: Array, previous_model: Array, mu: float, temperature: float
+) -> Array:
+    """Return the gradient of the batch's loss plus ``mu`` times its contrastive loss."""
+    gradient = step.gradient()
+    if mu == 0:
+        return gradient
 
-            weights = batch.normalized_weights()
-            if weights is not None:
-                grad_z = grad_z * weights[:, None].astype(grad_z.dtype)
+    z = step.representation()
+    z_glob = step.representation(at=global_model)
+    z_prev = step.representation(at=previous_model)
+    grad_z = compute_contrastive_gradient(z, z_glob, z_prev, temperature)
 
-            cotangent = settings.mu / len(batch) * grad_z
-            gradient = gradient + with_standard_names(learner).representation_vjp(model, batch.x, cotangent)
-
-        model = model + -lr * gradient
-        steps += 1
-
-    loss = float(learner.evaluate(params, data)["loss"])
-    return Update(Tensor(model.flat - params.flat), data.total, {"loss": loss, "steps": float(steps)})
+    return gradient + step.representation_vjp(mu * step.example_weights[:, None] * grad_z)
 
 
 def compute_contrastive_gradient(z: Array, z_glob: Array, z_prev: Array, temperature: float) -> Array:

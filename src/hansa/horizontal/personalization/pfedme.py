@@ -5,28 +5,33 @@ Source: T. Dinh, Tran and Nguyen, "Personalized Federated Learning with Moreau E
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final, final
 
-import numpy as np
-
+from hansa.algorithms import (
+    Algorithm,
+    Array,
+    ClientRound,
+    ClientWeights,
+    Feature,
+    Learner,
+    LocalWork,
+    Mean,
+    Params,
+    Requirements,
+    Slots,
+    StepContext,
+    Synchronous,
+    ThreatModel,
+    Update,
+    VectorizedRule,
+    get_optimizer,
+    get_overrides,
+    select_changed,
+)
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
-from hansa.core.capabilities import PARTIAL_TRAINING, Feature, OptimizerConstraint, Requirements
-from hansa.core.examples import Examples
-from hansa.core.learner import BatchLearner, Learner, LocalWork, fit_sequentially
-from hansa.core.params import Params
-from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.renames.interfaces import with_standard_names
-from hansa.core.rng import Key, permutations
-from hansa.core.tensor import Array, Dense, Tensor
-from hansa.core.update import Mean, Update
-from hansa.errors import ConfigError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
-from hansa.horizontal.engine.gradient_steps import forbid_running_statistics
-from hansa.horizontal.engine.server import Synchronous
+from hansa.errors import PlanError
 
 THREAT_MODEL: Final = ThreatModel(
     "A personalized model never leaves its client.",
@@ -40,14 +45,16 @@ THREAT_MODEL: Final = ThreatModel(
 class PFedMe(Synchronous):
     """pFedMe: clients descend the Moreau envelope of their loss, whose proximal point is the personalized model.
 
-    ``inner_steps`` steps of the learner's SGD on one minibatch approximate the proximal point ``theta``:
+    On one minibatch, ``inner_steps`` plain gradient steps at the learner's learning rate approximate the proximal point ``theta``.
+    The learner applies the envelope's gradient with its own optimizer and clipping, at ``local_learning_rate``. With plain SGD:
 
         local step   theta ~ argmin F_i(theta) + lam / 2 * ||theta - w_i||^2
                      w_i <- w_i - local_learning_rate * lam * (w_i - theta)
         server       w   <- w + server_learning_rate * mean(w_i - w)
 
-    Clients are weighted uniformly, as in the paper. Before evaluating, a client takes ``local_steps * inner_steps``
-    full-batch steps from the global model towards ``theta``, so its metrics describe its personalized model.
+    *Differences from the paper*: only the sampled clients train, and they keep no ``theta`` between steps or rounds. Before
+    evaluating, a client therefore takes ``local_steps * inner_steps`` full-batch steps of the learner's optimizer from the global
+    model towards ``theta``, and its metrics describe that personalized model. Clients are weighted uniformly, as in the paper.
 
     >>> PFedMe(rounds=50, cohort=10).lam
     15.0
@@ -56,16 +63,16 @@ class PFedMe(Synchronous):
         lam: the paper's lambda, positive. The steps diverge unless ``lam`` times the learner's learning rate is below
             2.
         local_learning_rate: the paper's eta, positive.
-        local_steps: the paper's R, local steps per round.
-        inner_steps: the paper's K, SGD steps that approximate ``theta``.
-        batch_size: the minibatch size.
+        local_steps: the paper's R, local steps per round; this default yields to ``epochs`` or ``steps`` that you set on the
+            learner.
+        inner_steps: the paper's K, gradient steps that approximate ``theta``.
+        batch_size: the minibatch size; this default yields to a ``batch_size`` that you set on the learner.
         server_learning_rate: the paper's beta, positive.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
 
     Raises:
-        PlanError: the learner does not support personalization, its optimizer is not SGD without momentum and weight
-            decay, or its learning rate is too high for ``lam``.
+        PlanError: the learner does not run step rules, or its learning rate is too high for ``lam``.
     """
 
     lam: float = 15.0
@@ -83,104 +90,63 @@ class PFedMe(Synchronous):
             validation.count(f"PFedMe.{name}", getattr(self, name))
 
     def requirements(self) -> Requirements:
+        training = {Feature.STEP_RULE, Feature.STEPS, Feature.BATCH_SIZE, Feature.LR_SCALE}
+        personalization = {Feature.PROXIMAL_TERM, Feature.FULL_BATCH}
         return Requirements(
-            features=PARTIAL_TRAINING | {Feature.PROXIMAL_TERM, Feature.STEPS, Feature.FULL_BATCH},
-            optimizer=OptimizerConstraint(reason="its inner steps are plain gradient steps", allows_weight_decay=False),
+            features=training | personalization,
             proximal_terms={"lam": self.lam},
-            overrides={"steps": self.local_steps, "batch_size": self.batch_size},
-            needs_arrays="draws its own minibatches",
+            overrides=select_changed(self, steps="local_steps", batch_size="batch_size"),
+            defaults={"steps": self.local_steps, "batch_size": self.batch_size},
+            weights=ClientWeights("uniform"),
+            prefers_arrays=True,
         )
 
     def algorithm(self, learner: Learner) -> Algorithm:
-        def tune(local: ClientRound) -> LocalWork:
-            steps = self.local_steps * self.inner_steps
-            return LocalWork(proximal=self.lam, steps=steps, full_batch=True)
+        optimizer = get_optimizer(learner)
+        overrides = get_overrides(self.requirements(), learner)
+        if self.lam * optimizer.learning_rate >= 2:  # the limit of plain gradient steps, whatever the optimizer
+            settings = f"lam {self.lam:g} and learning rate {optimizer.learning_rate:g}"
+            raise PlanError([f"PFedMe diverges with {settings}: lower one of them"])
 
-        def step(
+        def work(local: ClientRound) -> LocalWork:
+            # A schedule over rounds acts on the inner steps, and one over epochs or steps on the outer steps.
+            inner_rate = optimizer.learning_rate
+            if optimizer.schedule_unit == "rounds":
+                inner_rate = optimizer.get_learning_rate(local.round)
+
+            rule = VectorizedRule(EnvelopeGradient(self.lam, self.inner_steps, inner_rate))
+            lr_scale = self.local_learning_rate / inner_rate if inner_rate else 0.0
+            return LocalWork(round=local.round, step_rule=rule, lr_scale=lr_scale, batches_per_step=1, **overrides)
+
+        def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
+            return Update(update.delta, 1.0, update.scalars), local.client_state
+
+        def tune(local: ClientRound) -> LocalWork:
+            return LocalWork(proximal=self.lam, steps=self.local_steps * self.inner_steps, full_batch=True)
+
+        def server_step(
             params: Params, slots: Slots, mean: Mean[Any], round: int, participation_fraction: float
         ) -> tuple[Array, Slots]:
             return params.flat + params.flat.dtype.type(self.server_learning_rate) * mean.delta, slots
 
-        return Algorithm(step, forbid_running_statistics("pFedMe"), fit=_LocalTrainer(self, learner).fit, tune=tune)
+        return Algorithm(server_step, work=work, report=report, tune=tune)
 
 
 @final
 @dataclass(frozen=True)
-class _LocalTrainer:
-    """pFedMe's local training, batched over clients.
+class EnvelopeGradient:
+    """The step rule that returns ``lam * (w - theta)``, the gradient of the Moreau envelope on the step's batch."""
 
-    Args:
-        settings: the protocol's hyperparameters.
-        learner: solves the inner problem for ``theta``.
-    """
+    lam: float
+    inner_steps: int
+    inner_rate: float
 
-    settings: PFedMe
-    learner: Learner
+    def __call__(self, step: StepContext) -> Array:
+        # The iteration is on ``w - theta``, which is too small to be recovered precisely from ``theta``.
+        distance = self.inner_rate * step.gradient()
+        for _ in range(self.inner_steps - 1):
+            gradient = step.gradient(at=step.params - distance)
+            distance *= 1 - self.inner_rate * self.lam
+            distance += self.inner_rate * gradient
 
-    def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
-        """Return one client's update, with its mean minibatch loss."""
-        return self.fit_many(params, [data], [work], [rng])[0]
-
-    def fit_many(
-        self, params: Params, datas: Sequence[Examples], works: Sequence[LocalWork], rngs: Sequence[Key]
-    ) -> list[Update]:
-        """Train several clients as :meth:`fit` does, in lockstep.
-
-        Raises:
-            ConfigError: a client has no training examples.
-        """
-        if not all(map(len, datas)):
-            raise ConfigError("pFedMe needs training examples at each party, and one has none")
-
-        datas = [data.drop_zero_weights() for data in datas]
-        settings = self.settings
-        losses = np.zeros(len(datas))
-        local_models = np.repeat(params.flat[None], len(datas), axis=0)
-        fit = self._select_fit_many()
-
-        # The permutations of all clients with equally many examples are drawn in one call.
-        keys_by_size: dict[int, list[Key]] = {}
-        for data, rng in zip(datas, rngs, strict=True):
-            keys_by_size.setdefault(len(data), []).append(rng)
-
-        # Clients share their LocalWork object, because learners plan identical objects only once.
-        work_by_round = {
-            work.round: LocalWork(work.round, proximal=settings.lam, steps=settings.inner_steps, full_batch=True)
-            for work in works
-        }
-        inner_works = [work_by_round[work.round] for work in works]
-
-        for step in range(settings.local_steps):
-            orders = {size: iter(permutations(keys, size, step)) for size, keys in keys_by_size.items()}
-            batches = []
-            for data in datas:
-                order = next(orders[len(data)])
-                batches.append(data.subset(order[: settings.batch_size]))
-
-            # Each update is theta - w_i.
-            models = [params.replaced(w) for w in local_models]
-            to_theta = fit(models, batches, inner_works, [rng.child("inner", step) for rng in rngs])
-            for w, update in zip(local_models, to_theta, strict=True):
-                w += update.delta.scaled(settings.local_learning_rate * settings.lam).array
-            losses += [update.scalars["loss"] for update in to_theta]
-
-        local_models -= params.flat
-        rows = Dense(local_models)
-        steps = float(settings.local_steps)
-
-        return [
-            Update(Tensor(None, rows, index), 1.0, {"loss": loss / steps, "steps": steps})
-            for index, loss in enumerate(losses.tolist())
-        ]
-
-    def clients_per_batch(self, params: Params) -> int:
-        """Return how many clients to train per call."""
-        if not isinstance(self.learner, BatchLearner):
-            return 1
-        return with_standard_names(self.learner).clients_per_batch(params)
-
-    def _select_fit_many(self) -> Callable[..., Sequence[Update]]:
-        """Return a function that trains several models, each from its own starting point."""
-        if isinstance(self.learner, BatchLearner):  # checked once: it costs as much as a small step
-            return self.learner.fit_many
-        return partial(fit_sequentially, self.learner.fit)
+        return self.lam * distance

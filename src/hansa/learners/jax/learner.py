@@ -41,12 +41,14 @@ from hansa.learners.jax.model import (
 )
 from hansa.learners.jax.optimizer_state import pack_optimizer_states, unpack_optimizer_states
 from hansa.learners.jax.training import Batch, TrainConfig, bucket_size, pad_and_stack
+from hansa.learners.logit_offsets import stack_offsets
 from hansa.learners.loss_checks import double_activation_error
-from hansa.learners.minibatches import minibatches, padded_batches, rate_table
+from hansa.learners.minibatches import Minibatches, minibatches, padded_batches, rate_table
 from hansa.learners.numpy.inputs import check_finite
 from hansa.learners.numpy.training import Pool
 from hansa.learners.optimizer_state import fit_with_kept_state, is_state_loaded
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
+from hansa.learners.step_rules import STEP_FEATURES, RuleRunner
 
 _CHUNK_BYTES = 160 * 2**20
 _MAX_PARTIES_PER_CALL = 128
@@ -135,7 +137,10 @@ class Jax:
         # The model may handle missing values, and a custom loss censored times.
         data_options = ("weight", "missing") if isinstance(self.loss, str) else ("weight", "missing", "event")
         return Capabilities(
-            features=BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS, Feature.SPLIT_TRAINING},
+            features=BASIC_FEATURES
+            | PARTIAL_TRAINING
+            | STEP_FEATURES
+            | {Feature.TRAINING_LOSS, Feature.SPLIT_TRAINING},
             optimizer=replace(self.optimizer.describe(), keeps_state=self.keep_optimizer),
             settings=read_settings(self, "optimizer", "batch_size", "epochs", "keep_optimizer"),
             data_options=data_options,
@@ -211,8 +216,12 @@ class Jax:
         if start.ndim == 2:
             start = pad_and_stack([start], 1, len(batch.x))[0]
 
-        train = batchwise.train if config.structure.is_batchwise else training.train
-        padded_deltas, padded_losses, moments = train(config, start, batch)
+        runners = self._make_runners(config, batch, datas, works, rngs)
+        if runners or config.structure.is_batchwise:
+            padded_deltas, padded_losses, moments = batchwise.train(config, start, batch, runners)
+        else:
+            padded_deltas, padded_losses, moments = training.train(config, start, batch)
+
         unpack_optimizer_states(works, moments)
         deltas = np.asarray(padded_deltas)[: len(datas)]
         losses = np.asarray(padded_losses)[: len(datas)]
@@ -225,6 +234,30 @@ class Jax:
             for loss, count, steps in zip(losses, example_counts, batch.steps, strict=False)
         ]
         return deltas, scalars
+
+    def _make_runners(
+        self,
+        config: TrainConfig,
+        batch: Batch,
+        datas: Sequence[Examples],
+        works: Sequence[LocalWork],
+        rngs: Sequence[Key],
+    ) -> dict[int, RuleRunner]:
+        """Return the runners of the parties that have a step rule, by their index."""
+        runners = {}
+        for party, (data, work, rng) in enumerate(zip(datas, works, rngs, strict=True)):
+            if work.step_rule is not None:
+                runners[party] = RuleRunner(
+                    rule=work.step_rule,
+                    schedule=self._plan_batches(data, work),
+                    rng=rng,
+                    sample_weights=data.weights,
+                    compute_gradient=partial(batchwise.compute_rule_gradient, config, batch, party),
+                )
+        return runners
+
+    def _plan_batches(self, data: Examples, work: LocalWork) -> Minibatches:
+        return minibatches(len(data), work, batch_size=self.batch_size, epochs=self.epochs, steps=None, drop_last=False)
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return ``loss``, and the metrics."""
@@ -430,10 +463,7 @@ class Jax:
         layout = config.structure.layout
         parties = len(x)  # including those that only pad the batch
 
-        schedules = [
-            minibatches(len(data), work, batch_size=self.batch_size, epochs=self.epochs, steps=None, drop_last=False)
-            for data, work in zip(datas, works, strict=True)
-        ]
+        schedules = [self._plan_batches(data, work) for data, work in zip(datas, works, strict=True)]
         table = padded_batches(schedules, rngs, bucket_size(max(schedule.batch for schedule in schedules)))
         _, max_steps, width = table.shape
         padded_steps = bucket_size(max_steps, digits=1)
@@ -457,8 +487,28 @@ class Jax:
             linear=_stack_rows(corrections, np.zeros(layout.size, layout.dtype), parties),
             frozen=_stack_rows(frozen, np.zeros(layout.size, np.bool_), parties),
             keys=to_jax_keys(padded_rngs) if self._training else None,
+            offsets=self._pack_offsets(config, works, x),
             kept=pack_optimizer_states(works, layout, parties),
         )
+
+    def _pack_offsets(self, config: TrainConfig, works: Sequence[LocalWork], x: Array) -> Array | None:
+        """Return the logit offsets for the packed features ``x``, shape (parties, outputs); None if no party has any.
+
+        Raises:
+            ConfigError: the model returns probabilities.
+        """
+        output_shape = config.structure.output
+        offsets = stack_offsets(works, output_shape[-1] if output_shape else 1)
+        if offsets is None:
+            return None
+
+        if self.resolved_loss.kind == "free" and dataflow.last_activation(self.resolved_model, x.shape[2:], x.dtype):
+            raise ConfigError(
+                f"the algorithm adds offsets to the logits, but Jax.model {self.resolved_model.name} returns probabilities;"
+                " remove its final softmax or sigmoid, and use a loss that takes logits"
+            )
+
+        return pad_and_stack(list(offsets.astype(config.structure.layout.dtype)), len(x), offsets.shape[1])
 
 
 def _require_not_forked() -> None:

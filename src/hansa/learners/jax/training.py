@@ -51,9 +51,25 @@ class TrainConfig:
         kwargs = {} if key is None else {"rngs": {"dropout": key}, **dict(self.training)}
         return self.model.apply(self.structure.variables(flat), x[None], **kwargs)[0]
 
-    def losses(self, flat: Traced, x: Traced, y: Traced, keys: Traced = None) -> Traced:
-        """Return the loss of each example."""
-        return jax.vmap(lambda x, y, key: self.loss.per_example(self.output(flat, x, key), y))(x, y, keys)
+    def score(self, output: Traced, y: Traced, offsets: Traced = None) -> Traced:
+        """Return the loss of one example's output, with ``offsets`` added to it."""
+        if offsets is None:
+            return self.loss.per_example(output, y)
+
+        shifted = output + offsets.reshape(output.shape[-1:])
+        if self.loss.kind == "free" and offsets.size > 1:
+            # A custom loss may take log-probabilities, on which the offsets act only if they are normalized again.
+            are_log_probabilities = jnp.all(jnp.abs(jax.nn.logsumexp(output, axis=-1)) < 1e-4)
+            shifted = jnp.where(are_log_probabilities, jax.nn.log_softmax(shifted), shifted)
+        return self.loss.per_example(shifted, y)
+
+    def losses(self, flat: Traced, x: Traced, y: Traced, keys: Traced = None, offsets: Traced = None) -> Traced:
+        """Return the loss of each example, with ``offsets`` added to its outputs."""
+
+        def compute_loss(x: Traced, y: Traced, key: Traced) -> Traced:
+            return self.score(self.output(flat, x, key), y, offsets)
+
+        return jax.vmap(compute_loss)(x, y, keys)
 
 
 @final
@@ -71,6 +87,7 @@ class Batch:
         linear: the algorithm's corrections, which are added to each gradient, (parties, size); None if no party has one.
         frozen: the mask of frozen parameters, (parties, size); None if all are trained.
         keys: dropout keys, (parties,); None for a deterministic model.
+        offsets: added to the outputs in the loss, (parties, outputs); None if no party has any.
         kept: the optimizer states from earlier rounds; None to start new optimizers and discard them.
     """
 
@@ -84,6 +101,7 @@ class Batch:
     linear: Array | None
     frozen: npt.NDArray[np.bool_] | None
     keys: Any
+    offsets: Array | None = None
     kept: KeptStates | None = None
 
 
@@ -145,7 +163,7 @@ def _compute_step_gradient(config: TrainConfig, flat: Traced, batch: Batch, step
         keys = jax.random.split(jax.random.fold_in(batch.keys, step), len(indices))
 
     def objective(flat: Traced) -> tuple[Traced, Traced]:
-        losses = config.losses(flat, batch.x[indices], batch.y[indices], keys)
+        losses = config.losses(flat, batch.x[indices], batch.y[indices], keys, batch.offsets)
         total = jnp.sum(losses * weights)
         return total / jnp.maximum(jnp.sum(is_example), 1), total
 

@@ -98,6 +98,7 @@ class Keras:
             features=BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS, Feature.RETURNS_MODEL},
             settings=read_settings(self, "batch_size", "epochs", "shuffle", "keep_optimizer"),
             data_options=("weight", "missing", "event"),
+            emulated={Feature.LOGIT_OFFSETS},
             lazy_data="preferred",
             has_local_tensors=has_local_tensors(self),
         )

@@ -8,7 +8,6 @@ so ``[None]`` adds that leading axis to the arguments, and ``[0]`` removes it fr
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 
 import numpy as np
 
@@ -19,7 +18,7 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.learners.metrics import Metric, measure, probabilities
 from hansa.learners.numpy import inputs
-from hansa.learners.numpy.network import Network, backward, forward, loss_and_grad
+from hansa.learners.numpy.network import Network, backward, backward_from_features, forward, loss_and_grad
 from hansa.learners.numpy.training import Pool
 
 _EVAL_BATCH_SIZE = 8192
@@ -160,23 +159,9 @@ def backpropagate(name: str, network: Network, params: Params, x: Array, grad_ou
 
 def backpropagate_features(name: str, network: Network, params: Params, x: Array, grad_features: Array) -> Array:
     """Backpropagate a gradient from the last layer's input; return the gradient with respect to the parameters."""
-    *layer_inputs, features, _ = outputs(name, network, params, x)
-    if network.activation == "relu":
-        grad_preactivation = grad_features * (features > 0)
-    else:
-        grad_preactivation = grad_features * (1.0 - np.square(features))
-
-    # The last layer is left out, so its gradient stays zero.
-    grad = np.zeros_like(params.flat)
-    backward(
-        replace(network, l2=0.0),
-        layers=network.layers(params.flat[None])[:-1],
-        grads=network.layers(grad[None])[:-1],
-        activations=[value[None] for value in layer_inputs],
-        grad_output=grad_preactivation[None].astype(grad.dtype, copy=False),
-    )
-
-    return grad
+    features = inputs.features(name, network, x).astype(params.flat.dtype, copy=False)
+    with np.errstate(over="ignore", invalid="ignore"):
+        return backward_from_features(network, params.flat, features[None], grad_features)
 
 
 def mean_loss_and_grad(name: str, network: Network, output: Array, y: Array) -> tuple[float, Array]:

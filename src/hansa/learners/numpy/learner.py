@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import zip_longest
 from typing import Literal, TypeAlias
 
 import numpy as np
@@ -13,7 +14,13 @@ from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
 from hansa.core.examples import Examples
-from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, get_initial_values
+from hansa.core.learner import (
+    LocalWork,
+    Metrics,
+    Scale,
+    apply_start_values,
+    get_initial_values,
+)
 from hansa.core.params import Params
 from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.renames.classes import keep_former_names
@@ -27,9 +34,11 @@ from hansa.learners.numpy import dp_sgd, inputs, reference
 from hansa.learners.numpy.evaluation import backpropagate, evaluate_parties, mean_loss_and_grad, outputs
 from hansa.learners.numpy.initializers import init_params
 from hansa.learners.numpy.network import Network
+from hansa.learners.numpy.rules import make_runners
 from hansa.learners.numpy.training import TrainConfig, gradients, train
 from hansa.learners.optimizer_state import fit_with_kept_state, is_state_loaded
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
+from hansa.learners.step_rules import STEP_FEATURES
 from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, refuse_private, require_noise
 
 Engine: TypeAlias = Literal["batched", "book"]
@@ -73,15 +82,17 @@ class NetworkLearner(ABC):
         """Return what the learner supports with its current settings."""
         is_private = self.dp_sgd is not None
         return Capabilities(
-            features=DP_SGD_FEATURES
-            if is_private
-            else BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS, Feature.SPLIT_TRAINING},
+            features=DP_SGD_FEATURES if is_private else self._list_features(),
             optimizer=replace(self.optimizer.describe(), keeps_state=self.keep_optimizer),
             settings=read_settings(self, "optimizer", "batch_size", "epochs", "keep_optimizer"),
             data_options=("weight",),
             uses_dp_sgd=is_private,
             limited_by="dp_sgd" if is_private else "",
         )
+
+    def _list_features(self) -> frozenset[Feature]:
+        """Return the features without DP-SGD."""
+        return BASIC_FEATURES | PARTIAL_TRAINING | STEP_FEATURES | {Feature.TRAINING_LOSS, Feature.SPLIT_TRAINING}
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party."""
@@ -123,19 +134,21 @@ class NetworkLearner(ABC):
             return dp_sgd.fit(self._name, config, self.dp_sgd, clip_and_sum, flat, datas, works, rngs)
 
         pool = inputs.pool(self._name, config.network, datas)
+        has_rules = any(work.step_rule is not None for work in works)
+        runners = make_runners(config, pool, datas, works, rngs) if has_rules else []
         if self.engine == "book":
             models = [params] * len(datas) if isinstance(params, Params) else params
             rows = zip(models, pool.rows, works, rngs, strict=True)
             factors = [None] * len(datas) if pool.weights is None else pool.weights
             results = [
-                reference.train(config, model, pool.x[r], pool.y[r], work, rng, factor)
-                for (model, r, work, rng), factor in zip(rows, factors, strict=True)
+                reference.train(config, model, pool.x[r], pool.y[r], work, rng, factor, runner)
+                for (model, r, work, rng), factor, runner in zip_longest(rows, factors, runners)
             ]
             matrix = np.stack([r[0] for r in results])
             losses = [r[1] for r in results]
             steps = [r[2] for r in results]
         else:
-            trained = train(config, flat, pool, works, rngs)
+            trained = train(config, flat, pool, works, rngs, runners)
             matrix = trained.delta
             losses = trained.loss.tolist()
             steps = trained.steps.tolist()

@@ -8,6 +8,7 @@ from typing import final
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
+from hansa.core.capabilities import Feature
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.rng import Key
@@ -236,6 +237,9 @@ class MLP(NetworkLearner):
         """Return the network for this many features, and outputs or classes."""
         widths = (features, *self.hidden, last)
         return Network(widths, self.activation, self.loss, class_weights=self.class_weights)
+
+    def _list_features(self) -> frozenset[Feature]:
+        return NetworkLearner._list_features(self) | {Feature.REPRESENTATIONS}
 
     def represent(self, params: Params, x: Array) -> Array:
         """Return the last hidden layer's activations, shape (n, width)."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple, TypeAlias, final
 
 import numpy as np
@@ -116,7 +116,13 @@ def loss_and_grad(loss: Loss, output: Array, target: Array) -> tuple[Array, Arra
 
 
 def gradient(
-    network: Network, layers: Sequence[Layer], grads: Sequence[Layer], x: Array, target: Array, example_weights: Array
+    network: Network,
+    layers: Sequence[Layer],
+    grads: Sequence[Layer],
+    x: Array,
+    target: Array,
+    example_weights: Array,
+    logit_offsets: Array | None = None,
 ) -> Array:
     """Write each party's gradient to ``grads`` and return the per-example losses, shape (parties, examples).
 
@@ -127,8 +133,12 @@ def gradient(
         x: shape (parties, examples, features).
         target: see :func:`loss_and_grad`.
         example_weights: each example's weight in its party's mean loss, 0 for padding; shape (parties, examples).
+        logit_offsets: added to the outputs before the loss, shape (parties, outputs).
     """
     *activations, output = forward(network, layers, x)
+    if logit_offsets is not None:
+        output += logit_offsets[:, None, :]
+
     losses, grad_output = loss_and_grad(network.loss, output, target)
     grad_output *= example_weights[:, :, None]
     backward(network, layers, grads, activations, grad_output)
@@ -162,3 +172,32 @@ def backward(
             else:
                 grad_output *= 1.0 - np.square(activation)
     return grad_output
+
+
+def backward_from_features(network: Network, flat: Array, x: Array, grad_features: Array) -> Array:
+    """Backpropagate a gradient from the last layer's input; return the gradient with respect to one party's parameters.
+
+    Args:
+        network: the architecture, with at least one hidden layer.
+        flat: the parameters, shape (size,).
+        x: shape (1, examples, features).
+        grad_features: shape (examples, width).
+    """
+    layers = network.layers(flat[None])
+    *layer_inputs, features, _ = forward(network, layers, x)
+    if network.activation == "relu":
+        grad_preactivation = grad_features * (features > 0)
+    else:
+        grad_preactivation = grad_features * (1.0 - np.square(features))
+
+    # The last layer is left out, so its gradient stays zero.
+    grad = np.zeros_like(flat)
+    backward(
+        replace(network, l2=0.0),
+        layers=layers[:-1],
+        grads=network.layers(grad[None])[:-1],
+        activations=layer_inputs,
+        grad_output=grad_preactivation.astype(grad.dtype, copy=False),
+    )
+
+    return grad

@@ -11,14 +11,23 @@ from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
+from hansa.learners.logit_offsets import check_offsets
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.numpy.network import Network
 from hansa.learners.numpy.training import TrainConfig
 from hansa.learners.optimizers import learning_rate
+from hansa.learners.step_rules import RuleRunner
 
 
 def train(
-    config: TrainConfig, params: Params, x: Array, y: Array, work: LocalWork, rng: Key, weights: Array | None = None
+    config: TrainConfig,
+    params: Params,
+    x: Array,
+    y: Array,
+    work: LocalWork,
+    rng: Key,
+    weights: Array | None = None,
+    runner: RuleRunner | None = None,
 ) -> tuple[Array, float, int]:
     """Train one party; return its parameter delta, mean loss and step count.
 
@@ -30,6 +39,7 @@ def train(
         work: the algorithm's settings.
         rng: the key that shuffles the minibatches.
         weights: per-example loss weights, shape (n,); None for 1.
+        runner: applies the work's step rule, if it has one.
     """
     n = len(x)
     start = params.flat
@@ -37,10 +47,12 @@ def train(
     if n == 0:
         return np.zeros_like(start), 0.0, 0
 
-    batch_size = n if work.full_batch else config.batch_size
+    batch_size = n if work.full_batch else work.batch_size or config.batch_size
     steps_per_epoch = math.ceil(n / batch_size)
     epochs = config.epochs if work.epochs is None else work.epochs
     steps = steps_per_epoch * epochs if work.steps is None else work.steps
+
+    offsets = check_offsets(work.logit_offsets, config.network.widths[-1])
 
     flat = start.copy()
     state, earlier_steps = optimizer_step.resume(config.optimizer, flat[None], [work])
@@ -49,15 +61,23 @@ def train(
     for index in range(steps):
         epoch, batch_index = divmod(index, steps_per_epoch)
         indices = rng.permutation(n, epoch)[batch_index * batch_size : (batch_index + 1) * batch_size]
-        factors = None if weights is None else weights[indices]
+        if work.batches_per_step is not None:
+            indices = rng.permutation(n, index)[: min(batch_size, max(1, n // work.batches_per_step))]
 
-        losses, grad = value_and_gradient(config.network, params.replaced(flat), x[indices], y[indices], factors)
+        factors = None if weights is None else weights[indices]
+        rate = learning_rate(config.optimizer, work, epoch, index)
+
+        losses, grad = value_and_gradient(
+            config.network, params.replaced(flat), x[indices], y[indices], factors, offsets
+        )
+        if runner is not None:
+            grad = runner.apply(index, flat, rate, grad.astype(flat.dtype))
+
         grad = grad + work.proximal * (flat - start)
         if work.gradient_correction is not None:
             grad = grad + work.gradient_correction
 
         # The optimizer works on a stack of parties. flat[None] is a stack of one and a view, so flat changes in place.
-        rate = learning_rate(config.optimizer, work, epoch, index)
         steps_taken = index if earlier_steps is None else index + earlier_steps
         optimizer_step.step(config.optimizer, flat[None], grad.astype(flat.dtype)[None], state, rate, steps_taken)
         if frozen is not None:
@@ -86,11 +106,11 @@ def clipped_sum(network: Network, flat: Array, x: Array, y: Array, factors: Arra
 
 
 def value_and_gradient(
-    network: Network, params: Params, x: Array, y: Array, factors: Array | None = None
+    network: Network, params: Params, x: Array, y: Array, factors: Array | None = None, offsets: Array | None = None
 ) -> tuple[Array, Array]:
     """Return the per-example losses without penalties, and the flat gradient of their mean plus the L2 penalty.
 
-    ``factors`` are per-example loss weights, shape (n,).
+    ``factors`` are per-example loss weights, shape (n,), and ``offsets`` are added to the outputs.
     """
     tensors = list(params.tensors().values())
     weights = tensors[0::2]
@@ -104,6 +124,9 @@ def value_and_gradient(
             z = np.maximum(z, 0) if network.activation == "relu" else np.tanh(z)
         inputs.append(z)
         z = z @ weight.T + bias
+
+    if offsets is not None:
+        z = z + offsets.astype(z.dtype)
 
     losses, grad = _loss(network, z, y)
     if factors is not None:

@@ -7,19 +7,24 @@ parties' parameters in one matrix, with a row per party, and takes the same step
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import final
 
 import numpy as np
 import numpy.typing as npt
 
 from hansa.core.learner import LocalWork, make_frozen_mask
+from hansa.core.local_step import VectorizedRule
 from hansa.core.rng import Key, permutations
 from hansa.core.tensor import Array
+from hansa.learners.logit_offsets import stack_offsets
+from hansa.learners.minibatches import Minibatches, minibatches
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.numpy.network import Network, gradient
 from hansa.learners.optimizers import Optimizer, learning_rate
+from hansa.learners.step_rules import RuleRunner, apply_vectorized_rule
 
 Ints = npt.NDArray[np.int64]
 _MAX_ACTIVATIONS = 2**22
@@ -37,6 +42,10 @@ class TrainConfig:
     optimizer: Optimizer
     batch_size: int
     epochs: int
+
+    def plan_batches(self, examples: int, work: LocalWork) -> Minibatches:
+        """Return the minibatches of a party with at least one example."""
+        return minibatches(examples, work, batch_size=self.batch_size, epochs=self.epochs, steps=None, drop_last=False)
 
 
 @final
@@ -73,10 +82,18 @@ class TrainResult:
     steps: Ints
 
 
-def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWork], rngs: Sequence[Key]) -> TrainResult:
+def train(
+    config: TrainConfig,
+    flat: Array,
+    pool: Pool,
+    works: Sequence[LocalWork],
+    rngs: Sequence[Key],
+    runners: Sequence[RuleRunner | None] = (),
+) -> TrainResult:
     """Train each party from ``flat``: shared, shape (size,), or per party, shape (parties, size).
 
     If a work has ``initial_params``, training begins there and ``flat`` is only the centre of the proximal term.
+    ``runners`` has an entry for each party if any has a step rule.
 
     Parties are sorted by descending step count, so the active ones are always the leading rows and parameters need no
     mask. Padding in short batches gets a loss weight of 0.
@@ -87,12 +104,22 @@ def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWor
     # Plan each party's steps.
     sizes = np.array([len(rows) for rows in pool.rows])
     batch_sizes = np.array(
-        [size if work.full_batch else config.batch_size for size, work in zip(sizes, works, strict=True)]
+        [
+            size if work.full_batch else work.batch_size or config.batch_size
+            for size, work in zip(sizes, works, strict=True)
+        ]
     )
     steps_per_epoch = -(-sizes // np.maximum(batch_sizes, 1))  # rounded up
     steps = np.array(
         [_steps(config, work, int(count)) for work, count in zip(works, steps_per_epoch, strict=True)], np.int64
     )
+
+    # A party that samples each step's batch afresh needs a new order of its examples for every step.
+    steps_per_order = steps_per_epoch.copy()
+    for party, work in enumerate(works):
+        if work.batches_per_step is not None and sizes[party]:
+            batch_sizes[party] = config.plan_batches(int(sizes[party]), work).batch
+            steps_per_order[party] = 1
 
     # Sort the parties: ``order`` gives the party of each row, and ``row_of_party`` is its inverse.
     order = np.lexsort((-sizes, -steps))
@@ -106,8 +133,9 @@ def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWor
         order=order,
         sizes=sizes[order],
         batch_sizes=batch_sizes[order],
-        steps_per_epoch=steps_per_epoch[order],
+        steps_per_epoch=steps_per_order[order],
     )
+    sorted_runners = [runners[party] for party in order] if runners else []
 
     centre = np.broadcast_to(flat, (parties, flat.shape[-1]))
     if flat.ndim > 1 and not is_already_sorted:
@@ -120,6 +148,7 @@ def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWor
     terms = _Terms(sorted_works, centre)
     is_plain_sgd = optimizer_step.is_plain(optimizer)
     frozen = _frozen_mask(sorted_works, config.network, flat.dtype.name)
+    offsets = stack_offsets(sorted_works, config.network.widths[-1])
     loss_sums = np.zeros(parties)
 
     # A schedule over rounds does not change during local training, so a rate that all parties share is computed once.
@@ -139,14 +168,15 @@ def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWor
             if loss_weights is not None:
                 example_weights = example_weights * loss_weights
 
-            losses = gradient(
+            backpropagate = partial(
+                gradient,
                 config.network,
-                layers=config.network.layers(active_weights),
-                grads=config.network.layers(active_grads),
                 x=x,
                 target=y,
                 example_weights=example_weights.astype(flat.dtype),
+                logit_offsets=None if offsets is None else offsets[:active],
             )
+            losses = backpropagate(config.network.layers(active_weights), config.network.layers(active_grads))
             if loss_weights is not None:
                 losses = losses * loss_weights
             loss_sums[:active] += np.where(is_example, losses, 0.0).sum(axis=1, dtype=np.float64)
@@ -155,6 +185,10 @@ def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWor
             if not isinstance(rate, float):
                 epochs = step // steps_per_epoch[order[:active]]
                 rate = _rates(optimizer, sorted_works[:active], epochs, step, flat.dtype)
+
+            if sorted_runners:
+                compute_gradients = partial(_compute_gradients, config.network, backpropagate)
+                _apply_rules(sorted_runners[:active], step, active_weights, active_grads, rate, compute_gradients)
 
             # Add the algorithm's terms and take the optimizer's step, a few parties at a time.
             for rows in _cache_blocks(active, flat.shape[-1]):
@@ -181,6 +215,34 @@ def train(config: TrainConfig, flat: Array, pool: Pool, works: Sequence[LocalWor
 
     mean_losses = loss_sums / np.maximum(batches.examples_seen, 1)
     return TrainResult(delta, mean_losses[row_of_party], steps)
+
+
+def _apply_rules(
+    runners: Sequence[RuleRunner | None],
+    step: int,
+    weights: Array,
+    grads: Array,
+    rate: Array | float,
+    compute_gradients: Callable[[Array], Array],
+) -> None:
+    """Replace each party's row of ``grads`` with the result of its step rule, if it has one."""
+    rules = [None if runner is None else runner.rule for runner in runners]
+    first = rules[0]
+    if isinstance(first, VectorizedRule) and isinstance(rate, float) and all(rule == first for rule in rules):
+        grads[...] = apply_vectorized_rule(first, weights, rate, grads, compute_gradients)
+        return
+
+    for row, runner in enumerate(runners):
+        if runner is not None:
+            own_rate = rate if isinstance(rate, float) else float(rate[row, 0])
+            grads[row] = runner.apply(step, weights[row], own_rate, grads[row])
+
+
+def _compute_gradients(network: Network, backpropagate: Callable[..., Array], weights: Array) -> Array:
+    """Return the gradients at other weights, on the batches to which ``backpropagate`` is bound."""
+    grads = np.empty(weights.shape, weights.dtype)
+    backpropagate(network.layers(weights), network.layers(grads))
+    return grads
 
 
 def gradients(network: Network, flat: Array, pool: Pool) -> Array:
@@ -339,10 +401,11 @@ class _Batches:
         self.sizes = sizes
         self.batch_sizes = batch_sizes
         self.steps_per_epoch = np.maximum(steps_per_epoch, 1)
+        self.is_full_batch = batch_sizes >= sizes
         self.epoch = np.full(len(order), -1, np.int64)
         self.examples_seen = np.zeros(len(order), np.int64)
 
-        padded_size = int((self.steps_per_epoch * batch_sizes).max(initial=0))
+        padded_size = int(np.maximum(self.steps_per_epoch * batch_sizes, sizes).max(initial=0))
         self.rows = np.zeros((len(order), padded_size), np.int64)
         self.unshuffled_rows = [pool.rows[party] for party in order]
         self.loss_weights = None if pool.weights is None else np.zeros(self.rows.shape)
@@ -360,7 +423,7 @@ class _Batches:
         epoch, batch_index = np.divmod(step, self.steps_per_epoch[:active])
 
         # A full batch needs no reshuffling.
-        repeats_full_batch = (self.epoch[:active] >= 0) & (self.steps_per_epoch[:active] == 1)
+        repeats_full_batch = (self.epoch[:active] >= 0) & self.is_full_batch[:active]
         to_shuffle = np.flatnonzero((self.epoch[:active] != epoch) & ~repeats_full_batch)
         if len(to_shuffle):
             self._shuffle(to_shuffle, epoch[to_shuffle])

@@ -186,6 +186,10 @@ def find_lazy_violation(floors: Floors, plan: PlanSummary, smallest_batch: int |
         remedy = "bind arrays, a map-style Dataset, or a DataLoader with a batch_size"
         return f"= {minimum} cannot be enforced on a stream or a custom batch sampler; {remedy}"
 
+    # On arrays these algorithms draw only full batches, so their summary does not report a shorter last one.
+    if smallest_batch == 0 and plan.protocol in ("perfedavg", "pfedme"):
+        return f"= {minimum} cannot be enforced on a lazy Dataset under {plan.protocol}; bind arrays or a DataLoader"
+
     if 0 < smallest_batch < minimum:
         return (
             f"= {minimum} does not allow the batches of this dataset's loader; raise its batch_size, or set drop_last"

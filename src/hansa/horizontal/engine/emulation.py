@@ -1,0 +1,168 @@
+"""Step rules and logit offsets for learners that cannot carry them out themselves; see ``Capabilities.emulated``.
+
+Both are approximations from outside the learner. A step rule runs in a loop of the engine's, which knows the learner's optimizer,
+epochs and batch size, but not its dropout or clipping. Logit offsets are added to the model's output biases while it trains.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+from typing import Any, final
+
+import numpy as np
+from msgspec.structs import replace
+
+from hansa.core.capabilities import Capabilities, Feature, get_capabilities, list_requirements
+from hansa.core.capabilities.conflicts import list_emulated_features
+from hansa.core.examples import Examples
+from hansa.core.learner import Learner, LocalWork, SupportsGradients, apply_start_values, make_frozen_mask
+from hansa.core.params import Params
+from hansa.core.renames.interfaces import with_standard_names
+from hansa.core.rng import Key
+from hansa.core.tensor import Array, Tensor
+from hansa.core.update import Update
+from hansa.errors import ConfigError
+from hansa.horizontal.engine.algorithm import Algorithm, Slots
+from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits
+from hansa.learners.logit_offsets import MAX_OFFSET, check_offsets
+from hansa.learners.minibatches import batches, minibatches, rates
+from hansa.learners.numpy import optimizer_step
+from hansa.learners.step_rules import RuleRunner, StepBatch
+
+
+def emulate_features(algorithm: Algorithm, protocol: Any, learner: Learner) -> Algorithm:
+    """Return ``algorithm`` with a ``fit`` that provides the protocol's features which the learner leaves to the engine."""
+    required = list_requirements(protocol)[0]
+    capabilities = get_capabilities(learner)
+    emulated = list_emulated_features(required, capabilities)
+    if not emulated or algorithm.fit is not None:
+        return algorithm
+
+    def init_server_state(params: Params) -> Slots:
+        if Feature.STEP_RULE in emulated and params.layout.buffers:
+            raise ConfigError(
+                f"the learner {capabilities.name} does not run step rules itself, so it cannot train a model with running"
+                " statistics under this algorithm; use group or layer normalization, or the learner Torch or Jax"
+            )
+        return algorithm.init_server_state(params)
+
+    fit = _Emulation(learner, capabilities).fit
+    return dataclasses.replace(algorithm, fit=fit, init_server_state=init_server_state)
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class _Emulation:
+    """A learner's local training, with the features that it lacks."""
+
+    learner: Any
+    capabilities: Capabilities
+
+    def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
+        """Train one party."""
+        emulated = self.capabilities.emulated
+        if work.logit_offsets is not None and Feature.LOGIT_OFFSETS in emulated:
+            return self._fit_with_shifted_biases(params, data, work, rng)
+        if work.step_rule is not None and Feature.STEP_RULE in emulated:
+            return self._fit_with_rule(params, data, work, rng)
+
+        update: Update = self.learner.fit(params, data, work, rng)
+        return update
+
+    def _fit_with_shifted_biases(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
+        """Train from a model whose output biases include the offsets. The update is relative to it, so it omits them."""
+        start = params if work.initial_params is None else params.replaced(work.initial_params)
+        outputs, end = find_output_bias(
+            self.learner, start, data, f"an offset on the logits of {self.capabilities.name}"
+        )
+        offsets = check_offsets(work.logit_offsets, outputs)
+        assert offsets is not None
+
+        shifted = shift_logits(start, offsets, end=end)
+        update = self.fit(params, data, replace(work, logit_offsets=None, initial_params=shifted.flat), rng)
+
+        # The bias of a removed class gets no gradient from the loss. It moves only if a weight decay that Hansa cannot see
+        # shrinks its huge offset, and that change would ruin the global model.
+        is_removed = np.abs(offsets) > MAX_OFFSET / 2
+        delta = update.delta.array.copy()
+        delta[end - outputs : end][is_removed] = 0
+        return Update(Tensor(delta), update.weight, update.scalars)
+
+    def _fit_with_rule(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
+        """Run the local steps on the learner's gradients; report the loss of the model before them."""
+        if work.initial_params is not None:
+            models, [work] = apply_start_values(params, [work])
+            assert not isinstance(models, Params)
+            params = models[0]
+
+        data = data.drop_zero_weights()  # a batch of only such examples has no mean loss
+        if not len(data):
+            return Update(Tensor(np.zeros_like(params.flat)), 0.0, {"loss": 0.0, "steps": 0.0})
+
+        optimizer = self.learner.optimizer
+        batch_size = self.capabilities.get_setting("batch_size") or 32
+        epochs = self.capabilities.get_setting("epochs") or 1
+        schedule = minibatches(len(data), work, batch_size=batch_size, epochs=epochs, steps=None, drop_last=False)
+        objective = _Objective(self.learner, isinstance(self.learner, SupportsGradients), params, data, rng)
+
+        assert work.step_rule is not None
+        runner = RuleRunner(
+            rule=work.step_rule,
+            schedule=schedule,
+            rng=rng,
+            sample_weights=data.weights,
+            compute_gradient=objective.compute_gradient,
+            represent=objective.represent,
+            representation_vjp=objective.representation_vjp,
+        )
+
+        start = params.flat
+        flat = start.copy()
+        state = optimizer_step.start(optimizer, flat[None])
+        frozen = make_frozen_mask(params.layout, work.trainable)
+        steps = zip(batches(schedule, rng), rates(optimizer, work, schedule), strict=True)
+        for step, (indices, rate) in enumerate(steps):
+            gradient = objective.compute_gradient(flat, StepBatch(step, 0, indices))
+            gradient = runner.apply(step, flat, rate, gradient) + work.proximal * (flat - start)
+            if work.gradient_correction is not None:
+                gradient += work.gradient_correction
+
+            optimizer_step.step(optimizer, flat[None], gradient[None], state, rate, step)
+            if frozen is not None:
+                flat[frozen] = start[frozen]
+
+        scalars = {"loss": float(self.learner.evaluate(params, data)["loss"]), "steps": float(schedule.steps)}
+        return Update(Tensor(flat - start), data.total, scalars)
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class _Objective:
+    """One party's loss, through the methods that a learner has."""
+
+    learner: Any
+    has_gradients: bool
+    params: Params
+    data: Examples
+    rng: Key
+
+    def compute_gradient(self, flat: Array, batch: StepBatch) -> Array:
+        model = self.params.replaced(flat.copy())  # the loop goes on to change ``flat``
+        examples = self.data.subset(batch.indices)
+        if self.has_gradients:
+            return np.asarray(self.learner.gradient(model, examples))
+
+        # One step of plain SGD moves the model by the gradient times the learning rate.
+        key = self.rng.child("inner", batch.step)
+        update: Update = self.learner.fit(model, examples, LocalWork(steps=1, full_batch=True), key)
+        return np.asarray(update.delta.array / -self.learner.optimizer.learning_rate)
+
+    def represent(self, flat: Array, batch: StepBatch) -> Array:
+        x = self.data.subset(batch.indices).x
+        return np.asarray(self.learner.represent(self.params.replaced(flat.copy()), x))
+
+    def representation_vjp(self, flat: Array, batch: StepBatch, cotangent: Array) -> Array:
+        x = self.data.subset(batch.indices).x
+        learner = with_standard_names(self.learner)
+        return np.asarray(learner.representation_vjp(self.params.replaced(flat.copy()), x, cotangent))
