@@ -349,6 +349,22 @@ def test_a_representation_below_which_nothing_trains_has_no_gradient():
     assert not learner.representation_vjp(learner.init(KEY, ARRAYS), ARRAYS.x, ARRAYS.x).any()
 
 
+def test_a_head_that_shares_the_weights_of_the_embedding_has_a_representation():
+    def make_tied():
+        module = nn.Sequential(nn.Embedding(3, 6), nn.Flatten(), nn.Tanh(), nn.Linear(6, 3, bias=False))
+        module[3].weight = module[0].weight
+        return module
+
+    def term(batch):
+        torch.testing.assert_close(batch.representation, torch.tensor(start.flat).view(3, 6)[batch.inputs[:, 0]].tanh())
+        return 0
+
+    tokens = Examples(Y.numpy()[:, None], Y.numpy())
+    learner = Torch(model=make_tied)
+    start = learner.init(KEY, tokens)
+    assert learner.fit(start, tokens, LocalWork(loss_term=term), KEY).scalars["steps"] == 1
+
+
 class WithOwnLoss(nn.Sequential):
     def __init__(self):
         super().__init__(*make_plain_net())

@@ -19,7 +19,7 @@ from hansa.learners.torch.losses.named import Loss, count_terms
 from hansa.learners.torch.model.dataflow import find_layers
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule, array_of, tensor_of
-from hansa.learners.torch.model.representation import capture_representation, get_last_layer
+from hansa.learners.torch.model.representation import capture_representation, list_last_layers
 
 
 def compute_gradient(config: TrainConfig, cached: CachedModule, loss: Loss, data: Examples) -> Array:
@@ -93,9 +93,9 @@ def _represent(config: TrainConfig, cached: CachedModule, x: Array) -> torch.Ten
     Raises:
         ConfigError: that layer is not linear, or has no part in the output.
     """
-    layer = get_last_layer(cached, find_layers(cached, "head", x.shape[1:]))
+    layers = list_last_layers(cached, find_layers(cached, "head", x.shape[1:]))
     features = cached.features(x)
-    with capture_representation(cached, layer) as get_representation, config.make_autocast():
+    with capture_representation(cached, layers) as get_representation, config.make_autocast():
         cached.module(features)
 
     return get_representation()
