@@ -157,6 +157,8 @@ RESPELLED: Final = {
     "hansa.horizontal.personalization.apfl": "APFL",
     "hansa.horizontal.personalization.ditto": "Ditto",
     "hansa.horizontal.personalization.fedbabu": "FedBABU",
+    "hansa.horizontal.personalization.perfedavg": "PerFedAvg",
+    "hansa.horizontal.personalization.pfedme": "PFedMe",
 }
 """By module, the algorithm whose settings have former spellings. It has no decorator for them, since users copy its file."""
 

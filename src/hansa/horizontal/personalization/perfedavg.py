@@ -34,7 +34,6 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -43,7 +42,6 @@ _HVP_DELTA: Final = 1e-3
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class PerFedAvg(Synchronous):
     """Per-FedAvg: each local step follows ``g(w - inner_learning_rate * g(w; D1); D2)``, on two disjoint minibatches.

@@ -30,7 +30,6 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.errors import PlanError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -40,7 +39,6 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class PFedMe(Synchronous):
     """pFedMe: clients descend the Moreau envelope of their loss, whose proximal point is the personalized model.
