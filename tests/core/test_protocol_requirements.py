@@ -15,6 +15,8 @@ from hansa.decentralized import D2, DPSGD, ExactDiffusion, GradientTracking
 from hansa.distillation import Distillation, FedDF, FedGKT, FedMD, OneShot
 from hansa.errors import PlanError
 from hansa.horizontal.cross_site import CrossSiteEvaluation
+from hansa.horizontal.engine.local_baselines import PersonalizationBaselines
+from hansa.horizontal.hierarchical.protocol import Hierarchical
 from hansa.learners import MLP, DPSGDConfig, Softmax
 from hansa.learners.schedules import StepDecay
 from hansa.plan import NoLearner
@@ -49,6 +51,23 @@ def test_bias_correcting_methods_warn_of_an_adaptive_optimizer_only(method):
     assert list_warned_settings(DPSGD(rounds=1), Softmax(optimizer=hs.Adam(), keep_optimizer=True)) == set()
 
 
+@pytest.mark.parametrize(
+    "protocol",
+    [
+        hs.FedSGD(rounds=1, cohort=2),
+        hs.FedBuff(rounds=1, concurrency=2, buffer_size=2),
+        hs.Cyclic(rounds=1),
+        Hierarchical(rounds=1, edges=1, cohort=2),
+        DPSGD(rounds=1),
+    ],
+    ids=type,
+)
+def test_the_first_record_keeps_the_warnings_of_the_plan(protocol):
+    with pytest.warns(UserWarning, match="keep_optimizer has no effect"):
+        run = hs.simulate(hs.Plan(protocol, Softmax(keep_optimizer=True)), DATA).raise_if_failed()
+    assert "settings: keep_optimizer has no effect" in run.history[0].note
+
+
 def test_split_learning_names_each_setting_that_its_own_loop_drops():
     bottom = make_torch(max_grad_norm=1.0, steps=3, drop_last=True)
     top = MLP(optimizer=hs.SGD(0.5), epochs=3, batch_size=7)
@@ -79,6 +98,9 @@ def test_settings_that_would_fail_during_the_run_are_rejected_with_the_plan():
         hs.Plan(SplitLearning(top=MLP(dp_sgd=DPSGDConfig(1.0))))
     with pytest.raises(PlanError, match="remove pretrain_epochs"):
         hs.Plan(FedMD(rounds=2, pretrain_epochs=3), Softmax(dp_sgd=DPSGDConfig(1.0)))
+    knn_per = hs.Evaluation(compare=PersonalizationBaselines(("global", "knn_per")))
+    with pytest.raises(PlanError, match="remove 'knn_per'"):
+        hs.Plan(hs.FedAvg(rounds=2, cohort=2, evaluation=knn_per), Softmax())
 
     assert list_warned_settings(OneShot(learners={"b": layered}), Softmax()) == set()  # that client never distils
 

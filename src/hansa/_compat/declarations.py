@@ -59,6 +59,8 @@ def derive_capabilities(learner: Any) -> Capabilities:
         features.add(Feature.TRAINING_LOSS)
     if isinstance(learner, SupportsGradients) and isinstance(learner, SupportsRepresentations):
         features.add(Feature.REPRESENTATIONS)
+    elif isinstance(learner, SupportsRepresentations):  # enough for kNN-Per, which only reads them
+        assumed.add(Feature.REPRESENTATIONS)
     if isinstance(learner, SupportsPredict) and isinstance(learner, SupportsSplit):
         features.add(Feature.SPLIT_TRAINING)
 

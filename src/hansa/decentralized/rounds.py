@@ -26,7 +26,14 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import TRAINING_OPTIONS, Feature, OptimizerConstraint, Requirements, check_components
+from hansa.core.capabilities import (
+    TRAINING_OPTIONS,
+    Feature,
+    OptimizerConstraint,
+    Requirements,
+    check_components,
+    list_run_notes,
+)
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count, decode, encode
 from hansa.core.params import Params
@@ -571,6 +578,7 @@ async def finish_round(
     notes = [received.note]
     if state.round == 1 and _is_first_peer(me):
         notes.append(get_learner_note(learner, state.params, me.data.train))
+        notes += [f"{topic}: {text}" for topic, text in list_run_notes(protocol, learner).items()]
         if 0 < len(state.places) <= MAX_LISTED_PARTIES:
             notes.append("places by measured links: " + ", ".join(me.roster["peer"][i] for i in state.places))
 

@@ -10,6 +10,7 @@ from hansa.core.capabilities.checks import (
     check_work,
     compare_components,
     list_notes,
+    list_run_notes,
     require_features,
 )
 from hansa.core.capabilities.conflicts import find_conflicts, list_overridden_settings
@@ -55,6 +56,7 @@ __all__ = [
     "list_notes",
     "list_overridden_settings",
     "list_requirements",
+    "list_run_notes",
     "needs_sites",
     "require_features",
 ]

@@ -64,12 +64,24 @@ def check_components(
 
 
 def list_notes(protocol: Any, stages: Iterable[Any]) -> dict[str, str]:
-    """Return the notes on how the aggregation's stages change the protocol, by topic, for the record of round 0."""
+    """Return the notes on how the aggregation's stages change the protocol, by topic."""
     notes = {}
     for conflict in find_conflicts(list_requirements(protocol, stages), offered=None):
         if conflict.severity == "note":
             topic, _, _ = conflict.code.partition(".")
             notes[topic] = conflict.message
+    return notes
+
+
+def list_run_notes(protocol: Any, learner: Learner, stages: Iterable[Any] = ()) -> dict[str, str]:
+    """Return :func:`list_notes` and the plan's warnings, so that the run's record keeps what its submitter was told."""
+    stages = list(stages)
+    notes = list_notes(protocol, stages)
+
+    conflicts = compare_components(protocol, learner, stages=stages)
+    warnings = [conflict.message for conflict in conflicts if conflict.severity == "warning"]
+    if warnings:
+        notes["settings"] = "; ".join(warnings)
     return notes
 
 

@@ -7,7 +7,7 @@ leave one of the user's settings without effect.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from hansa.core.capabilities.data_options import OPTIONS, DataDescription
 from hansa.core.capabilities.features import Feature
@@ -134,8 +134,9 @@ def _compare_optimizer(required: Requirements, offered: Capabilities) -> Iterato
 
     for setting, problem, remedy in _list_violations(constraint, offered):
         message = f"{required.name} {problem}: {constraint.reason}; {remedy}"
-        severity: Literal["error", "warning"] = "warning" if constraint.is_advisory else "error"
-        yield Conflict(severity, "optimizer.unsupported", f"learner.{setting}", message)
+        yield Conflict(
+            "warning" if constraint.is_advisory else "error", "optimizer.unsupported", f"learner.{setting}", message
+        )
 
 
 def _list_violations(constraint: OptimizerConstraint, offered: Capabilities) -> Iterator[tuple[str, str, str]]:

@@ -87,6 +87,11 @@ class PersonalizationBaselines:
         if "tuned" in self.baselines and self.finetune_lr_scale != 1:
             features.add(Feature.LR_SCALE)
 
+        removable = "'finetuned' and 'local'"
+        if "neighbours" in self.baselines:
+            removable = "'finetuned', 'local' and 'knn_per'" if features else "'knn_per'"
+            features.add(Feature.REPRESENTATIONS)
+
         needs_arrays = ""
         if "prior" in self.baselines:
             needs_arrays = "compares with the baseline 'prior', which reads individual examples"
@@ -96,7 +101,7 @@ class PersonalizationBaselines:
         return Requirements(
             features=features,
             needs_arrays=needs_arrays,
-            remedy="remove 'finetuned' and 'local' from its models",
+            remedy=f"remove {removable} from its models",
             name="PersonalizationBaselines",
         )
 

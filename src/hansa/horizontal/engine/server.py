@@ -25,7 +25,7 @@ from hansa.core.capabilities import (
     Feature,
     Requirements,
     check_components,
-    list_notes,
+    list_run_notes,
     require_features,
 )
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
@@ -293,7 +293,7 @@ class Synchronous(Protocol):
         noise_warning = describe_excess_noise(stages(aggregation), self.cohort)
 
         async def server(me: Party) -> Params:
-            notes = list_notes(self, stages(aggregation))
+            notes = list_run_notes(self, learner, stages(aggregation))
             if noise_warning:
                 notes["noise"] = noise_warning
             return await serve(

@@ -23,7 +23,7 @@ from hansa.aggregation import Contribution, mean
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import TRAINING_OPTIONS, ClientWeights, Requirements, list_notes
+from hansa.core.capabilities import TRAINING_OPTIONS, ClientWeights, Requirements, list_run_notes
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -389,7 +389,7 @@ async def _run_server(
     for region in protocol.regions(clients).values():
         aggregation.admit(region)
 
-    notes = list_notes(protocol, stages(aggregation))
+    notes = list_run_notes(protocol, learner, stages(aggregation))
     if protocol.grouping == "links":
         # The assignment is server state, so the edges receive it with every task, and a resumed run has it already.
         assignment = np.zeros(0, np.int64)
