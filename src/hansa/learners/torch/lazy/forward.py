@@ -222,7 +222,7 @@ class ModelCaller:
 
         terms = count_terms(self.loss, target)
         if not terms:  # a mean over no labels is NaN
-            return Prediction(0.0 * output.sum(), terms, (output, target), logits)
+            return Prediction(_make_zero_loss(output), terms, (output, target), logits)
 
         adjusted = output if offsets is None else offsets.add_to(output)
         return Prediction(self.loss.mean(adjusted, target), terms, (output, target), logits)
@@ -243,7 +243,7 @@ class ModelCaller:
         output, target = pair
         terms = count_terms(self.loss, target)
         if not terms:  # the model's mean over no labels is NaN
-            return Prediction(0.0 * output.sum(), terms, pair, logits)
+            return Prediction(_make_zero_loss(output), terms, pair, logits)
 
         # The model's loss may have further parts, such as a regularizer, so only the offsets' effect is added to it.
         if offsets is not None:
@@ -321,6 +321,11 @@ class ModelCaller:
             self._is_causal = shifted < plain
 
         return bool(self._is_causal)
+
+
+def _make_zero_loss(logits: torch.Tensor) -> torch.Tensor:
+    """Return a loss of 0 with the gradient 0. It is a sum over no rows, because 0 times an infinite logit would be NaN."""
+    return logits[:0].sum()
 
 
 def _split_output(output: Any) -> tuple[torch.Tensor | None, torch.Tensor | None]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import cached_property
 from typing import final
 
 import torch
@@ -65,6 +66,12 @@ class Objective:
         self._loss_term = work.loss_term
         self._offsets = None if work.logit_offsets is None else LogitOffsets(work.logit_offsets, config.loss)
 
+    @cached_property
+    def trainable_spans(self) -> list[slice]:
+        """The place of each of :attr:`trainable` in a flat vector."""
+        starts = dict(zip(map(id, self.cached.trained), self.cached.layout.offsets, strict=False))
+        return [slice(starts[id(part)], starts[id(part)] + part.numel()) for part in self.trainable]
+
     def differentiate(self, batches: Iterable[Batch], before_pass: Callable[[Batch], None] | None = None) -> StepResult:
         """Return the gradient on the union of one step's batches.
 
@@ -97,6 +104,7 @@ class Objective:
             examples += batch.size
             terms += prediction.terms
             labels += _count_labels(batch, prediction)
+            del prediction  # a language model's logits are too large to keep during the next forward pass
 
         loss, gradients = loss_accumulator.compute_mean()
         if self._loss_term is not None and self.trainable:

@@ -24,6 +24,7 @@ from hansa.learners.torch.global_rng import RNGState, forked, seed_from
 from hansa.learners.torch.model.module import array_of, tensor_of
 from hansa.learners.torch.step.autograd import Gradients, compute_gradients
 from hansa.learners.torch.step.batch import Batch, compute_example_shares
+from hansa.learners.torch.step.forward_passes import ModelResults
 from hansa.learners.torch.step.objective import Objective, StepResult
 
 DrawBatches: TypeAlias = Callable[[int, int], list[Batch]]
@@ -171,9 +172,10 @@ class _Step:
         if new_batch:
             self._current = next(self._new_batches)
 
+        # Only the step's first gradient may update the running statistics.
         is_first = self._first_result is None
-        keep_statistics = nullcontext() if is_first else self._cached.preserve_state()
-        with keep_statistics, self._move_to(at), self._current.open_pass() as (batches, before_pass):
+        isolation = nullcontext() if is_first else self._cached.preserve_state()
+        with isolation, self._move_to(at), self._current.open_pass() as (batches, before_pass):
             result = self._objective.differentiate(batches, before_pass)
 
         if is_first:
@@ -182,14 +184,11 @@ class _Step:
 
     def representation(self, at: Array | None = None) -> Array:
         if at is None:
-            with self._open_forward_pass(self._current) as batches:
-                parts = [self._passes.run(batch).representation for batch in batches]
+            results = self._run_forward(self._current)
         else:
-            parts = [
-                self._passes.run_reference(batch, at).representation for batch in self._list_batches(self._current)
-            ]
+            results = [self._passes.run_reference(batch, at) for batch in self._list_batches(self._current)]
 
-        return array_of(torch.cat(parts))
+        return array_of(torch.cat([result.representation for result in results]))
 
     def representation_vjp(self, cotangent: Array) -> Array:
         objective = self._objective
@@ -220,24 +219,20 @@ class _Step:
         """Return the batches, and read them if that has not happened yet."""
         if not isinstance(repeatable.batches, list):
             # A loader's augmentation and dropout take turns on one random stream, so reading needs the forward passes.
-            with self._open_forward_pass(repeatable) as batches:
-                for batch in batches:
-                    self._passes.run(batch)
+            self._run_forward(repeatable)
 
         assert isinstance(repeatable.batches, list)
         return repeatable.batches
 
-    @contextmanager
-    def _open_forward_pass(self, repeatable: _RepeatableBatches) -> Iterator[Iterator[Batch]]:
-        """Yield the batches for a training-mode pass that needs no gradients and leaves the module as it was."""
+    def _run_forward(self, repeatable: _RepeatableBatches) -> list[ModelResults]:
+        """Run a training-mode pass without gradients, which leaves the module as it was."""
+        results = []
         with self._cached.preserve_state(), torch.no_grad(), repeatable.open_pass() as (batches, before_pass):
+            for batch in batches:
+                before_pass(batch)
+                results.append(self._passes.run(batch))
 
-            def iter_prepared() -> Iterator[Batch]:
-                for batch in batches:
-                    before_pass(batch)
-                    yield batch
-
-            yield iter_prepared()
+        return results
 
     @contextmanager
     def _move_to(self, at: Array | None) -> Iterator[None]:
@@ -258,15 +253,11 @@ class _Step:
     def _flatten(self, gradients: Gradients) -> Array:
         """Return gradients as a vector of the model's size, with zeros for all that is not trained."""
         vector = np.zeros_like(self.params)
-        for part, gradient in zip(self._split(torch.from_numpy(vector)), gradients, strict=True):
-            part.copy_(gradient)
+        for span, gradient in zip(self._objective.trainable_spans, gradients, strict=True):
+            vector[span] = array_of(gradient).ravel()
         return vector
 
     def _split(self, vector: torch.Tensor) -> Gradients:
         """Return the views of ``vector`` that correspond to the trainable parameters."""
-        trainable_ids = set(map(id, self._objective.trainable))
-        views = []
-        for parameter, start in zip(self._cached.trained, self._cached.layout.offsets, strict=False):
-            if id(parameter) in trainable_ids:
-                views.append(vector[start : start + parameter.numel()].view(parameter.shape))
-        return tuple(views)
+        parts = zip(self._objective.trainable_spans, self._objective.trainable, strict=True)
+        return tuple(vector[span].view(parameter.shape) for span, parameter in parts)
