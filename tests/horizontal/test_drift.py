@@ -125,7 +125,7 @@ def test_bias_probe_tolerates_large_logits() -> None:
     [
         hs.FedSAM(**settings(rho=0.0, epochs=EPOCHS, batch_size=BATCH)),
         hs.FedCM(**settings(alpha=1.0)),
-        hs.AdaBest(**settings(beta=0.0, mu=0.0)),
+        hs.AdaBest(**settings(beta=0.0, mu=0.0, weights="examples")),
         hs.MimeLite(**settings(momentum=0.0)),
         hs.FedExP(**settings(most=1.0)),
     ],

@@ -70,3 +70,14 @@ def test_converges_to_pooled_optimum() -> None:
 def test_unknown_weights_are_rejected(weights: str) -> None:
     with pytest.raises(ConfigError, match="weights"):
         Scaffold(**settings(weights=weights))
+
+
+@pytest.mark.slow
+def test_converges_to_pooled_optimum_with_partial_participation() -> None:
+    data = regression(SIZES)
+    x, y = (np.concatenate(columns) for columns in zip(*data.arrays, strict=True))
+    learner = LeastSquares(SGD(0.1), batch_size=64, epochs=3)
+
+    actual = model(run(Scaffold(**settings(rounds=100, cohort=2)), data, learner))
+
+    assert np.linalg.norm(actual - np.linalg.lstsq(x, y, rcond=None)[0]) < 1e-4

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.protocol import Collected, Excused, Withdraw
@@ -306,6 +307,7 @@ def test_control_variate_does_not_leak_cohort_size() -> None:
             round=1,
             population=10,
             server="server",
+            frozen=FrozenTensors(),
         ).slots["c"]
         for contributors in (3, 5)
     ]

@@ -34,6 +34,7 @@ from hansa.core.capabilities import (
     check_components,
     list_run_notes,
 )
+from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count, decode, encode
 from hansa.core.params import Params
@@ -570,6 +571,11 @@ async def finish_round(
             round=state.round,
             remedy="lower the learning rate",
         )
+
+    # Compression, and the rounding in a weighted average, would move frozen tensors.
+    frozen = FrozenTensors.of(learner)
+    if frozen.declared is not None and isinstance(me.saved, PeerState):
+        state = msgspec.structs.replace(state, params=frozen.restore(state.params, me.saved.params, state.round))
 
     metrics = {} if update is None else {f"train_{name}": value for name, value in update.scalars.items()}
     if disagreement is not None:

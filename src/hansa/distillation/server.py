@@ -21,6 +21,7 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, Feature, Requirements, check_components
+from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
@@ -343,7 +344,7 @@ class _Server:
         mean: Mean[Any] = collected.value.mean if isinstance(collected.value, Noised) else collected.value
         delta, logits = unpack_contribution(mean.delta, len(x), state.classes)
         if self.method.has_global_model:
-            params = params + delta
+            params = FrozenTensors.of(self.learner).restore(params + delta, params, task.round)
 
         if self.method.server_distils:
             key = me.rng("distil", task.round)

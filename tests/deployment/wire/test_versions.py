@@ -143,3 +143,25 @@ def test_layer_groups_are_rejected_before_round_1_with_a_protocol_1_node(tmp_pat
             assert view.status == "completed", view.cause
 
     drive(scenario())
+
+
+@pytest.mark.parametrize(
+    ("protocol", "aggregation", "required"),
+    [
+        ('name = "scaffold"', "", 1),
+        ('name = "scaffold"', CLIP, 3),
+        ('name = "scaffold"', '[[aggregation]]\nname = "top_k"\nfraction = 0.1\n', 1),
+        ('name = "feddyn"', '[[aggregation]]\nname = "top_k"\nfraction = 0.1\n', 3),
+        ('name = "fedavg"\nbroadcast = { name = "quantize" }', "", 1),
+        ('name = "fedbabu"\nbroadcast = { name = "quantize" }', "", 3),
+    ],
+)
+def test_client_state_and_frozen_layers_under_compression_need_protocol_3(protocol, aggregation, required):
+    text = f'[protocol]\n{protocol}\nrounds = 2\ncohort = 3\n{SOFTMAX}{aggregation}[[aggregation]]\nname = "mean"\n'
+    assert versions.required_protocol(describe(text)) == required
+
+
+def test_secure_sum_with_the_algorithms_weights_needs_protocol_3():
+    protocol = '[protocol]\nname = "fedbn"\nweights = "examples"\nrounds = 2\ncohort = 3\n'
+    described = describe(f"{protocol}{SOFTMAX}{CLIP}{SECURE_SUM}")
+    assert "needs protocol 3" in versions.explain_outdated(described, Peer("0.3.0", 2), "north", "the hub")

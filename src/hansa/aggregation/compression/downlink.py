@@ -12,13 +12,16 @@ Gruntkowska, Tyurin and Richtárik, "EF21-P and Friends", ICML 2023 (the recursi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from hashlib import blake2b
 from typing import Any, TypeAlias
 
 import msgspec
+import numpy as np
 from msgspec.structs import replace
 
+from hansa.aggregation.compression.error_feedback import read_part
+from hansa.core.frozen_tensors import restore_tensors
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.pipeline import Codec, Draws, Expected, StageContext
@@ -31,6 +34,8 @@ DownlinkCodec: TypeAlias = Codec[Update, Any]
 
 _STAGE = -1
 """The stage index for the downlink codec's randomness; pipeline stages start at 0."""
+_KEPT_PART = "hansa/kept"
+"""The part of a change that has a flag for each tensor of the layout; 1 means that the tensor keeps its value."""
 
 
 class Change(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -60,12 +65,22 @@ class Broadcast(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     changes: list[Change] = []
     held: dict[str, int] = {}
 
-    def advance(self, codec: DownlinkCodec, me: Party, params: Params, round: int) -> Broadcast:
-        """Return the record for ``round``, with the broadcast model moved towards ``params`` by one encoded delta."""
+    def advance(
+        self, codec: DownlinkCodec, me: Party, params: Params, round: int, *, frozen: Collection[str] = ()
+    ) -> Broadcast:
+        """Return the record for ``round``, with the broadcast model moved towards ``params`` by one encoded delta.
+
+        Some codecs turn zeros into noise. The delta therefore marks the ``frozen`` tensors that are up to date.
+        """
         context = RoundContext(round, me.agreement, self.params, 0.0)
         update = Update(Tensor(params.flat - self.params.flat), 1.0, {})
         coded, _ = codec.on_client(update, StageContext(context, Draws(me, round, _STAGE)), NOTHING)
-        change = Change(round, dict(coded.parts))
+        parts = dict(coded.parts)
+
+        kept = {name for name in frozen if np.array_equal(params[name], self.params[name])}
+        if kept:
+            parts[_KEPT_PART] = Tensor(np.array([name in kept for name in params.layout.names], np.uint8))
+        change = Change(round, parts)
 
         # Deltas that outweigh the model are not worth sending, so the oldest ones are dropped.
         since = self.since
@@ -122,4 +137,11 @@ def _apply_change(codec: DownlinkCodec, params: Params, change: Change) -> Param
     layout = params.layout
     n_statistics = layout.size - layout.trained
     expected = Expected(layout.size, layout.dtype, n_statistics, change.round, layout)
-    return params + codec.decode(change.parts, expected).array
+    parts = {name: part for name, part in change.parts.items() if name != _KEPT_PART}
+    changed = params + codec.decode(parts, expected).array
+    if _KEPT_PART not in change.parts:
+        return changed
+
+    flags = read_part(change.parts, _KEPT_PART, np.dtype(np.uint8), len(layout.names))
+    kept = {name for name, flag in zip(layout.names, flags, strict=True) if flag}
+    return restore_tensors(changed, params, kept)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, final
 
@@ -10,6 +10,7 @@ from hansa.core.capabilities.features import Feature
 from hansa.core.capabilities.optimizer import OptimizerConstraint, OptimizerInfo
 from hansa.core.capabilities.updates import UpdateHandling, UpdateTracking
 from hansa.core.capabilities.weights import ClientWeights, WeightHandling
+from hansa.core.params import Layout
 
 FULL_BATCH: Final = "all examples"
 """The value of ``Requirements.overrides["batch_size"]`` for an algorithm that trains on full batches."""
@@ -39,6 +40,8 @@ class Capabilities:
             in memory already, because it trains faster on them. With ``"preferred"`` it gets the lazy form whenever there is one.
         uses_dp_sgd: whether it trains with DP-SGD.
         has_local_tensors: whether its ``roles`` keep some tensors on each client.
+        frozen_tensors: maps the model's layout and a round to the names of the tensors that it does not train in that round,
+            although they are exchanged; None if it trains all of them. No stage or server optimizer then changes them.
         limited_by: the setting without which it would support more, such as ``"dp_sgd"``; error messages name it.
         assumed: the features, data options and ``"lazy"`` of a learner that declares nothing. Earlier releases took them for
             granted, so using them gives a warning in place of an error.
@@ -55,6 +58,7 @@ class Capabilities:
     lazy_data: Literal["unsupported", "supported", "preferred"] = "unsupported"
     uses_dp_sgd: bool = False
     has_local_tensors: bool = False
+    frozen_tensors: Callable[[Layout, int], frozenset[str]] | None = field(default=None, compare=False, repr=False)
     limited_by: str = ""
     assumed: Collection[Feature | str] = frozenset()
     emulated: Collection[Feature] = frozenset()

@@ -73,7 +73,10 @@ class ClientStage(Stage, Generic[A, B]):
         return False
 
     def requirements(self) -> Requirements:
-        return Requirements()  # the client sees the stage's output
+        # A client sees the stage's output, but cannot tell what the stage holds back for later rounds unless it declares that.
+        if self.is_stateful:
+            return Requirements(update_handling=UpdateHandling("unknown", reason="keeps state between rounds"))
+        return Requirements()
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given the bound ``before`` on the input. The aggregator enforces it."""
@@ -178,7 +181,7 @@ class Projection(ClientStage[V, V]):
 
     def requirements(self) -> Requirements:
         if self.linear:
-            return Requirements()
+            return super().requirements()
         return Requirements(
             update_handling=UpdateHandling("unknown", reason="recovers only a part of the updates' mean")
         )

@@ -183,6 +183,8 @@ def _name_feature(plan: Described, required: int) -> tuple[str, str]:
         return f"{plan.summary.protocol} with these settings", "0.4.0"
     if required == 3 and plan.summary.protocol in REWEIGHTED_PROTOCOLS:
         return f'{plan.summary.protocol} without mean("uniform")', "0.4.0"
+    if required == 3:
+        return f"{plan.summary.protocol} with this plan's clipping, compression or weights", "0.4.0"
     if plan.bundle:
         return "a code bundle", release
     if plan.summary.question:

@@ -135,6 +135,8 @@ class Algorithm:
         passes: returns the training passes of a client's round; None means a single pass of ``work``.
         personal_layers: returns the names of the personal tensors, which stay on each client.
         frozen_layers: returns the names of the tensors that are frozen in every round.
+        derived_layers: returns the names of the tensors that the algorithm itself changes, such as the base weights into which
+            adapters are merged. They change even if the learner freezes them.
         personal: returns a client's personalized model, shape (size,), from the global model and the client's state;
             None means the global model with the client's personal layers. With ``models_to_score`` it must not need client
             state.
@@ -156,9 +158,9 @@ class Algorithm:
             like training, so it may be slow, and must be a pure function.
         sends_model: whether clients send a model update. If not, all layers are personal: each client receives the initial
             model once and keeps training its own copy, and ``mean.delta`` is 0.
-        commit: returns the entries of the client's state that depend on its update. It receives the vector of ``report`` as
-            the server will decode it, after clipping and compression, and in ``client_state`` the state that ``report``
-            returned. State that must agree with the server's belongs here, with ``commit_on_ack``.
+        commit: returns the entries of the client's new state that depend on its update; they replace those of ``report``. It
+            receives the round with the client's previous state, and the vector of ``report`` as the server will decode it,
+            after clipping and compression. State that must agree with the server's belongs here, with ``commit_on_ack``.
         update_tracking: how ``commit`` treats error feedback. Give the algorithm's requirements the same record, so that users
             are warned of stages whose effect a client cannot know.
     """
@@ -187,6 +189,7 @@ class Algorithm:
     extras: Mapping[str, Extra] = field(default_factory=dict, kw_only=True, hash=False)
     compute_extras: Callable[[ClientRound, Params, Update], Slots] | None = field(default=None, kw_only=True)
     sends_model: bool = field(default=True, kw_only=True)
+    derived_layers: Callable[[Layout], frozenset[str]] = field(default=_no_layers, kw_only=True)
     commit: Callable[[ClientRound, Array], Slots] | None = field(default=None, kw_only=True)
     update_tracking: UpdateTracking = field(default_factory=UpdateTracking, kw_only=True)
 
@@ -211,6 +214,11 @@ class Algorithm:
         if self.extras or self.commit is not None:
             return False
         return not has_hooks and self.report is _default_report and self.personal_layers is _no_layers
+
+    @property
+    def may_freeze(self) -> bool:
+        """Whether the algorithm has frozen layers for some layout."""
+        return self.frozen_layers is not _no_layers
 
     @property
     def has_default_work(self) -> bool:

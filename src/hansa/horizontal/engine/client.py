@@ -450,7 +450,16 @@ async def _run_client(client: _Client, me: Party) -> None:
         update = reduce_update(update, context)
         value = WithExtras(update, extras) if extras else update
         new_slots, send = prepare_contribution(
-            algorithm, aggregation, me, server, context, local, value, client_state=new_slots, stage_state=memory
+            algorithm,
+            learner,
+            aggregation,
+            me,
+            server,
+            context,
+            local,
+            value,
+            client_state=new_slots,
+            stage_state=memory,
         )
 
         # Save before contributing, so that a restart cannot forget a round whose update has left the client.

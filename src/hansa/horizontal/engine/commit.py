@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from msgspec.structs import replace
-
 from hansa.core.extra_tensors import WithExtras
+from hansa.core.frozen_tensors import FrozenTensors
+from hansa.core.learner import Learner
 from hansa.core.party import Party
 from hansa.core.pipeline import Pipeline
 from hansa.core.pipeline.tracking import UpdateTracker
@@ -32,6 +32,7 @@ class PendingContribution(NamedTuple):
 
 def prepare_contribution(
     algorithm: Algorithm,
+    learner: Learner,
     aggregation: Aggregation[Any, Any],
     me: Party,
     server: str,
@@ -44,7 +45,7 @@ def prepare_contribution(
     """Return the client's final state for this round, and the means to send its update.
 
     Args:
-        algorithm, aggregation, me, server, context, local: the components and inputs of the round.
+        algorithm, learner, aggregation, me, server, context, local: the components and inputs of the round.
         value: the update from the algorithm's ``report``, without local tensors, and any extra tensors.
         client_state: the state that ``report`` returned.
         stage_state: the state of the aggregation's stages from the previous round.
@@ -60,5 +61,9 @@ def prepare_contribution(
 
     update = value.value if isinstance(value, WithExtras) else value
     sent = expand_vector(tracker.compute_sent(update), context)
-    changes = algorithm.commit(replace(local, client_state=client_state), sent)
-    return PendingContribution({**client_state, **changes}, send)
+
+    # The server discards what the stages made of the frozen tensors' zeros.
+    frozen = FrozenTensors.of(learner, algorithm.derived_layers)
+    sent = frozen.zero(sent, local.params.layout, local.round)
+
+    return PendingContribution({**client_state, **algorithm.commit(local, sent)}, send)

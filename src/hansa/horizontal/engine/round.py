@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from msgspec.structs import replace as replaced
 
 from hansa.aggregation.compression.downlink import Broadcast, hash_model
+from hansa.core.frozen_tensors import FrozenTensors, restore_tensors
 from hansa.core.learner import Learner, has_local_statistics
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -222,6 +223,7 @@ async def _add_credits(
     """Return ``collected`` with each contributor's valuation and the notes from computing it."""
     mean = unwrap_mean(collected)
     layout = state.params.layout
+    frozen = FrozenTensors.of(learner, algorithm.derived_layers)
 
     def model(delta: Array) -> Params:
         subset = Collected(replace(mean, delta=delta), ())
@@ -233,6 +235,7 @@ async def _add_credits(
             round=round,
             population=mean.divisor,
             server=me.name,
+            frozen=frozen,
         ).params
 
     def measure(params: Params) -> dict[str, float]:
@@ -274,9 +277,11 @@ def apply_step(
     round: int,
     population: int,
     server: str,
+    frozen: FrozenTensors,
 ) -> RoundState:
     """Apply the server step after a round that reached its quorum, and return the new state."""
     mean = unwrap_mean(collected)
+    frozen_names = frozen.list_names(state.params.layout, round)
     for name in algorithm.scalars:
         if name not in mean.scalars:
             raise RunError(
@@ -291,16 +296,14 @@ def apply_step(
         params = state.params.replaced(mean.delta)
         slots = arrays
     else:
+        if frozen_names:
+            mean = replace(mean, delta=frozen.zero(mean.delta, state.params.layout, round))
         flat, slots = algorithm.server_step(state.params, arrays, mean, round, mean.divisor / population)
         params = finalize_model(state.params, flat, mean.delta, round, server)
 
-    not_aggregated = algorithm.personal_layers(params.layout) | algorithm.frozen_layers(params.layout)
-    if not_aggregated:  # restore them, since DP noise is added to every coordinate
-        flat = params.flat.copy()
-        for name, part in params.layout.views(flat).items():
-            if name in not_aggregated:
-                part[...] = state.params[name]
-        params = params.replaced(flat)
+    # These tensors keep their values, although noise and the server's optimizer reach every coordinate.
+    not_aggregated = algorithm.personal_layers(params.layout) | algorithm.frozen_layers(params.layout) | frozen_names
+    params = restore_tensors(params, state.params, not_aggregated)
 
     counted = state.counted
     if confirmed:

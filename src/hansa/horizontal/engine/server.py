@@ -28,6 +28,7 @@ from hansa.core.capabilities import (
     list_run_notes,
     require_features,
 )
+from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, get_initial_model, require_fits
@@ -365,6 +366,9 @@ async def serve(
     aggregation.admit(clients)
     secret = needs_secret_cohorts(terms, aggregation, len(clients))
 
+    # In a hierarchy the edges protect the frozen tensors, because the schedule counts their rounds.
+    frozen = FrozenTensors() if algorithm.nested else FrozenTensors.of(learner, algorithm.derived_layers)
+
     state = me.saved
     if not isinstance(state, RoundState):
         state = _init_state(protocol, algorithm, learner, aggregation, me)
@@ -385,10 +389,14 @@ async def serve(
 
         if protocol.broadcast is not None:
             downlink = state.broadcast or Broadcast(state.params)
-            state = replaced(state, broadcast=downlink.advance(protocol.broadcast, me, state.params, round))
+            layout = state.params.layout
+            # This round's change carries the previous round's step.
+            unchanged = frozen.list_names(layout, max(round - 1, 1)) | algorithm.frozen_layers(layout)
+            downlink = downlink.advance(protocol.broadcast, me, state.params, round, frozen=unchanged)
+            state = replaced(state, broadcast=downlink)
 
         state, metrics, round_notes, client_results = await _train_round(
-            protocol, algorithm, learner, aggregation, me, clients, state, secret
+            protocol, algorithm, learner, aggregation, me, clients, state, secret, frozen
         )
         if previous is not None:
             state = switch_to_output(algorithm, previous, state)
@@ -427,6 +435,7 @@ async def _train_round(
     clients: Sequence[str],
     state: RoundState,
     secret: bool,
+    frozen: FrozenTensors,
 ) -> _RoundOutcome:
     """Gather the next round's updates and take the server step. Without enough updates, the model stays as it is.
 
@@ -450,9 +459,12 @@ async def _train_round(
 
     collected, notes, outcomes = gathered
     confirmed = algorithm.commit_on_ack or aggregation.is_stateful
-    state = apply_step(algorithm, confirmed, state, collected, round, population=len(clients), server=me.name)
+    state = apply_step(
+        algorithm, confirmed, state, collected, round, population=len(clients), server=me.name, frozen=frozen
+    )
     if protocol.retrain:
-        state = replaced(state, params=await embed_watermark(algorithm, learner, me, state.params, round))
+        retrained = await embed_watermark(algorithm, learner, me, state.params, round)
+        state = replaced(state, params=frozen.restore(retrained, state.params, round))
 
     mean = unwrap_mean(collected)
     metrics = {f"train_{name}": value for name, value in sorted(mean.scalars.items())}

@@ -24,6 +24,7 @@ from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, ClientWeights, Requirements, list_run_notes
+from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -526,6 +527,7 @@ class _Edge:
             round=round,
             population=len(self.children),
             server=self.me.name,
+            frozen=FrozenTensors() if self.is_inner else FrozenTensors.of(self.learner),
         )
         if "rounding" in collected.notes:  # only the server writes to the run's record
             _log.warning("%s, round %d: %s", self.me.name, round, collected.notes["rounding"])

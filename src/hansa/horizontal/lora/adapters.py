@@ -64,6 +64,11 @@ def find_adapters(layout: Layout, folds: bool = True) -> list[Adapter]:
     return adapters
 
 
+def list_base_weights(layout: Layout) -> frozenset[str]:
+    """Return the names of the weights that have an adapter."""
+    return frozenset(adapter.w for adapter in find_adapters(layout))
+
+
 def _is_linear(w_shape: tuple[int, ...] | None, b_shape: tuple[int, ...], a_shape: tuple[int, ...]) -> bool:
     """Return whether B and A are matrices whose product has the shape of W; that is None if W is not exchanged."""
     if len(b_shape) != 2 or len(a_shape) != 2:

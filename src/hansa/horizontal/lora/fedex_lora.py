@@ -26,7 +26,7 @@ from hansa.algorithms import (
     fedavg_step,
 )
 from hansa.config import validation
-from hansa.horizontal.lora.adapters import compute_delta, find_adapters, resolve_scale
+from hansa.horizontal.lora.adapters import compute_delta, find_adapters, list_base_weights, resolve_scale
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -84,8 +84,7 @@ class FedExLoRA(Synchronous):
 
         def work(local: ClientRound) -> LocalWork:
             layout = local.params.layout
-            base_weights = {adapter.w for adapter in find_adapters(layout)}
-            return LocalWork(local.round, trainable=frozenset(layout.names) - base_weights)
+            return LocalWork(local.round, trainable=frozenset(layout.names) - list_base_weights(layout))
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             before = local.params
@@ -114,4 +113,4 @@ class FedExLoRA(Synchronous):
             find_adapters(params.layout)
             return {}
 
-        return Algorithm(step, validate, work=work, report=report)
+        return Algorithm(step, validate, work=work, report=report, derived_layers=list_base_weights)

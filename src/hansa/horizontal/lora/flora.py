@@ -34,6 +34,7 @@ from hansa.horizontal.lora.adapters import (
     check_ranks,
     compute_delta,
     find_adapters,
+    list_base_weights,
     resolve_scale,
     truncate_rank,
 )
@@ -109,8 +110,7 @@ class FLoRA(Synchronous):
 
         def work(local: ClientRound) -> LocalWork:
             layout = local.params.layout
-            base_weights = {adapter.w for adapter in find_adapters(layout)}
-            trainable = frozenset(layout.names) - base_weights
+            trainable = frozenset(layout.names) - list_base_weights(layout)
             return LocalWork(local.round, trainable=trainable, initial_params=reinitialize(local).flat)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
@@ -124,7 +124,14 @@ class FLoRA(Synchronous):
 
             return Update(Tensor(change), update.weight, update.scalars), local.client_state
 
-        return Algorithm(fedavg_step, self._validate, work=work, report=report, frozen_layers=_list_factors)
+        return Algorithm(
+            fedavg_step,
+            self._validate,
+            work=work,
+            report=report,
+            frozen_layers=_list_factors,
+            derived_layers=list_base_weights,
+        )
 
     def _validate(self, params: Params) -> Slots:
         """Validate the initial model before any client trains."""

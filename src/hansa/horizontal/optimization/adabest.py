@@ -90,7 +90,7 @@ class AdaBest(Synchronous):
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
             weight = update.weight if self.weights == "examples" else 1.0
-            return Update(update.delta, weight, update.scalars), local.client_state
+            return Update(update.delta, weight, update.scalars), commit(local, update.delta.array)
 
         def commit(local: ClientRound, sent: Array) -> Slots:
             h_i = sent * sent.dtype.type(-self.mu)

@@ -91,7 +91,7 @@ class FedDyn(Synchronous):
             return objectives.dynamic_regularizer(alpha, _get_h_i(local)).work(round=local.round)
 
         def report(local: ClientRound, update: Update) -> tuple[Update, Slots]:
-            return Update(update.delta, 1.0, update.scalars), local.client_state
+            return Update(update.delta, 1.0, update.scalars), commit(local, update.delta.array)
 
         def commit(local: ClientRound, sent: Array) -> Slots:
             return {"h": _get_h_i(local) - sent.dtype.type(alpha) * sent}

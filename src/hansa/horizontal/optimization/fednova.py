@@ -87,7 +87,9 @@ class FedNova(Synchronous):
             schedule_units=("rounds", "steps"),
             waived_by=Feature.STEP_SIZES,
         )
-        return Requirements(features={Feature.PROXIMAL_TERM} if self.mu else (), optimizer=constraint)
+        return Requirements(
+            features={Feature.PROXIMAL_TERM} if self.mu else (), optimizer=constraint, proximal_terms={"mu": self.mu}
+        )
 
     def algorithm(self, learner: Learner) -> Algorithm:
         optimizer = find_optimizer(learner, unless=Feature.STEP_SIZES)

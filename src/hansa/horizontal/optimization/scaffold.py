@@ -126,7 +126,8 @@ class Scaffold(Synchronous):
                 delta_c = -local.server_state["c"][:trained] - delta[:trained] * delta.dtype.type(1.0 / k_eta)
 
             weight = update.weight if weighted else 1.0
-            return Update(pack_vectors(delta, delta_c), weight, update.scalars), local.client_state
+            vectors = pack_vectors(delta, delta_c)
+            return Update(vectors, weight, update.scalars), commit(local, vectors.array)
 
         def commit(local: ClientRound, sent: Array) -> Slots:
             trained = local.params.layout.trained

@@ -51,6 +51,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
+from hansa.learners.layer_rates import declare_frozen_tensors
 from hansa.learners.script.bundle_code import find_launcher, importing
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 
@@ -122,7 +123,15 @@ class Bundled:
         request again.
         """
         features = (BASIC_FEATURES - {Feature.GRADIENT_CORRECTION}) | {Feature.TRAINING_LOSS}
-        return Capabilities(features=features, data_options=("weight", "missing", "event"))
+
+        # The table has the canonical spelling of Torch's layer_lr_scales and unfreeze_at_round.
+        frozen_tensors = None
+        if self.table.get("name") == "torch":
+            frozen_tensors = declare_frozen_tensors(self.table.get("rates", {}), self.table.get("unfreezes", {}))
+
+        return Capabilities(
+            frozen_tensors=frozen_tensors, features=features, data_options=("weight", "missing", "event")
+        )
 
     def check_weights(self) -> None:
         """Accept sample weights; the wrapped learner checks them when it trains."""

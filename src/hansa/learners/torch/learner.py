@@ -40,6 +40,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError, nearest
+from hansa.learners.layer_rates import apply_unfreezing, check_layers, declare_frozen_tensors, reject_layer_settings
 from hansa.learners.metrics import MetricSpec
 from hansa.learners.optimizer_state import fit_with_kept_state
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
@@ -75,7 +76,6 @@ from hansa.learners.torch.model.buffers import describe_constant_buffers, find_r
 from hansa.learners.torch.model.dataflow import find_head, find_layers
 from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.frozen_base import init_lora, select_factory, verify_frozen, warn_unverified
-from hansa.learners.torch.model.layer_groups import apply_unfreezing, check_layers, reject_layer_settings
 from hansa.learners.torch.model.loading import ModelSpec, build, with_roles
 from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.module import (
@@ -317,6 +317,7 @@ class Torch:
             lazy_data="unsupported" if self._limiting_setting else "supported",
             uses_dp_sgd=is_private,
             has_local_tensors=has_local_tensors(self),
+            frozen_tensors=declare_frozen_tensors(self.layer_lr_scales, self.unfreeze_at_round),
             limited_by=self._limiting_setting,
         )
 

@@ -18,13 +18,13 @@ from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Dense, rounded
+from hansa.learners.layer_rates import resolve_per_tensor
 from hansa.learners.minibatches import Minibatches, batches, draw_batch, padded_batches, rates
 from hansa.learners.optimizer_state import OptimizerState, get_optimizer_state
 from hansa.learners.optimizers import SGD, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.model.device import allow_rnn_backward
-from hansa.learners.torch.model.layer_groups import resolve_per_tensor
 from hansa.learners.torch.model.module import CachedModule, tensor_of
 from hansa.learners.torch.step.batch import ArrayCaller, Batch
 from hansa.learners.torch.step.objective import Objective

@@ -5,7 +5,8 @@ Source: Howard and Ruder, "Universal Language Model Fine-tuning for Text Classif
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -67,6 +68,28 @@ def resolve_per_tensor(names: Iterable[str], layers: Mapping[str, V], default: V
     return {name: layers[max(prefixes, key=len)] if prefixes else default for name, prefixes in matches.items()}
 
 
+def list_frozen_tensors(
+    layout: Layout, round: int, *, rates: Mapping[str, float], unfreezes: Mapping[str, int]
+) -> frozenset[str]:
+    """Return the parameters that have a learning rate of 0, or that are not unfrozen yet in ``round``.
+
+    Outside any round (round 0), the schedule does not apply.
+    """
+    names = [name for name in layout.names if name not in layout.buffers]
+    lr_scales = resolve_per_tensor(names, rates, 1.0)
+    first_rounds = resolve_per_tensor(names, unfreezes, 0)
+    return frozenset(name for name in names if not lr_scales[name] or 0 < round < first_rounds[name])
+
+
+def declare_frozen_tensors(
+    rates: Mapping[str, float], unfreezes: Mapping[str, int]
+) -> Callable[[Layout, int], frozenset[str]] | None:
+    """Return ``Capabilities.frozen_tensors`` for a learner's ``layer_lr_scales`` and ``unfreeze_at_round``."""
+    if not unfreezes and all(rates.values()):
+        return None
+    return partial(list_frozen_tensors, rates=rates, unfreezes=unfreezes)
+
+
 def apply_unfreezing(
     works: Sequence[LocalWork], layout: Layout, rates: Mapping[str, float], unfreezes: Mapping[str, int]
 ) -> Sequence[LocalWork]:
@@ -80,14 +103,10 @@ def apply_unfreezing(
     if not rates and not unfreezes:
         return works
 
-    names = [name for name in layout.names if name not in layout.buffers]
-    lr_scales = resolve_per_tensor(names, rates, 1.0)
-    first_rounds = resolve_per_tensor(names, unfreezes, 0)
+    names = frozenset(layout.names) - layout.buffers
 
     def restrict(work: LocalWork) -> LocalWork:
-        # A learning rate of 0 freezes a tensor too. Outside any round (round 0), the schedule does not apply.
-        unfrozen = [name for name in names if not work.round or first_rounds[name] <= work.round]
-        trainable = frozenset(name for name in unfrozen if lr_scales[name])
+        trainable = names - list_frozen_tensors(layout, work.round, rates=rates, unfreezes=unfreezes)
         if work.trainable is not None:
             trainable &= work.trainable
         return work if len(trainable) == len(names) else replace(work, trainable=trainable)
