@@ -107,3 +107,4 @@ nav:
   - Development:
       - Architecture: architecture.md
       - Extending Hansa: extend.md
+      - Implement an algorithm from its paper: implement.md

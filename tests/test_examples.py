@@ -196,7 +196,7 @@ def test_plugin_extends_every_registry_group_and_passes_conformance(installed: P
     assert result["status"] == "completed" and result["accuracy"][-1][1] > 0.9 > result["accuracy"][0][1]
     names = {group: names for group, names in result["names"].items() if names}
     assert names == {
-        "protocols": ["cooled"], "learners": ["centroids"], "stages": ["grid"], "partitioners": ["every_nth"],
+        "protocols": ["cooled", "fedproto"], "learners": ["centroids"], "stages": ["grid"], "partitioners": ["every_nth"],
         "sources": ["rings"],
     }  # fmt: skip
     assert result["same"]
@@ -211,6 +211,27 @@ def test_plugin_extends_every_registry_group_and_passes_conformance(installed: P
     for error, pattern in zip(result["mistakes"], patterns, strict=True):
         assert re.search(pattern, error), error
     assert "hansa_extras" not in "".join(path.read_text() for path in (ROOT / "src").rglob("*.py"))
+
+
+FEDPROTO_SCRIPT = """
+import sys
+from dataclasses import replace
+import hansa as hs
+from hansa.testing import laws
+
+plan = hs.Plan.load(sys.argv[1])
+plan = replace(plan, protocol=replace(plan.protocol, rounds=3, cohort=3))
+data = hs.data.load("sklearn:digits").partition(hs.data.LabelLimited(6), parties=3, seed=0, test=0.9)
+print(laws.runs_over_a_network(plan, data).metrics["party_accuracy"])
+"""
+
+
+@pytest.mark.slow
+def test_fedproto_plan_runs_over_a_hub_as_in_simulation(installed: Path, tmp_path: Path) -> None:
+    pytest.importorskip("torch")
+    plan = EXAMPLES / "third_party" / "plans" / "fedproto.toml"
+    output = run([sys.executable, "-c", FEDPROTO_SCRIPT, str(plan)], tmp_path, {"PYTHONPATH": str(installed)})
+    assert float(output) > 0.7
 
 
 def test_plugin_names_are_unknown_until_installed(tmp_path: Path) -> None:

@@ -26,20 +26,26 @@ import numpy as np
 import numpy.typing as npt
 
 import hansa as hs
-from hansa.core.examples import Examples
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.params import Params
+from hansa.algorithms import (
+    PARTIAL_TRAINING,
+    Algorithm,
+    Capabilities,
+    Examples,
+    Learner,
+    LocalWork,
+    Params,
+    Pass,
+    Requirements,
+    Synchronous,
+    Tensor,
+    Update,
+)
 from hansa.core.rng import Key
-from hansa.core.tensor import Tensor
-from hansa.core.update import Update
 from hansa.data import FederatedData
-from hansa.horizontal import Algorithm, Synchronous
-from hansa.horizontal.engine.algorithm import Pass
-from hansa.horizontal.optimization.fedopt import stepping
-from hansa.learners.server_optimizers import ServerAdagrad
 
 Array = npt.NDArray[np.float64]
-FILMS, USER = frozenset({"films"}), frozenset({"user"})
+FILMS = frozenset({"films"})
+USER = frozenset({"user"})
 MEAN_RATING = 3.5
 
 
@@ -55,7 +61,9 @@ class Factorization:
     factors: int
     ridge: float = 10.0
     decay: float = 0.1
-    trains_parts: bool = True
+
+    def capabilities(self) -> Capabilities:
+        return Capabilities(features=PARTIAL_TRAINING)
 
     def init(self, rng: Key, example: Examples) -> Params:
         films = rng.generator().normal(scale=0.05, size=(self.films, 1 + self.factors))
@@ -64,23 +72,32 @@ class Factorization:
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Return the update to the user's ridge solution, or one gradient descent step on the film factors."""
-        params = params if work.initial_params is None else params.replaced(work.initial_params)
-        rated, errors, delta = data.x[:, 0], self._errors(params, data), np.zeros_like(params.flat)
-        films, user = params["films"][rated], params["user"]
-        design = np.column_stack([np.ones(len(rated)), films[:, 1:]])
+        if work.initial_params is not None:
+            params = params.replaced(work.initial_params)
+
+        rated = data.x[:, 0]
+        films = params["films"][rated]
+        user = params["user"]
+        errors = self._errors(params, data)
+
+        delta = np.zeros_like(params.flat)
         parts = params.layout.views(delta)
         if work.trainable == USER:
-            normal = design.T @ design + self.ridge * np.eye(len(user))
-            parts["user"][:] = np.linalg.solve(normal, design.T @ (errors + design @ user)) - user
+            design = np.column_stack([np.ones(len(rated)), films[:, 1:]])
+            normal_matrix = design.T @ design + self.ridge * np.eye(len(user))
+            targets = errors + design @ user
+            parts["user"][:] = np.linalg.solve(normal_matrix, design.T @ targets) - user
         else:
             parts["films"][rated] = np.outer(errors, [1.0, *user[1:]]) - self.decay * films
+
         return Update(Tensor(delta), len(data), {"loss": float(np.square(errors).mean()), "steps": 1.0})
 
     def evaluate(self, params: Params, data: Examples) -> Mapping[str, float]:
         return {"loss": float(np.square(self._errors(params, data)).mean())}
 
     def _errors(self, params: Params, data: Examples) -> Array:
-        films, user = params["films"][data.x[:, 0]], params["user"]
+        films = params["films"][data.x[:, 0]]
+        user = params["user"]
         errors: Array = data.y - (MEAN_RATING + user[0] + films[:, 0] + films[:, 1:] @ user[1:])
         return errors
 
@@ -89,11 +106,21 @@ class Factorization:
 class PrivateFactors(Synchronous):
     """The protocol: a user solves for its factors, then sends the film gradient. The server applies Adagrad."""
 
+    def requirements(self) -> Requirements:
+        return Requirements(features=PARTIAL_TRAINING)
+
     def algorithm(self, learner: Learner) -> Algorithm:
         user_work = LocalWork(trainable=USER)
-        passes = Pass(user_work, sends=False), Pass(LocalWork(trainable=FILMS), follows=True)
-        server = stepping(ServerAdagrad(0.2, tau=0.05))
-        return replace(server, passes=lambda _: passes, layers=lambda _: USER, tune=lambda _: user_work)
+        passes = [Pass(user_work, sends=False), Pass(LocalWork(trainable=FILMS), follows=True)]
+
+        # FedAdagrad provides the server's hooks, and only the clients' hooks are replaced.
+        fedadagrad = hs.FedAdagrad(rounds=self.rounds, cohort=self.cohort, server_learning_rate=0.2, tau=0.05)
+        return replace(
+            fedadagrad.algorithm(learner),
+            passes=lambda _: passes,
+            personal_layers=lambda _: USER,
+            tune=lambda _: user_work,
+        )
 
 
 def read_ratings(folder: Path) -> Array:
@@ -124,7 +151,9 @@ def partition_by_user(ratings: Array) -> tuple[FederatedData, int]:
 
 def main(folder: str | None = None, factors: str = "8", seed: str = "1") -> None:
     data, films = partition_by_user(read_ratings(Path(folder)) if folder else generate_ratings())
-    users, rounds = len(data), 30
+    users = len(data)
+    rounds = 30
+
     evaluation = hs.Evaluation(parties=users, parties_every=rounds)
     protocol = PrivateFactors(rounds=rounds, cohort=min(50, users), evaluation=evaluation)
     plan = hs.Plan(protocol, Factorization(films, int(factors)), hs.clip(20.0) | hs.two_server_sum())

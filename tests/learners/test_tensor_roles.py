@@ -403,3 +403,11 @@ def test_stage_respects_roles(name):
 def test_stale_updates_leave_variances_positive():
     protocol = hs.FedBuff(rounds=6, concurrency=4, buffer=1)
     assert (simulate(protocol, make_learner()).params["norm.running_var"] > 0).all()
+
+
+def test_client_that_never_took_part_receives_the_state_that_its_local_tensors_need() -> None:
+    learner = hs.learners.Torch(model=lambda: nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 3)), roles={"1.*": "local"})
+    data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=4, seed=0)
+    run = hs.simulate(hs.Plan(hs.Scaffold(rounds=1, cohort=2), learner), data).raise_if_failed()
+    assert not run.failures
+    assert run.metrics["party_count"] == 4

@@ -156,7 +156,7 @@ class RunEnd:
     answer: Mapping[str, str] = field(default_factory=dict, kw_only=True)
 
 
-_UPDATES: Final = ("Contribution", "Coded", "Masked", "MaskedShare", "Encrypted")
+_UPDATES: Final = ("Contribution", "Coded", "ContributionWithExtras", "Masked", "MaskedShare", "Encrypted")
 _TASKS: Final = ("TrainTask", "ChangeTask")
 """The message types that carry the global model or its delta; those in ``_UPDATES`` carry one party's update."""
 

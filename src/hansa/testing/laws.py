@@ -514,7 +514,7 @@ def runs_over_a_network(
     """Check that a plan gives the same result over a network as in simulation. Needs the ``net`` extra.
 
     The hub and one node per party run in this process. The plan is sent as TOML, so its protocol, learner and stages must
-    be registered as entry points.
+    be registered as entry points. A hub enrols at most ten nodes a minute from one address, so use ten parties or fewer.
 
     If the clients send no model updates, the result is only the initial model, so each round's metrics are compared too.
 

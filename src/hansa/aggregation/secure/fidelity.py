@@ -91,6 +91,9 @@ def note_coarse_rounding(
         bits, bound: the bit width and the clip norm.
         mean_weight: the clients' mean weight W / m, at most 1. A small one wastes most of the fixed-point range.
     """
+    if not delta.size:  # the clients send only extra tensors
+        return {}
+
     # Coordinates that no client trains are encoded exactly, and must not dilute the signal.
     signal = _rms(delta, int(np.count_nonzero(delta)))
     if std <= _MAX_HARMLESS_RATIO * signal or std <= _NEGLIGIBLE * _rms(params, params.size):

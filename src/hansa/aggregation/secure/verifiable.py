@@ -33,6 +33,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     NORM_TOLERANCE,
     ClientInbox,
     EncodedInput,
+    SecureInput,
     SecureSumBase,
     ServerRound,
     check_roster,
@@ -49,7 +50,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Collected, Excused, Numbered, RoundContext, Withdraw
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
-from hansa.core.update import Bounded, Discretized, Mean
+from hansa.core.update import Bounded, Mean
 from hansa.crypto.primitives.key_agreement import PrivateKey, public_key
 from hansa.crypto.primitives.prg import add_keystream
 from hansa.crypto.primitives.secret_record import Secret
@@ -318,9 +319,7 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
         """The message classes that the aggregator sends to the clients."""
         return (KeyRoster, Digests, Published, Excused)
 
-    async def take_part(
-        self, me: Party, answers: ClientInbox, occasion: RoundContext, value: Bounded | Discretized
-    ) -> None:
+    async def take_part(self, me: Party, answers: ClientInbox, occasion: RoundContext, value: SecureInput) -> None:
         """Run a client's side of one round."""
         round = occasion.round
         server = answers.aggregator

@@ -554,7 +554,11 @@ async def _finish_round(
     **client_results: Any,
 ) -> RoundState:
     """Evaluate the model after a round, report it with the per-client results, and save the checkpoint."""
-    shared = {name: state.slots[name] for name in algorithm.broadcast_state} if algorithm.personal else {}
+    # A client that has not taken part yet first trains its personal model, for which it needs the broadcast state.
+    shared = {}
+    if algorithm.personalizes(state.params.layout):
+        shared = {name: state.slots[name] for name in algorithm.broadcast_state}
+
     best = await report(
         protocol,
         learner,
