@@ -132,6 +132,7 @@ def test_dp_sgd_keeps_the_state(kind, data):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_jax_model_with_statistics_keeps_the_state(data):
     linen = pytest.importorskip("flax.linen")
 
@@ -158,13 +159,14 @@ def test_a_repeated_round_a_diverged_one_and_fine_tuning_leave_no_trace(data):
     assert_equal_weights(params + update.delta.array, train_centrally(ADAM, 3))
 
 
-@pytest.mark.parametrize("kind", ["batched", "torch"])
+@pytest.mark.parametrize("kind", ["batched", pytest.param("torch", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "protocol",
     [
         hs.FedAvg(rounds=6, cohort=4),
         hs.FedSGD(rounds=6, cohort=4),
         hs.Ditto(rounds=6, cohort=4),
+        hs.FedSAM(rounds=6, cohort=4, rho=0.0),
         hs.FedBuff(rounds=6, concurrency=4, buffer_size=4),
         Hierarchical(rounds=2, edges=2, cohort=2, edge_rounds=3),
         hs.decentralized.DPSGD(rounds=6),
@@ -265,6 +267,13 @@ def test_an_optimizer_without_state_is_reported():
 def test_an_algorithm_whose_formula_needs_a_fresh_momentum_rejects_the_setting():
     with pytest.raises(PlanError, match="remove keep_optimizer"):
         hs.Plan(hs.FedNova(rounds=1, cohort=2), make_learner("batched", hs.SGD(0.1, momentum=0.9)))
+
+
+def test_a_code_bundle_rejects_the_setting(tmp_path):
+    (tmp_path / "kept_model.py").write_text("from torch import nn\ndef make(): return nn.Linear(4, 3)\n")
+    learner = hs.learners.Torch(model="kept_model:make", optimizer=ADAM, keep_optimizer=True)
+    with pytest.raises(ConfigError, match="no storage between rounds; remove keep_optimizer"):
+        hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), learner, code=tmp_path), make_identical_parties())
 
 
 def test_a_fast_engine_rejects_the_setting():

@@ -80,6 +80,13 @@ def test_clients_that_report_example_counts_are_kept_out_of_a_uniform_average(na
         )
 
 
+@pytest.mark.parametrize(("over", "required"), [("rounds", 3), ("epochs", 1)])
+def test_a_distillation_schedule_over_rounds_needs_protocol_3(over, required):
+    optimizer = f'{{ name = "adam", schedule = {{ name = "step_decay", every = 1, gamma = 0.5, over = "{over}" }} }}'
+    plan = f'[protocol]\nname = "fedmd"\nrounds = 2\ndistillation.optimizer = {optimizer}\n{SOFTMAX}'
+    assert versions.required_protocol(describe(plan)) == required
+
+
 def test_only_legacy_version_is_ambiguous():
     peers = [Peer("0.1.0", 1), Peer("typescript", 1), Peer("0.3.0", 2), versions.UNSUPPORTED]
     assert [peer.release for peer in peers] == ["0.2.0", "typescript", "0.3.0", "0.1.0"]

@@ -49,6 +49,8 @@ _FIRST_RELEASE_FIELDS: Final = {
     api.Fetch.tag: {"run"},
 }
 """The fields that 0.1.0 sends in the requests to which all later releases add one field."""
+_PROTOCOLS_WITH_CORRECTED_SETTINGS: Final = ("cross_site", "feddf", "fedex", "fedgkt", "fedmd")
+"""The protocols in which a party of 0.3.0 ignores some settings."""
 
 
 @final
@@ -179,7 +181,7 @@ def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
 def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
     feature, release = FEATURES.get(required, ("its aggregation", "a newer release"))
-    if required == 3 and plan.summary.protocol in LEARNER_RUN_PROTOCOLS:
+    if required == 3 and plan.summary.protocol in (*LEARNER_RUN_PROTOCOLS, *_PROTOCOLS_WITH_CORRECTED_SETTINGS):
         return f"{plan.summary.protocol} with these settings", "0.4.0"
     if required == 3 and plan.summary.protocol in REWEIGHTED_PROTOCOLS:
         return f'{plan.summary.protocol} without mean("uniform")', "0.4.0"
