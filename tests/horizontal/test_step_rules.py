@@ -192,6 +192,18 @@ def test_the_algorithms_setting_wins_over_the_learners_with_a_warning() -> None:
     assert run.metrics["train_steps"] == 2
 
 
+@pytest.mark.parametrize(
+    ("protocol", "restated"),
+    [(hs.MOON(epochs=1, **COMMON), "epochs = 1"), (hs.PFedMe(local_steps=20, **COMMON), "steps = 20")],
+)
+def test_a_default_that_is_written_out_yields_with_a_warning(protocol: Any, restated: str) -> None:
+    with pytest.warns(UserWarning, match=f"has {restated} by default.* the learner's epochs = 3 applies"):
+        run = simulate(protocol, replace(MLP, epochs=3, batch_size=36))
+    assert run.metrics["train_steps"] == 3
+
+    simulate(protocol, MLP)  # there is nothing to warn of if the learner agrees, or has its own defaults
+
+
 def test_earlier_releases_take_part_only_if_they_train_alike() -> None:
     assert summary_of(hs.Plan(hs.MOON(epochs=2, **COMMON), MLP)).min_protocol == 1
     assert summary_of(hs.Plan(hs.MOON(**COMMON), replace(MLP, epochs=2))).min_protocol == 3

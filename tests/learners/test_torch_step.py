@@ -265,7 +265,7 @@ def test_the_batch_size_of_the_work_replaces_that_of_the_learner(data, accumulat
     np.testing.assert_array_equal(fit(learner, data, batch_size=4).delta.array, expected.delta.array)
 
 
-def test_example_weights_follow_sample_and_class_weights():
+def test_example_weights_follow_sample_weights_but_not_class_weights():
     seen = []
 
     def record(step):
@@ -277,7 +277,7 @@ def test_example_weights_follow_sample_and_class_weights():
     fit(replace(PLAIN, loss={"name": "cross_entropy", "weight": [1, 5, 2]}), step_rule=record, steps=1)
 
     rows = ROWS[0].numpy()
-    for shares, weights in zip(seen, [sample_weights[rows], np.array([1, 5, 2])[Y[rows]]], strict=True):
+    for shares, weights in zip(seen, [sample_weights[rows], np.ones(len(rows))], strict=True):
         np.testing.assert_allclose(shares, weights / weights.sum(), rtol=1e-6)
 
 

@@ -28,6 +28,7 @@ An algorithm never runs a training loop. It describes the training in a :class:`
 :data:`LossTerm` if it changes the step itself, and the learner carries that out with the user's optimizer, epochs and data.
 """
 
+from hansa.config.settings import LearnerDefault
 from hansa.core.capabilities import (
     Capabilities,
     ClientWeights,
@@ -108,6 +109,7 @@ __all__ = [
     "count_labels",
     "count_logits",
     "to_output_offsets",
+    "LearnerDefault",
     "get_overrides",
     "select_changed",
     "match_tensors",

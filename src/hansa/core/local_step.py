@@ -37,7 +37,7 @@ class StepContext(Protocol):
 
     @property
     def example_weights(self) -> Array:
-        """The share of each example of the current batch in its mean loss, shape (n,). The shares sum to 1."""
+        """The sample weights of the current batch's examples, shape (n,), scaled to the sum 1; equal if the data has none."""
 
     def gradient(self, at: Array | None = None, *, new_batch: bool = False) -> Array:
         """Return the training-mode gradient of the loss on the current batch.

@@ -53,6 +53,7 @@ def find_conflicts(
 
         conflicts += _check_local_tensors(required, offered)
         conflicts += _compare_settings(required, offered)
+        conflicts += _check_restated_settings(required, offered)
         conflicts += _check_single_step(required, offered)
         conflicts += _check_kept_state(offered)
 
@@ -226,7 +227,7 @@ def resolve_overrides(required: Requirements, offered: Capabilities) -> dict[str
     if chosen & {"epochs", "steps"}:  # either one determines the length of training
         chosen |= {"epochs", "steps"}
 
-    defaults = {name: value for name, value in required.defaults.items() if name not in chosen}
+    defaults = {name: int(value) for name, value in required.defaults.items() if name not in chosen}
     return {**defaults, **required.overrides}
 
 
@@ -278,6 +279,26 @@ def _compare_settings(required: Sequence[Requirements], offered: Capabilities) -
             f" {replacements}; remove {name} from the learner, or change the protocol's settings"
         )
         yield Conflict("warning", "setting.overridden", f"learner.{name}", message)
+
+
+def _check_restated_settings(required: Sequence[Requirements], offered: Capabilities) -> Iterator[Conflict]:
+    """Report each default of the algorithm that the user wrote out, and that yields to another value of the learner's."""
+    overrides = list_overridden_settings(required, offered)
+    for requirements in required:
+        for name, value in requirements.restated.items():
+            applied = name
+            if name != "batch_size":  # the learner's steps take precedence over its epochs
+                applied = "epochs" if offered.get_setting("steps") is None else "steps"
+
+            learner_value = offered.get_setting(applied)
+            if name in overrides or learner_value is None or (applied, learner_value) == (name, value):
+                continue
+
+            message = (
+                f"{required[0].name} has {name} = {value} by default, so that value counts as not set, and the learner's"
+                f" {applied} = {learner_value} applies; change {applied} on the learner instead"
+            )
+            yield Conflict("warning", "setting.yields", f"learner.{applied}", message)
 
 
 def _check_single_step(required: Sequence[Requirements], offered: Capabilities) -> Iterator[Conflict]:

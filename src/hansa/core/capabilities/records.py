@@ -82,6 +82,8 @@ class Requirements:
         overrides: the learner's settings that it replaces in the training whose update is sent, with their new values, such
             as ``{"steps": 1}``. The user is warned if they chose another value.
         defaults: like ``overrides``, but each value applies only if the user left the learner's own at its default.
+        restated: the learner's settings for which the user gave the algorithm its default value. That counts as not set, so
+            the user is warned if another value applies. ``Synchronous`` fills this in.
         rejects_dp_sgd: what it reveals that DP-SGD does not cover, as a predicate such as "reveals each client's loss"; empty
             if it reveals nothing of the kind.
         rejects_layer_rates: where it cannot apply per-layer learning rates or unfreezing, as a predicate such as "distils with
@@ -107,7 +109,8 @@ class Requirements:
     optimizer: OptimizerConstraint | None = None
     proximal_terms: Mapping[str, float] = field(default_factory=dict)
     overrides: Mapping[str, object] = field(default_factory=dict)
-    defaults: Mapping[str, object] = field(default_factory=dict)
+    defaults: Mapping[str, int] = field(default_factory=dict)
+    restated: Mapping[str, object] = field(default_factory=dict)
     rejects_dp_sgd: str = ""
     rejects_layer_rates: str = ""
     needs_arrays: str = ""

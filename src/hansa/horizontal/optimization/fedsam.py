@@ -17,6 +17,7 @@ from hansa.algorithms import (
     ClientRound,
     Feature,
     Learner,
+    LearnerDefault,
     LocalWork,
     Requirements,
     StepContext,
@@ -56,8 +57,8 @@ class FedSAM(Synchronous):
     """
 
     rho: float = 0.05
-    epochs: int = 1
-    batch_size: int = 32
+    epochs: int = LearnerDefault(1, "epochs")
+    batch_size: int = LearnerDefault(32, "batch_size")
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
@@ -68,7 +69,7 @@ class FedSAM(Synchronous):
     def requirements(self) -> Requirements:
         return Requirements(
             features={Feature.STEP_RULE, Feature.EPOCHS, Feature.BATCH_SIZE},
-            overrides=select_changed(self, epochs="epochs", batch_size="batch_size"),
+            overrides=select_changed(self),
         )
 
     def algorithm(self, learner: Learner) -> Algorithm:

@@ -20,6 +20,7 @@ from hansa.algorithms import (
     ClientRound,
     Feature,
     Learner,
+    LearnerDefault,
     LocalWork,
     Requirements,
     Slots,
@@ -74,8 +75,8 @@ class MOON(Synchronous):
 
     mu: float = 1.0
     temperature: float = 0.5
-    epochs: int = 1
-    batch_size: int = 32
+    epochs: int = LearnerDefault(1, "epochs")
+    batch_size: int = LearnerDefault(32, "batch_size")
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
@@ -87,7 +88,7 @@ class MOON(Synchronous):
     def requirements(self) -> Requirements:
         return Requirements(
             features={Feature.STEP_RULE, Feature.REPRESENTATIONS, Feature.EPOCHS, Feature.BATCH_SIZE},
-            overrides=select_changed(self, epochs="epochs", batch_size="batch_size"),
+            overrides=select_changed(self),
             remedy="use FedAvg, or the learner MLP or Torch",
         )
 

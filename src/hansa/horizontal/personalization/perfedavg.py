@@ -21,6 +21,7 @@ from hansa.algorithms import (
     ClientWeights,
     Feature,
     Learner,
+    LearnerDefault,
     LocalWork,
     Requirements,
     Slots,
@@ -72,8 +73,8 @@ class PerFedAvg(Synchronous):
     """
 
     inner_learning_rate: float = 0.01
-    local_steps: int = 10
-    batch_size: int = 20
+    local_steps: int = LearnerDefault(10, "steps")
+    batch_size: int = LearnerDefault(20, "batch_size")
     approximation: Literal["first_order", "hessian_free"] = "first_order"
     weights: Literal["uniform", "examples"] = "uniform"
 
@@ -88,7 +89,7 @@ class PerFedAvg(Synchronous):
     def requirements(self) -> Requirements:
         return Requirements(
             features={Feature.STEP_RULE, Feature.STEPS, Feature.BATCH_SIZE, Feature.FULL_BATCH, Feature.LR_SCALE},
-            overrides=select_changed(self, steps="local_steps", batch_size="batch_size"),
+            overrides=select_changed(self),
             defaults={"steps": self.local_steps, "batch_size": self.batch_size},
             weights=ClientWeights(self.weights, "default" if self.weights == "uniform" else "chosen"),
             prefers_arrays=True,

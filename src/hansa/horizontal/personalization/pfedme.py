@@ -15,6 +15,7 @@ from hansa.algorithms import (
     ClientWeights,
     Feature,
     Learner,
+    LearnerDefault,
     LocalWork,
     Mean,
     Params,
@@ -75,9 +76,9 @@ class PFedMe(Synchronous):
 
     lam: float = 15.0
     local_learning_rate: float = 0.005
-    local_steps: int = 20
+    local_steps: int = LearnerDefault(20, "steps")
     inner_steps: int = 5
-    batch_size: int = 20
+    batch_size: int = LearnerDefault(20, "batch_size")
     server_learning_rate: float = 1.0
 
     def __post_init__(self) -> None:
@@ -93,7 +94,7 @@ class PFedMe(Synchronous):
         return Requirements(
             features=training | personalization,
             proximal_terms={"lam": self.lam},
-            overrides=select_changed(self, steps="local_steps", batch_size="batch_size"),
+            overrides=select_changed(self),
             defaults={"steps": self.local_steps, "batch_size": self.batch_size},
             weights=ClientWeights("uniform"),
             prefers_arrays=True,

@@ -89,12 +89,15 @@ class ArrayCaller:
         return None, self._cached.module(*batch.args).to(self._cached.loss_dtype)
 
 
-def compute_example_shares(loss: Loss, batches: Sequence[Batch]) -> torch.Tensor:
-    """Return each example's share in the mean loss of ``batches``: shape (n,), float64, on the CPU, with the sum 1."""
+def compute_example_shares(loss: Loss | None, batches: Sequence[Batch]) -> torch.Tensor:
+    """Return each example's share in the mean loss of ``batches``: shape (n,), float64, on the CPU, with the sum 1.
+
+    Without a ``loss``, whose classes may have weights, only the sample weights count.
+    """
     parts = []
     for batch in batches:
         has_target_per_example = torch.is_tensor(batch.target) and batch.target.shape[:1] == (batch.size,)
-        if has_target_per_example:
+        if loss is not None and has_target_per_example:
             weights = weigh_examples(loss, batch.target.cpu())
         else:
             weights = torch.ones(batch.size, dtype=torch.float64)

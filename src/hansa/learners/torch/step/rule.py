@@ -165,7 +165,7 @@ class _Step:
 
     @property
     def example_weights(self) -> Array:
-        shares = compute_example_shares(self._objective.config.loss, self._list_batches(self._current))
+        shares = compute_example_shares(None, self._list_batches(self._current))
         return array_of(shares.to(self._cached.loss_dtype))
 
     def gradient(self, at: Array | None = None, *, new_batch: bool = False) -> Array:
