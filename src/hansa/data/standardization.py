@@ -11,7 +11,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Mapping
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -19,10 +19,8 @@ import numpy.typing as npt
 from hansa.core.examples import Examples
 from hansa.core.party import Roster
 from hansa.data.federated import mask_test_rows
+from hansa.data.raw import RawData
 from hansa.errors import DataError
-
-if TYPE_CHECKING:
-    from hansa.data.dataset import Assignment, Dataset
 
 Array = npt.NDArray[Any]
 IntArray = npt.NDArray[np.int64]
@@ -33,8 +31,46 @@ _ROUNDING_NOISE = 2.0**-46
 """A column is constant if its range is at most this fraction of its magnitude, as with 0.3 and 0.1 + 0.2."""
 
 
+class _Dataset(Protocol):
+    """The fields of :class:`hansa.data.Dataset` that are read here. Its module imports this one, so it is not imported."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def x(self) -> Array: ...
+
+    @property
+    def features(self) -> tuple[str, ...]: ...
+
+    @property
+    def test(self) -> Examples | None: ...
+
+    @property
+    def standardize(self) -> str: ...
+
+    @property
+    def recipe(self) -> Mapping[str, Any]: ...
+
+    @property
+    def raw(self) -> RawData: ...
+
+
+class _Assignment(Protocol):
+    """The fields of :class:`hansa.data.Assignment` that are read here."""
+
+    @property
+    def offsets(self) -> IntArray: ...
+
+    @property
+    def names(self) -> tuple[str, ...] | None: ...
+
+    @property
+    def drawn(self) -> bool: ...
+
+
 def standardize_features(
-    dataset: Dataset, rows: Array, assignment: Assignment, train: IntArray
+    dataset: _Dataset, rows: Array, assignment: _Assignment, train: IntArray
 ) -> tuple[Array, Examples | None]:
     """Apply ``dataset.standardize`` to the features and the predefined test set, with moments of training rows only."""
     x = dataset.x
@@ -75,7 +111,7 @@ def standardize_features(
     return scaled, test_set
 
 
-def build_recipe(dataset: Dataset, rows: Array, assignment: Assignment, train: IntArray) -> Mapping[str, Any]:
+def build_recipe(dataset: _Dataset, rows: Array, assignment: _Assignment, train: IntArray) -> Mapping[str, Any]:
     """Return a partitioned dataset's preprocessing recipe, including its standardization moments.
 
     With per-party standardization, it holds the moments of the first :data:`MAX_RECIPE_PARTIES` parties.
