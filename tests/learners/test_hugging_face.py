@@ -131,7 +131,9 @@ def test_parties_whose_trainer_adds_the_adapters_share_and_verify_the_base(progr
     assert start.layout.omits_base and str(tmp_path).encode() not in start.layout.frozen
     first, second = (learner.fit(start, party, LocalWork(1), KEY).delta.array for party in (a, b))
     assert first.any() and np.array_equal(first, second)
-    assert len({party.model.get_input_embeddings().weight.data_ptr() for party in _CACHE.trainers.values()}) == 1
+    assert (
+        len({party.trainer.model.get_input_embeddings().weight.data_ptr() for party in _CACHE.trainers.values()}) == 1
+    )
     with pytest.raises(ConfigError, match="another peft_config"):
         learner.fit(start, make_party(tmp_path, lora={"lora_alpha": 64}), LocalWork(1), KEY)
     with pytest.raises(ConfigError, match="frozen parameter mismatch"):

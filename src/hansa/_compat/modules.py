@@ -119,6 +119,7 @@ INTERNAL: Final = {
     "hansa.attacks.poisoning.natural_backdoors": "hansa.attacks.poisoning.semantic_backdoors",
     "hansa.attacks.property_inference": "hansa.attacks.inference.property_inference",
     "hansa.attacks.seen": "hansa.attacks.observed_updates",
+    "hansa.client.proximal": "hansa.client.trainers",
     "hansa.console.desk": "hansa.console.member_view",
     "hansa.console.guests": "hansa.console.member_logins",
     "hansa.console.paced": "hansa.console.cached_value",

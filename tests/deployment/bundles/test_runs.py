@@ -243,7 +243,8 @@ class Net(nn.Module):
 
 def test_model_class_in_a_bundle_equals_its_simulation_and_predicts(tmp_path):
     pytest.importorskip("torch")
-    plan = f'{FEDAVG}learner = {{ name = "torch", model = "model:Net", batch_size = 8, drop_last = true }}\n'
+    feddyn = FEDAVG.replace("fedavg", "feddyn")  # its gradient correction must reach the launched process
+    plan = f'{feddyn}learner = {{ name = "torch", model = "model:Net", batch_size = 8, drop_last = true }}\n'
     files = {"model.py": NET, "layers.py": "import torch\nACTIVATION = torch.nn.Tanh()", "plan.toml": plan}
     project = write(tmp_path / "project", files)
     (tmp_path / "fetched").mkdir()
@@ -274,3 +275,43 @@ def test_model_class_in_a_bundle_equals_its_simulation_and_predicts(tmp_path):
     with pytest.raises(ConfigError, match="DP-SGD gives no guarantee"):
         private = plan.replace("drop_last = true", "private = { noise_multiplier = 1.0, bound = 1.0 }")
         hs.simulate(write(project, {"plan.toml": private}) / "plan.toml", TWO)
+
+
+QUADRATIC = """
+import os, torch
+from hansa import client
+curvature = float(os.environ["HANSA_DATA"][1:])
+weight = torch.zeros(1, requires_grad=True)
+optimizer = torch.optim.SGD([weight], 0.1)
+for task in client.rounds({"w": weight}):
+    for _ in range(3):
+        optimizer.zero_grad()
+        (curvature * (weight - curvature).square() / 2).sum().backward()
+        optimizer.step()
+    client.send(examples=1)
+"""
+
+
+def test_script_applies_scaffold_over_a_hub(tmp_path):
+    pytest.importorskip("torch")
+    project = write(write_project(tmp_path, plan=PLAN.replace("fedavg", "scaffold")), {"train.py": QUADRATIC})
+
+    async def scenario():
+        async with start(tmp_path) as fed:
+            run = await submit(fed, project)
+            await review(fed, run)
+            return await finish(fed, run)
+
+    curvatures = np.array([1.0, 3.0])
+    model = 0.0
+    variates = np.zeros(2)
+    for _ in range(2):
+        local = np.full(2, model)
+        gradients = []
+        for _ in range(3):
+            gradients.append(curvatures * (local - curvatures))
+            local -= 0.1 * (gradients[-1] - variates + variates.mean())
+        variates = np.mean(gradients, axis=0)
+        model = local.mean()
+
+    assert drive(scenario(), 600)["w"].item() == pytest.approx(model, abs=1e-5)

@@ -1,4 +1,4 @@
-"""Runs a script's function in a thread of the test process, because importing its libraries takes longer than training."""
+"""Runs scripts in threads of the test process, because importing their libraries takes longer than their training."""
 
 import threading
 import time
@@ -8,52 +8,69 @@ import pytest
 
 import hansa as hs
 from hansa.client import exchange, session
+from hansa.client.session import Session
 
-# The launched program only publishes its exchange folder, and lives as long as the script would.
-_STAND_IN = "echo {exchange} > launched.new; mv launched.new launched; until [ -e finished ]; do sleep 0.02; done"
+# The launched program only publishes its exchange folder, and lives until the node or the script's thread ends it.
+_STAND_IN = (
+    "echo {exchange} > {party}.new; mv {party}.new {party}.launched;"
+    " until [ -e {exchange}/stop ] || [ -e {party}.finished ]; do sleep 0.02; done"
+)
 
 
-def simulate_script(script, protocol, initial, folder, **settings):
-    """Return the run of one party whose script is the function ``script``, and raise what that raised."""
+class _ThreadSession(threading.local, Session):
+    """A session per thread, which ends when the node removes its folder. A real script's process would be ended instead."""
+
+    def __init__(self, folder):
+        Session.__init__(self, None)
+
+    def _wait(self, folder):
+        while not (folder / f"{self._number + 1}.task").exists():
+            if not folder.exists() or (folder / exchange.STOP).exists():
+                return None
+            time.sleep(0.005)
+        return super()._wait(folder)
+
+
+def simulate_script(script, protocol, initial, folder, parties=("a",)):
+    """Return the run of parties whose script is the function ``script(party)``, and raise what that raised."""
     folder.mkdir(exist_ok=True)
     errors = []
     is_over = threading.Event()
 
-    def run_script():
+    def run_script(party):
+        launched = folder / f"{party}.launched"
+        while not launched.exists():
+            if is_over.wait(0.01):
+                return
+
+        sessions.folder = Path(launched.read_text().strip())
         try:
-            while not (folder / "launched").exists():
-                if is_over.wait(0.01):
-                    return
-            patches.setenv(exchange.FOLDER_VARIABLE, (folder / "launched").read_text().strip())
-            session.get_session.cache_clear()
-            script()
+            script(party)
         except BaseException as error:
             errors.append(error)
         finally:
-            session.get_session().remove_hooks()
-            (folder / "finished").touch()
+            sessions.remove_hooks()
+            (folder / f"{party}.finished").touch()
 
-    def end_with_node(self, exchange_folder: Path):
-        while exchange_folder.exists() and not (exchange_folder / exchange.STOP).exists():
-            if (exchange_folder / f"{self._number + 1}.task").exists():
-                return wait(self, exchange_folder)
-            time.sleep(0.005)
-        return None
-
-    wait = session.Session._wait
-    plan = hs.Plan(protocol, hs.learners.Script(program="p", initial=initial, **settings))
+    sessions = _ThreadSession(None)
+    plan = hs.Plan(protocol, hs.learners.Script(program="p", initial=initial))
+    data = hs.data.local({party: {} for party in parties})
     programs = {"p": {"command": ["sh", "-c", _STAND_IN], "folder": folder, "retries": 0}}
-    thread = threading.Thread(target=run_script)
+    threads = [threading.Thread(target=run_script, args=(party,)) for party in parties]
+
     with pytest.MonkeyPatch.context() as patches:
-        # A real script's process is ended when its exchange folder disappears. The thread leaves its loop instead.
-        patches.setattr(session, "_exit_with_node", lambda _: None)
-        patches.setattr(session.Session, "_wait", end_with_node)
-        thread.start()
+        session.get_session.cache_clear()
+        patches.setattr(session, "Session", lambda _: sessions)
+        session.get_session()
+        for thread in threads:
+            thread.start()
+
         try:
-            run = hs.simulate(plan, hs.data.local({"a": {}}), programs=programs, progress=False)
+            run = hs.simulate(plan, data, programs=programs, progress=False)
         finally:
             is_over.set()
-            thread.join()
+            for thread in threads:
+                thread.join()
             session.get_session.cache_clear()
 
     if errors:

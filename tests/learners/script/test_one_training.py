@@ -10,6 +10,10 @@ import pytest
 
 import hansa as hs
 from hansa import client
+from hansa.core.examples import LocalData
+from hansa.core.learner import LocalWork
+from hansa.core.rng import Key
+from hansa.core.site import Site
 from tests.learners.script.in_thread import simulate_script
 
 torch = pytest.importorskip("torch")
@@ -87,7 +91,7 @@ def test_hugging_face(dataset, tmp_path):
     data = hs.data.local({"a": {"dataset": dataset, "folder": str(tmp_path)}})
     assert_same_weights(hs.simulate(hs.Plan(FEDAVG, learner), data), plain.model)
 
-    def script():
+    def script(party):
         trainer = make_hf_trainer(Regressor(), dataset, tmp_path)
         client.patch(trainer)
         trainer.train()
@@ -132,11 +136,11 @@ def make_lightning_trainer(steps):
     return lightning.Trainer(max_steps=steps, accumulate_grad_batches=2, accelerator="cpu", **quiet)
 
 
-def fit_lightning(dataset, steps, *, is_patched=False, **options):
+def fit_lightning(dataset, steps, *, is_patched=False):
     module = make_lightning_module()
     trainer = make_lightning_trainer(steps)
     if is_patched:
-        client.patch(trainer, **options)
+        client.patch(trainer)
 
     trainer.fit(module, make_loader("train", dataset), make_loader("test", dataset))
     return module
@@ -164,6 +168,83 @@ def test_lightning(dataset, tmp_path):
     assert_same_weights(hs.simulate(hs.Plan(FEDAVG, learner), hs.data.local({"a": {"dataset": dataset}})), plain)
 
     run = simulate_script(
-        lambda: fit_lightning(dataset, STEPS, is_patched=True), FEDAVG, make_lightning_module, tmp_path
+        lambda _: fit_lightning(dataset, STEPS, is_patched=True), FEDAVG, make_lightning_module, tmp_path
     )
     assert_same_weights(run, plain)
+
+
+def test_lightning_party_that_missed_rounds_joins_inside_an_epoch(tmp_path):
+    positions = []
+
+    def make_module():
+        module = make_lightning_module()
+        module.on_train_batch_start = lambda _, index: positions.append(
+            (module.current_epoch, index, module.trainer.optimizers[0].param_groups[0]["lr"])
+        )
+        return module
+
+    make_lightning_trainer(ROUNDS * STEPS).fit(make_module(), make_loader("train", "sized"))
+    third_round = positions[2 * 2 * STEPS : 3 * 2 * STEPS]
+    positions.clear()
+
+    learner = hs.learners.Lightning(model=make_module, steps=STEPS, trainer={"accumulate_grad_batches": 2})
+    data = LocalData(lambda: make_loader("train", "sized")).at(Site("a", tmp_path, rounds=ROUNDS))
+    learner.fit(learner.init(Key.root(0), data), data, LocalWork(round=3), Key.root(0))
+    np.testing.assert_allclose(positions, third_round)
+
+
+def test_lightning_max_steps_that_leaves_rounds_idle_is_reported():
+    learner = hs.learners.Lightning(model=make_lightning_module, trainer={"max_steps": 2})
+    data = hs.data.local({"a": {"dataset": "sized"}}, loader=make_loader)
+    with pytest.warns(UserWarning, match="set Lightning.steps"):
+        hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=1), learner), data)
+
+
+def test_restarted_optimizer_continues_the_stream(tmp_path):
+    seen = []
+    rates = []
+
+    def script(party):
+        trainer = make_hf_trainer(Regressor(), "stream", tmp_path)
+
+        def record(module, args, kwargs):
+            if module.training:
+                seen.extend(kwargs["labels"].flatten().tolist())
+                rates.append(trainer.optimizer.param_groups[0]["lr"])
+
+        trainer.model.register_forward_pre_hook(record, with_kwargs=True)
+        client.patch(trainer, restore_state=False, local_steps=2)
+        trainer.train()
+
+    simulate_script(script, hs.FedAvg(rounds=2, cohort=1), Regressor, tmp_path).raise_if_failed()
+    assert seen == [row["labels"].item() for row in ROWS]
+    assert rates == [0.05, 0.05, 0.025, 0.025] * 2
+
+
+def test_state_of_release_0_3_is_continued(tmp_path):
+    """That release saved its counters as JSON, and the optimizers and schedulers with ``torch.save``."""
+    steps_per_epoch = 4
+
+    def make_module():
+        module = make_lightning_module()
+        module.net[1].p = 0.0  # that release saved no random state
+        return module
+
+    def script(party):
+        module = make_module()
+        trainer = make_lightning_trainer(steps_per_epoch)
+        client.patch(trainer)
+        while client.is_running():
+            task = client.receive()
+            if task.round == 3 and task.kind == "train":
+                stateful = [*trainer.optimizers, *(config.scheduler for config in trainer.lr_scheduler_configs)]
+                (task.state / "hansa-trainer.safetensors").unlink()
+                (task.state / "progress.json").write_text('{"epochs": 2, "steps": 8}')
+                torch.save([part.state_dict() for part in stateful], task.state / "kept-objects.pt")
+            trainer.validate(module, loader)
+            trainer.fit(module, loader)
+
+    loader = make_loader("test", "sized")
+    plain = make_module()
+    make_lightning_trainer(ROUNDS * steps_per_epoch).fit(plain, loader)
+    assert_same_weights(simulate_script(script, FEDAVG, make_module, tmp_path), plain)

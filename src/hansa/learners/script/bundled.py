@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, ClassVar, final
+from typing import Any, ClassVar, Final, final
 
 import msgspec
 import numpy as np
@@ -54,6 +54,9 @@ from hansa.errors import ConfigError
 from hansa.learners.layer_rates import declare_frozen_tensors
 from hansa.learners.script.bundle_code import find_launcher, importing
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
+
+_HEADER_KEYS: Final = {"lr_scale": "learning_rate"}
+"""The fields of ``LocalWork`` that a task's header still calls by their former names, which every release accepts."""
 
 
 @final
@@ -122,7 +125,7 @@ class Bundled:
         A hub or node must not import the bundle, so the record cannot depend on the wrapped learner. That one checks each
         request again.
         """
-        features = (BASIC_FEATURES - {Feature.GRADIENT_CORRECTION}) | {Feature.TRAINING_LOSS}
+        features = BASIC_FEATURES | {Feature.TRAINING_LOSS}
 
         # The table has the canonical spelling of Torch's layer_lr_scales and unfreeze_at_round.
         frozen_tensors = None
@@ -130,7 +133,7 @@ class Bundled:
             frozen_tensors = declare_frozen_tensors(self.table.get("rates", {}), self.table.get("unfreezes", {}))
 
         return Capabilities(
-            frozen_tensors=frozen_tensors, features=features, data_options=("weight", "missing", "event")
+            frozen_tensors=frozen_tensors, features=features, limited_by="code", data_options=("weight", "missing", "event")
         )
 
     def check_weights(self) -> None:
@@ -169,8 +172,9 @@ class Bundled:
             with importing(self.code):
                 return _fit(self.learner, params, data, work, rng)
 
-        header = {"round": work.round, "work": msgspec.to_builtins(work), "rng": rng.digest.hex()}
-        with self._request("train", header, params, data) as answer:
+        settings, arrays = _serialize_work(work)
+        header = {"round": work.round, "work": settings, "rng": rng.digest.hex()}
+        with self._request("train", header, params, data, arrays) as answer:
             weight, scalars = read_metrics(answer)
             delta = answer.file.get_tensor("delta")
             if delta.shape != params.flat.shape or delta.dtype.kind != "f":
@@ -191,7 +195,7 @@ class Bundled:
         if not params.size or data.site is None or not data.site.run.bundle:
             return {}
 
-        with self._request("evaluate", {"round": data.site.round or 0}, params, data) as answer:
+        with self._request("evaluate", {"round": data.site.round or 0}, params, data, {}) as answer:
             _, metrics = read_metrics(answer)
             return metrics
 
@@ -225,7 +229,9 @@ class Bundled:
             return with_standard_names(self.learner).output_type(params, x)
 
     @contextmanager
-    def _request(self, kind: str, header: Mapping[str, Any], params: Params, data: Examples) -> Iterator[Answer]:
+    def _request(
+        self, kind: str, header: Mapping[str, Any], params: Params, data: Examples, work_arrays: Mapping[str, Array]
+    ) -> Iterator[Answer]:
         """Send the model and the examples to the party's process, which the first call launches; yield its answer."""
         site = data.site
         if site is None:
@@ -238,6 +244,7 @@ class Bundled:
             )
 
         arrays = {"flat": params.flat, "x": data.x, "y": data.y if data.labelled else None, "weights": data.weights}
+        arrays |= work_arrays
         task = {
             **header,
             "kind": kind,
@@ -292,7 +299,7 @@ def serve(table: Mapping[str, Any]) -> None:
             session.answer({}, len(data), learner.evaluate(params, data))
             continue
 
-        work = LocalWork(**task.header["work"])
+        work = _parse_work(task.header["work"], task.tensors)
         rng = Key(bytes.fromhex(task.header["rng"]))
         update = _fit(learner, params, data, work, rng)
         session.answer({"delta": update.delta.array}, update.weight, update.scalars)
@@ -303,6 +310,31 @@ def _fit(learner: Learner, params: Params, data: Examples, work: LocalWork, rng:
     check_weights(learner, data)
     check_work(learner, work)
     return learner.fit(params, data, work, rng)
+
+
+def _serialize_work(work: LocalWork) -> tuple[dict[str, Any], dict[str, Array]]:
+    """Return the fields of ``work`` for a task's header, and those that are arrays for its tensors.
+
+    The launched process may have another release of Hansa. Fields at their default are left out, so that it need not know
+    them. The header also names each array, so that a process which does not read the arrays fails and does not ignore them.
+    """
+    settings = {}
+    arrays = {}
+    for item in msgspec.structs.fields(LocalWork):
+        value = getattr(work, item.name)
+        if isinstance(value, np.ndarray):
+            arrays[item.name] = value
+            settings[item.name] = "array"
+        elif value != item.default:
+            settings[_HEADER_KEYS.get(item.name, item.name)] = msgspec.to_builtins(value)
+
+    return settings, arrays
+
+
+def _parse_work(settings: Mapping[str, Any], tensors: Mapping[str, Array]) -> LocalWork:
+    """Invert :func:`_serialize_work`."""
+    values: dict[str, Any] = {name: tensors[name] if value == "array" else value for name, value in settings.items()}
+    return LocalWork(**values)
 
 
 def _parse_layout(table: Mapping[str, Any]) -> Layout:
