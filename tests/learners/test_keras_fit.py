@@ -158,3 +158,39 @@ def test_model_must_be_built_and_compiled():
     ):
         with pytest.raises(ConfigError, match=message):
             hs.learners.Keras(model=model).init(Key.root(0), DATA)
+
+
+def several_steps_per_execution():
+    model = affine()
+    model.compile(model.optimizer, model.loss, steps_per_execution=4)
+    return model
+
+
+def halve_rate_after_each_epoch():
+    class Halve(keras.callbacks.Callback):
+        def on_epoch_end(self, epoch, logs=None):
+            self.model.optimizer.learning_rate = float(self.model.optimizer.learning_rate) / 2
+
+    return [Halve()]
+
+
+@pytest.mark.parametrize("steps", [0, 7])
+def test_requests_equal_gradient_descent_in_numpy(steps):
+    learner = hs.learners.Keras(model=several_steps_per_execution, shuffle=False, callbacks=halve_rate_after_each_epoch)
+    start = learner.init(Key.root(0), DATA)
+    correction = np.linspace(-0.2, 0.2, start.size, dtype=np.float32)
+    work = LocalWork(steps=steps, batch_size=10, lr_scale=0.5, proximal=0.4, gradient_correction=correction)
+    update = learner.fit(start, DATA, work, Key.root(1))
+
+    weights = np.zeros((5, 2))  # the kernel, and the bias as its last row
+    features = np.column_stack([X, np.ones(len(X))])
+    for step in range(steps):
+        epoch, batch = divmod(step, 5)
+        rows = slice(10 * batch, 10 * batch + 10)
+        odds = np.exp(features[rows] @ weights)
+        errors = odds / odds.sum(axis=1, keepdims=True) - np.eye(2)[Y[rows]]
+        gradient = features[rows].T @ errors / len(errors) + 0.4 * weights + correction.reshape(5, 2)
+        weights -= 0.5 * 0.3 / 2**epoch * gradient
+
+    assert update.scalars["steps"] == steps
+    np.testing.assert_allclose(update.delta.array, weights.ravel(), atol=1e-5)

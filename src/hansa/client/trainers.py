@@ -47,11 +47,11 @@ def patch(
     # The adapters are imported only now, because they import the trainer's library.
     libraries = {base.__module__.partition(".")[0] for base in type(trainer).__mro__ if base.__name__ == "Trainer"}
     if "transformers" in libraries:
-        from hansa.client.torch.patched_hf import PatchedHuggingFace
+        from hansa.client.patched.hf import PatchedHuggingFace
 
         trainer.hansa_adapter = PatchedHuggingFace(trainer, restore_state, local_epochs, local_steps)
     elif libraries & {"lightning", "pytorch_lightning"}:
-        from hansa.client.torch.patched_lightning import PatchedLightning
+        from hansa.client.patched.lightning import PatchedLightning
 
         trainer.hansa_adapter = PatchedLightning(trainer, restore_state, local_epochs, local_steps)
     elif hasattr(trainer, "register_step_pre_hook"):

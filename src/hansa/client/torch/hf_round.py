@@ -83,7 +83,7 @@ class RoundTrainer:
                 "the trainer has a training set without a length, so it needs max_steps, and an algorithm that sets no epochs"
             ) from error
 
-        steps_per_epoch = math.ceil(batches / arguments.gradient_accumulation_steps)
+        steps_per_epoch: int = math.ceil(batches / arguments.gradient_accumulation_steps)
         return math.ceil(float(arguments.num_train_epochs if epochs is None else epochs) * steps_per_epoch)
 
     def train(self, point: ResumePoint, steps: int, train: Callable[..., Any]) -> RoundResult:

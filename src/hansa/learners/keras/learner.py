@@ -95,7 +95,9 @@ class Keras:
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
         return Capabilities(
-            features=BASIC_FEATURES | PARTIAL_TRAINING | {Feature.TRAINING_LOSS, Feature.RETURNS_MODEL},
+            features=BASIC_FEATURES
+            | PARTIAL_TRAINING
+            | {Feature.BATCH_SIZE, Feature.TRAINING_LOSS, Feature.RETURNS_MODEL},
             settings=read_settings(self, "batch_size", "epochs", "shuffle", "keep_optimizer"),
             data_options=("weight", "missing", "event"),
             emulated={Feature.LOGIT_OFFSETS},
@@ -140,15 +142,22 @@ class Keras:
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
         """Train one party; a party without examples returns a zero update of weight 0."""
-        if not len(data):
-            return Update(Tensor(np.zeros_like(params.flat)), 0.0, {"loss": 0.0, "steps": 0.0})
-
         start = params if work.initial_params is None else params.replaced(work.initial_params)
+        length = work.epochs if work.steps is None else work.steps
+        if not len(data) or length == 0:
+            unchanged = start.flat if work.returns_model else np.zeros_like(start.flat)
+            return Update(Tensor(unchanged), float(len(data)), {"loss": 0.0, "steps": 0.0})
+
         seed = _draw_seed(rng)
 
         # The algorithm's terms become part of the model, so they need one that is not cached.
         has_terms = bool(work.proximal) or work.gradient_correction is not None or work.trainable is not None
         local = self._load(start, fresh=has_terms)
+
+        # Training can be stopped only between two executions of the traced function, so each must take a single step.
+        if work.steps is not None and local.model.steps_per_execution > 1:
+            local = self._load(start, fresh=True)
+            local.model.steps_per_execution = 1
 
         # These import keras, which must wait until the user's factory has been imported by _load.
         from hansa.learners.keras.model import reseed_on_start, seeded
@@ -159,9 +168,11 @@ class Keras:
 
         first_epoch = _restore_party_state(local, data, work, seed)
 
-        feed = Feed(data, None if work.full_batch else self.batch_size, self.shuffle)
+        feed = Feed(data, None if work.full_batch else work.batch_size or self.batch_size, self.shuffle)
         if work.full_batch and isinstance(data, LocalData):
             raise ConfigError("the algorithm needs full batches, but the data is read lazily; use arrays, or FedAvg")
+        if work.batch_size is not None and feed.is_batched:
+            raise ConfigError("the algorithm sets the batch size, but the party's data comes in batches; use arrays")
 
         callbacks = [] if self.callbacks is None else list(_resolve("callbacks", self.callbacks)())
         callbacks.append(reseed_on_start(seed))
@@ -169,7 +180,7 @@ class Keras:
         options = {"class_weight": dict(enumerate(self.class_weight)) or None}
 
         # An epoch has at least one step, so a limit on the steps also bounds the epochs.
-        max_epochs = work.steps or work.epochs or self.epochs
+        max_epochs = length or self.epochs
         epochs = range(first_epoch, first_epoch + max_epochs)
         with _discarding_on_error(), seeded(seed):
             progress = run_fit(local.model, feed, work, epochs, callbacks, options)

@@ -49,6 +49,11 @@ class Feed:
         else:
             self.is_stream = True
 
+    @property
+    def is_batched(self) -> bool:
+        """Whether the data comes in batches, so that the batch size has no effect."""
+        return self._source is not None and not _is_arrays(self._source)
+
     def make_arguments(self) -> dict[str, Any]:
         """Return the keyword arguments that describe the data. For a stream, each call starts a new pass."""
         data = self._data
@@ -137,6 +142,7 @@ class Progress(keras.callbacks.Callback):  # type: ignore[misc]
         self._max_steps = max_steps
         self._factor = factor
         self._unscaled_rate = 0.0
+        self._scaled_rate = 0.0
         self._steps_before_epoch = 0
         self.steps = 0
         self.losses: list[float] = []
@@ -149,6 +155,7 @@ class Progress(keras.callbacks.Callback):  # type: ignore[misc]
                 self.model.optimizer.learning_rate = self._unscaled_rate * self._factor
             except TypeError as error:
                 raise ConfigError("the algorithm scales the learning rate, so it must not be a schedule") from error
+            self._scaled_rate = float(self.model.optimizer.learning_rate)
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         self.steps = self._steps_before_epoch + batch + 1
@@ -158,4 +165,6 @@ class Progress(keras.callbacks.Callback):  # type: ignore[misc]
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         self.losses.append(float(logs.get("loss", 0.0)))
         if self._factor != 1:
-            self.model.optimizer.learning_rate = self._unscaled_rate
+            # A callback such as ReduceLROnPlateau may have changed the scaled rate, and that change must last.
+            change = float(self.model.optimizer.learning_rate) / self._scaled_rate if self._scaled_rate else 1.0
+            self.model.optimizer.learning_rate = self._unscaled_rate * change

@@ -207,7 +207,7 @@ class ScriptProcess:
         # A namespace package, so that a complete Hansa in the script's environment stays importable.
         client = self._folder / "lib" / "hansa" / "client"
         shutil.copytree(Path(exchange.__file__).parent, client, ignore=shutil.ignore_patterns("__pycache__"))
-        for folder in (client, client / "torch"):
+        for folder in [client, *filter(Path.is_dir, client.rglob("*"))]:
             folder.chmod(0o755)  # the source may be read-only, and the copy must be removable
 
     def _start_guardian(self, spec: Mapping[str, Any]) -> None:

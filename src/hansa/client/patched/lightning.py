@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any, final
 
 from hansa.client import loop
+from hansa.client.patched.base import FormerState, PatchedTrainer, TrainedRound
 from hansa.client.round_spec import RoundSpec
 from hansa.client.session import get_session
 from hansa.client.torch.lightning_round import RoundCallback, make_callback
-from hansa.client.torch.patched_trainer import FormerState, PatchedTrainer, TrainedRound
 from hansa.client.torch.resuming import ResumePoint
 
 
