@@ -365,6 +365,26 @@ def test_a_head_that_shares_the_weights_of_the_embedding_has_a_representation():
     assert learner.fit(start, tokens, LocalWork(loss_term=term), KEY).scalars["steps"] == 1
 
 
+@pytest.mark.parametrize("frozen_by", ["model", "algorithm"])
+def test_the_representation_is_the_input_of_a_frozen_last_layer(frozen_by):
+    class HeadFirst(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.head = nn.Linear(6, 3).requires_grad_(frozen_by != "model")
+            self.body = nn.Linear(4, 6)
+
+        def forward(self, x):
+            return self.head(self.body(x))
+
+    def term(batch):
+        assert batch.representation.shape == (14, 6)
+        return 0
+
+    learner = Torch(model=HeadFirst)
+    assert fit(learner, loss_term=term, trainable=frozenset({"body.weight"})).scalars["steps"] == 1
+    assert learner.represent(learner.init(KEY, ARRAYS), ARRAYS.x).shape == (14, 6)
+
+
 class WithOwnLoss(nn.Sequential):
     def __init__(self):
         super().__init__(*make_plain_net())
@@ -437,6 +457,7 @@ MIXED_WORKS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["auto", "low_rank", "layerwise", "vectorized"])
 def test_no_engine_ignores_or_mixes_up_the_works_of_a_call(engine):
     works = [work for work in MIXED_WORKS * 4 if engine == "auto" or work.loss_term is None]

@@ -60,7 +60,7 @@ class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK
         returns_model: whether ``Update.delta`` must hold the trained model instead of its change.
         reports_gradient: whether a learner that runs the user's own optimizer must append to its delta the mean gradient
             of its steps, without the two terms. The delta then has shape (2 * size,).
-        batch_size: overrides the learner's batch size.
+        batch_size: overrides the learner's batch size. Like that, it does not apply to a party's own ``DataLoader``.
         step_rule: computes each step's gradient in place of the loss's own; see :mod:`hansa.core.local_step`.
         loss_term: a term in PyTorch that is added to each batch's loss.
         logit_offsets: added to the model's outputs inside the training loss, shape (outputs,). An offset of minus infinity

@@ -16,10 +16,9 @@ from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.evaluation import can_hold_outputs, iter_batches
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.losses.named import Loss, count_terms
-from hansa.learners.torch.model.dataflow import find_layers
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule, array_of, tensor_of
-from hansa.learners.torch.model.representation import capture_representation, list_last_layers
+from hansa.learners.torch.model.representation import capture_representation, find_last_layers
 
 
 def compute_gradient(config: TrainConfig, cached: CachedModule, loss: Loss, data: Examples) -> Array:
@@ -60,7 +59,7 @@ def compute_gradient(config: TrainConfig, cached: CachedModule, loss: Loss, data
 
 
 def compute_representation(config: TrainConfig, cached: CachedModule, x: Array) -> Array:
-    """Return the input of the loaded model's last trained layer in evaluation, shape (n, width)."""
+    """Return the input of the loaded model's last layer in evaluation, shape (n, width)."""
     size = choose_batch_size(config, cached, x.shape[1:])
     cached.set_training(False)
 
@@ -88,13 +87,15 @@ def backpropagate_representation(config: TrainConfig, cached: CachedModule, x: A
 
 
 def _represent(config: TrainConfig, cached: CachedModule, x: Array) -> torch.Tensor:
-    """Return the input of the last trained layer for one batch.
+    """Return the input of the last layer for one batch.
 
     Raises:
         ConfigError: that layer is not linear, or has no part in the output.
     """
-    layers = list_last_layers(cached, find_layers(cached, "head", x.shape[1:]))
     features = cached.features(x)
+    few_examples = features[:2]  # a trace keeps all activations
+    layers = find_last_layers(cached, few_examples, lambda: cached.module(few_examples))
+
     with capture_representation(cached, layers) as get_representation, config.make_autocast():
         cached.module(features)
 

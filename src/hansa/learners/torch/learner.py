@@ -3,7 +3,7 @@
 This module holds the learner's settings and its interface. The work is done elsewhere in the package:
 
 * ``training`` sends the parties to ``engines`` for arrays, or to ``lazy`` for loaders. The sequential engine and the lazy loop
-  share the gradient of a step, in ``step``.
+  share the gradient of a step, in ``engines.step``.
 * ``evaluation`` and ``gradients`` run a fixed model.
 * ``model`` builds the module, and keeps its tensors in one flat buffer.
 """
@@ -564,7 +564,7 @@ class Torch:
         """Return the input of the model's last layer, as in evaluation: shape (n, width).
 
         Raises:
-            ConfigError: its last trained layer is not linear.
+            ConfigError: its last layer is not linear.
         """
         config, cached = self._load(params, x.shape[1:])
         return compute_representation(config, cached, x)

@@ -23,12 +23,12 @@ from hansa.learners.minibatches import Minibatches, batches, draw_batch, padded_
 from hansa.learners.optimizer_state import OptimizerState, get_optimizer_state
 from hansa.learners.optimizers import SGD, AdamW, Optimizer
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.step.batch import ArrayCaller, Batch
+from hansa.learners.torch.engines.step.objective import Objective
+from hansa.learners.torch.engines.step.rule import StepGradients
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule, tensor_of
-from hansa.learners.torch.step.batch import ArrayCaller, Batch
-from hansa.learners.torch.step.objective import Objective
-from hansa.learners.torch.step.rule import StepGradients
 
 _CLIP_EPSILON = 1e-6
 """Added to the gradient's norm before dividing by it, as in ``torch.nn.utils.clip_grad_norm_``."""

@@ -13,6 +13,7 @@ from hansa.core.examples import LocalData
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.step.autograd import GradientAccumulator
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.lazy.forward import ModelCaller
 from hansa.learners.torch.loop.batches import open_batches
@@ -21,7 +22,6 @@ from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.loading import name_of
 from hansa.learners.torch.model.module import CachedModule, array_of
 from hansa.learners.torch.running_metrics import RunningMetrics
-from hansa.learners.torch.step.autograd import GradientAccumulator
 
 
 def evaluate_batches(

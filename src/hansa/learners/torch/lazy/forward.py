@@ -31,6 +31,7 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 
 from hansa.errors import ConfigError, DataError
+from hansa.learners.torch.engines.step.batch import Batch, Prediction
 from hansa.learners.torch.loop.batches import get_input_dtype
 from hansa.learners.torch.loop.pairs import PairDict
 from hansa.learners.torch.losses.logit_offsets import LogitOffsets
@@ -38,7 +39,6 @@ from hansa.learners.torch.losses.named import LOSSES, Loss, check_last_layer, co
 from hansa.learners.torch.model.adapted import Adapted
 from hansa.learners.torch.model.loading import name_of
 from hansa.learners.torch.model.module import CachedModule
-from hansa.learners.torch.step.batch import Batch, Prediction
 
 _TARGET_KEYS: Final = ("labels", "label", "targets", "target", "y")
 _DEFAULT_LOSS: Final = LOSSES["cross_entropy"]

@@ -21,14 +21,14 @@ from hansa.errors import DataError
 from hansa.learners.optimizers import learning_rate
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.sequential import make_optimizer_step
+from hansa.learners.torch.engines.step.batch import Batch
+from hansa.learners.torch.engines.step.objective import Objective
+from hansa.learners.torch.engines.step.rule import StepGradients
 from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.lazy.forward import ModelCaller
 from hansa.learners.torch.loop.batches import open_batches
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule, array_of
-from hansa.learners.torch.step.batch import Batch
-from hansa.learners.torch.step.objective import Objective
-from hansa.learners.torch.step.rule import StepGradients
 
 
 @final
@@ -232,4 +232,9 @@ def _copy_loader(source: Any) -> Any:
     shared = (source.dataset, source.collate_fn, source.worker_init_fn, source.multiprocessing_context)
     memo: dict[int, Any] = {id(part): part for part in shared}
     memo[id(source._iterator)] = None
-    return copy.deepcopy(source, memo)
+    try:
+        return copy.deepcopy(source, memo)
+    except TypeError:  # the sampler holds something that cannot be copied, such as an open file, so it is shared
+        loader = copy.copy(source)
+        loader._iterator = None
+        return loader

@@ -158,20 +158,24 @@ def _merge_operands(operands: list[Flow], operation: str, matrices: Set[str]) ->
 def _trace_forward(cached: CachedModule, shape: tuple[int, ...]) -> _Trace:
     """Run the module on zeros in evaluation mode under a :class:`_Trace`, and return that; its weights stay unchanged."""
     x = cached.features(np.zeros((2, *shape), np.int64))
-    return _trace_call(cached, x, lambda: cached.module(x))
+    tensors = dict((*cached.module.named_parameters(), *cached.module.named_buffers()))
+    exchanged = {name: tensors[name] for name in cached.layout.names}
+    return _trace_call(cached, exchanged, x, lambda: cached.module(x))
 
 
-def trace_head(cached: CachedModule, inputs: Any, forward: Callable[[], Any]) -> frozenset[str] | None:
-    """Return the output layer's exchanged tensors, from a call ``forward`` of the module on ``inputs``; None if unknown."""
-    return _trace_call(cached, inputs, forward).head or None
+def trace_head(
+    cached: CachedModule, tensors: Mapping[str, torch.Tensor], inputs: Any, forward: Callable[[], Any]
+) -> frozenset[str]:
+    """Return the names of those ``tensors`` that form the output layer, from a call ``forward`` of the module on ``inputs``."""
+    return _trace_call(cached, tensors, inputs, forward).head
 
 
-def _trace_call(cached: CachedModule, inputs: Any, forward: Callable[[], Any]) -> _Trace:
+def _trace_call(
+    cached: CachedModule, tensors: Mapping[str, torch.Tensor], inputs: Any, forward: Callable[[], Any]
+) -> _Trace:
     """Trace a call of the module in evaluation mode, which leaves the module and the global RNGs as they were."""
-    module = cached.module
-    is_scripted = any(isinstance(part, torch.jit.ScriptModule) for part in module.modules())
-    tensors = dict((*module.named_parameters(), *module.named_buffers()))
-    trace = _Trace(inputs, {name: tensors[name] for name in cached.layout.names})
+    is_scripted = any(isinstance(part, torch.jit.ScriptModule) for part in cached.module.modules())
+    trace = _Trace(inputs, tensors, cached.layout.buffers)
     mode = _ScriptTrace(trace) if is_scripted else trace
 
     with cached.preserve_state(), torch.no_grad(), forked(cached.device, user_code=True):
@@ -189,14 +193,15 @@ class _Trace(TorchFunctionMode):
 
     Args:
         inputs: the model's input tensors, possibly in lists and dicts.
-        tensors: the model's exchanged tensors, by name.
+        tensors: the model's tensors to follow, by name.
+        buffers: the names of those that are not parameters.
 
     Attributes:
         head: the output layer's tensors, once :meth:`finish` has run.
         dense_weights: the weights of the dense layers, in the order of their use.
     """
 
-    def __init__(self, inputs: Any, tensors: Mapping[str, torch.Tensor]) -> None:
+    def __init__(self, inputs: Any, tensors: Mapping[str, torch.Tensor], buffers: Set[str]) -> None:
         super().__init__()
 
         # Holding each tensor keeps its id from being reused.
@@ -204,7 +209,7 @@ class _Trace(TorchFunctionMode):
         for x in _iter_tensors(inputs):
             self._flows[id(x)] = x, Flow(is_activation=True)
 
-        self._matrices = {name for name, tensor in tensors.items() if tensor.ndim > 1 and tensor.requires_grad}
+        self._matrices = {name for name, tensor in tensors.items() if tensor.ndim > 1 and name not in buffers}
         self._names = {id(tensor): name for name, tensor in tensors.items()}
         self.head = frozenset[str]()
         self.dense_weights: list[str] = []

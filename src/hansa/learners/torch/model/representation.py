@@ -2,29 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import torch
 from torch import nn
 
 from hansa.errors import ConfigError
+from hansa.learners.torch.model.dataflow import trace_head
 from hansa.learners.torch.model.module import CachedModule
 
 
-def list_last_layers(cached: CachedModule, head: frozenset[str] | None) -> list[nn.Linear]:
-    """Return the linear layers that hold the model's last trained parameter: one, unless layers share their weights.
+def find_last_layers(cached: CachedModule, inputs: Any, forward: Callable[[], Any]) -> list[nn.Linear]:
+    """Return the model's last layer, with any that share its weights; an empty list if it is not linear.
+
+    A frozen last layer counts if it is linear. Otherwise the last trained layer does.
 
     Args:
-        cached: the model.
-        head: the tensors of its output layer; None if they are unknown, to go by the order of all parameters.
+        cached: the model, with which the result is cached.
+        inputs: the tensors of a batch, possibly in lists and dicts.
+        forward: calls the module on them, and returns its outputs.
     """
-    trained = dict(zip(cached.layout.names, cached.trained, strict=False))
-    candidates = [name for name in trained if head is not None and name in head] or list(trained)
-    last_parameter = trained[candidates[-1]]
 
-    linear_layers = [layer for layer in cached.module.modules() if isinstance(layer, nn.Linear)]
-    return [layer for layer in linear_layers if any(parameter is last_parameter for parameter in layer.parameters())]
+    def find_among(parameters: Mapping[str, torch.Tensor]) -> list[nn.Linear]:
+        head = trace_head(cached, parameters, inputs, forward)
+        head_names = [name for name in parameters if name in head] or list(parameters)
+        last_parameter = parameters[head_names[-1]]
+
+        linear_layers = [layer for layer in cached.module.modules() if isinstance(layer, nn.Linear)]
+        return [layer for layer in linear_layers if any(part is last_parameter for part in layer.parameters())]
+
+    def find() -> list[nn.Linear]:
+        trained = dict(zip(cached.layout.names, cached.trained, strict=False))
+        return find_among(dict(cached.module.named_parameters())) or find_among(trained)
+
+    return cached.steps.get("last layers", find)
 
 
 @contextmanager

@@ -20,12 +20,12 @@ from hansa.core.local_step import StepRule
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
+from hansa.learners.torch.engines.step.autograd import Gradients, compute_gradients
+from hansa.learners.torch.engines.step.batch import Batch, compute_example_shares
+from hansa.learners.torch.engines.step.forward_passes import ModelResults
+from hansa.learners.torch.engines.step.objective import Objective, StepResult
 from hansa.learners.torch.global_rng import RNGState, forked, seed_from
 from hansa.learners.torch.model.module import array_of, tensor_of
-from hansa.learners.torch.step.autograd import Gradients, compute_gradients
-from hansa.learners.torch.step.batch import Batch, compute_example_shares
-from hansa.learners.torch.step.forward_passes import ModelResults
-from hansa.learners.torch.step.objective import Objective, StepResult
 
 DrawBatches: TypeAlias = Callable[[int, int], list[Batch]]
 """Returns a new batch for a step rule, split for accumulation. It takes the step's index, and the draw's number from 1."""

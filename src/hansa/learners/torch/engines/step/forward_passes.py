@@ -9,17 +9,15 @@ from typing import Any, final
 
 import numpy as np
 import torch
-from torch import nn
 
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.step.batch import Batch, Caller, Prediction, compute_example_shares
 from hansa.learners.torch.global_rng import forked
-from hansa.learners.torch.model.dataflow import trace_head
 from hansa.learners.torch.model.loading import name_of
 from hansa.learners.torch.model.module import CachedModule, tensor_of
-from hansa.learners.torch.model.representation import capture_representation, list_last_layers
-from hansa.learners.torch.step.batch import Batch, Caller, Prediction, compute_example_shares
+from hansa.learners.torch.model.representation import capture_representation, find_last_layers
 
 
 @final
@@ -68,11 +66,8 @@ class ForwardPasses:
             own_loss, logits = self.caller.call(batch)
             return own_loss if logits is None else logits
 
-        def find_last_layers() -> list[nn.Linear]:
-            head = trace_head(cached, (batch.args, batch.kwargs), forward)
-            return list_last_layers(cached, head)
-
-        return capture_representation(cached, cached.steps.get("last layers", find_last_layers))
+        layers = find_last_layers(cached, (batch.args, batch.kwargs), forward)
+        return capture_representation(cached, layers)
 
     def run(self, batch: Batch) -> ModelResults:
         """Run the module as it is."""

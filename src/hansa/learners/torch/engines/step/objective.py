@@ -13,11 +13,11 @@ from hansa.core.learner import LocalWork
 from hansa.core.local_step import LossTerm
 from hansa.errors import ConfigError
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.step.autograd import GradientAccumulator, Gradients, compute_gradients
+from hansa.learners.torch.engines.step.batch import Batch, Caller, Prediction
+from hansa.learners.torch.engines.step.forward_passes import ForwardPasses, LossTermBatch, ModelResults
 from hansa.learners.torch.losses.logit_offsets import LogitOffsets
 from hansa.learners.torch.model.module import CachedModule
-from hansa.learners.torch.step.autograd import GradientAccumulator, Gradients, compute_gradients
-from hansa.learners.torch.step.batch import Batch, Caller, Prediction
-from hansa.learners.torch.step.forward_passes import ForwardPasses, LossTermBatch, ModelResults
 
 
 @final
