@@ -34,6 +34,7 @@ from hansa.core.update import Update
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
 from hansa.plan import Plan
+from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.pipeline_harness import run_alone, run_pipeline
 from hansa.simulation.modified_data import TransformedData
 
@@ -55,6 +56,10 @@ def apply_attacks(
         raise ConfigError(
             f"attack: {type(plan.protocol).__name__} has no server-aggregated rounds, which attacks require"
         )
+
+    payload = find_payload(plan.protocol.roles(plan.learner, plan.aggregation))
+    if payload is not None and not payload.has_model:
+        raise ConfigError(f"attack: {type(plan.protocol).__name__} sends no model updates, which attacks require")
 
     corrupt_parties = tuple(_select_corrupt(attack, data.names, Key.root(plan.seed)) for attack in attacks)
     adversary = Adversary(plan, data)

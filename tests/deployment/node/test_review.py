@@ -10,6 +10,7 @@ import pytest
 
 pytest.importorskip("grpc")
 
+from hansa import clip, mean, secure_sum
 from hansa import plan as plans
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.machine.settings import NodeSettings
@@ -17,12 +18,13 @@ from hansa.deployment.node import owner_socket
 from hansa.deployment.node.review import flows
 from hansa.deployment.node.review.guarantee import describe_cost, describe_guarantee
 from hansa.deployment.node.review.sections import compare_plans, list_plan_lines, review_run
-from hansa.deployment.node.run_facts import BudgetFacts
+from hansa.deployment.node.run_facts import BudgetFacts, DataFacts, RoleFacts, RunFacts
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire.api import RolePlacement
 from hansa.deployment.worker.binding import Binding
 from hansa.privacy.statement import statement
 from tests.deployment.federation import ANYTHING, Federation, drive, federation, iris
+from tests.horizontal.engine.test_extra_tensors import EXTRAS, make_plan
 
 FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'
 SECURE = '[[aggregation]]\nname = "clip"\nbound = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
@@ -69,6 +71,33 @@ def test_remaining_budget_names_runs_that_it_does_not_count() -> None:
     assert "0.5 then remains" in counted.lead and "without" not in flatten(counted)
     gap = describe_cost(BudgetFacts(1.5, 3.0, 4.5, 5.0, "", 2), "hearts")
     assert "not counted" in gap.lead and "2 earlier runs used hearts without a privacy budget" in flatten(gap)
+
+
+@pytest.mark.parametrize("aggregator", [mean(), secure_sum()])
+@pytest.mark.parametrize("sends_model", [True, False])
+def test_owner_reads_the_name_and_meaning_of_each_extra_tensor(aggregator, sends_model: bool) -> None:
+    facts = RunFacts(
+        node="node-0",
+        digest="",
+        asked=0.0,
+        attempt=1,
+        rounds=1,
+        roles={"server": RoleFacts(("hub",), 0, here=False), "client": RoleFacts((), 4, here=True)},
+        data=DataFacts("csv:table.csv", "", 10, (), 0, {}),
+        budget=None,
+        related=None,
+        code=(),
+        programs=(),
+        is_query=False,
+        is_vertical=False,
+        reports_metrics=True,
+        is_canonical=True,
+    )
+    declared = statement(make_plan(clip(1.0) | aggregator, sends_model=sends_model))
+    section = flows.describe_outflow(declared, facts)
+
+    assert section.lead.startswith("This site's model updates and the extra tensors") == sends_model
+    assert all(f"'{name}' ({extra.meaning})" in flatten(section) for name, extra in EXTRAS.items())
 
 
 async def start_nodes(fed: Federation) -> None:

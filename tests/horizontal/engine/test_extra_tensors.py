@@ -27,6 +27,7 @@ from hansa.algorithms import (
     Update,
     apply_mean_update,
 )
+from hansa.attacks.poisoning import SignFlip
 from hansa.core.rng import Key
 from hansa.core.update import Bounded
 from hansa.errors import ConfigError
@@ -255,6 +256,11 @@ def with_codec(codec: Any) -> dict[str, Any]:
 def test_unsupported_plan_is_rejected(aggregation: Any, settings: dict[str, Any], problem: str) -> None:
     with pytest.raises(ConfigError, match=problem):
         make_plan(aggregation, **settings)
+
+
+def test_attack_on_model_updates_is_rejected_without_them() -> None:
+    with pytest.raises(ConfigError, match="Summaries sends no model updates, which attacks require"):
+        hs.simulate(make_plan(sends_model=False), DATA, attacks=(SignFlip(parties=1),))
 
 
 def test_dp_sgd_is_rejected() -> None:

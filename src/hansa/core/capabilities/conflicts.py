@@ -83,6 +83,8 @@ def _compare_features(required: Requirements, offered: Capabilities) -> Iterator
         problem = f"{required.name} needs {' and '.join(missing)}, which the learner {offered.name} does not support"
         if offered.limited_by:
             message = f"{problem} with {offered.limited_by}; {required.remedy or 'use FedAvg'}, or remove that setting"
+        elif Feature.LOSS_TERM in undeclared:
+            message = f"{problem}; {required.remedy or 'use the learner Torch'}"
         else:
             message = f"{problem}; {required.remedy or 'use FedAvg, or a learner such as Softmax, MLP or Torch'}"
         yield Conflict("error", "feature.unsupported", "learner", message)
