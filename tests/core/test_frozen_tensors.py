@@ -125,3 +125,14 @@ def test_torch_declares_its_frozen_layers(setting: dict[str, Any]) -> None:
     learner = hs.learners.Torch(model=make_model, **setting)
     plan = hs.Plan(hs.FedAvg(**ROUNDS, broadcast=ONE_BIT), learner, pipelines.NOISE["gaussian"]())
     np.testing.assert_array_equal(hs.simulate(plan, DATA).raise_if_failed().params["0.weight"], np.eye(4))
+
+
+def test_algorithm_may_change_the_tensors_that_it_derives() -> None:
+    """FLoRA merges the adapters into base weights that no client trains."""
+
+    @dataclass(frozen=True, kw_only=True)
+    class DecaysTheBody(ServerWeightDecay):
+        def algorithm(self, learner: Any) -> Algorithm:
+            return replace(super().algorithm(learner), derived_layers=lambda layout: frozenset({BODY}))
+
+    np.testing.assert_allclose(train(DecaysTheBody(**ROUNDS)).params[BODY], 0.9**3 * INITIAL[BODY], rtol=1e-5)

@@ -15,7 +15,7 @@ from hansa.core.capabilities import UpdateTracking, get_stage_requirements
 from hansa.core.pipeline.context import Expected, StageContext
 from hansa.core.pipeline.stage import Adaptive, ClientStage, Codec, Projection
 from hansa.core.protocol import NOTHING, StageState
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Bounded, Encoded, Update
 
 RESIDUAL_KEY: Final = "left"
@@ -23,6 +23,8 @@ RESIDUAL_KEY: Final = "left"
 
 _MIN_UNDAMPED_FACTOR: Final = 0.9
 """A compressor whose output would have to shrink by less than this is accurate enough, and is not run a second time."""
+_MAX_MODEL_OVERSHOOT: Final = 2.0
+"""A model update can reach the client's optimum, so the iteration stays stable with up to twice that step."""
 
 
 class _Step(NamedTuple):
@@ -89,11 +91,28 @@ class UpdateTracker:
 
         factor = _find_damping(step)
         if factor < _MIN_UNDAMPED_FACTOR:
-            result, new_state = stage.on_client(_scale(value, factor, context), context, state)
+            result, new_state = stage.on_client(self._damp(value, factor, context), context, state)
             step = _make_step(stage, context, value, result, is_followed)
 
         self._steps.append(step)
         return result, _remove_residual(new_state) if drops_residual else new_state
+
+    def _damp(self, value: Update | Bounded, factor: float, context: StageContext) -> Update | Bounded:
+        """Return ``value`` with its trainable elements shrunk by ``factor``, which is at most 1 and so preserves a bound."""
+        if isinstance(value, Bounded):
+            return replace(value, update=self._damp(value.update, factor, context))
+
+        n_trainable = value.delta.shape[0] - _count_statistics(context)
+        factors = np.ones(value.delta.shape[0], value.delta.array.dtype)
+        factors[:n_trainable] = factor
+
+        # If the state has a vector of its own, as in SCAFFOLD, the model update before it need not be slowed down as much.
+        model_size = context.occasion.params.layout.trained
+        is_projected = any(isinstance(step.stage, Projection) for step in self._steps)
+        if n_trainable >= 2 * model_size and not is_projected:
+            factors[:model_size] = min(1.0, _MAX_MODEL_OVERSHOOT * factor)
+
+        return replace(value, delta=Tensor(value.delta.array * factors))
 
     def compute_sent(self, update: Update) -> Array:
         """Return ``update`` as the server will decode it, including what error feedback sends later."""
@@ -142,15 +161,6 @@ def _find_damping(step: _Step) -> float:
     if not squared_norm:
         return 1.0
     return max(0.0, float(intended @ decoded) / squared_norm)
-
-
-def _scale(value: Update | Bounded, factor: float, context: StageContext) -> Update | Bounded:
-    """Return ``value`` with its trainable elements multiplied by a factor of at most 1, which preserves a bound."""
-    if isinstance(value, Bounded):
-        return replace(value, update=_scale(value.update, factor, context))
-
-    n_trainable = value.delta.shape[0] - _count_statistics(context)
-    return replace(value, delta=value.delta.scaled(factor, n_trainable))
 
 
 def _get_vector(value: Update | Bounded) -> Array:

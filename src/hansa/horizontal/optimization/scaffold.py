@@ -67,7 +67,8 @@ class Scaffold(Synchronous):
     *Differences from the paper*: clients have equal weights by default, as in the paper, whose option II this is. With
     ``weights="examples"`` both means are weighted by example counts, which gives FedAvg's objective. The paper has no clipping or
     compression. Here they apply to the model update and the change in ``c_i`` together, and a client first shrinks both if the
-    compressor would overshoot them, as ``random_k`` and quantization to few bits do.
+    compressor would overshoot them, as ``random_k`` and quantization to few bits do. With a ``random_k`` fraction below 0.5, or
+    with one bit, that also shortens the model's step, which a larger ``server_learning_rate`` makes up for.
 
     With the user's own loop or trainer, ``c_i+`` is the mean of the ``K`` gradients ``g(y)`` themselves. That is the same
     for vanilla SGD, and valid for any optimizer and schedule, though the paper analyses only SGD.
