@@ -47,7 +47,7 @@ def describe_rounding(bits: int, parties: int | None, max_weight: float | None, 
         max_error = 1 / FixedPoint(bits, parties).steps
     else:
         # For n parties 1 / s < n / 2^(bits - 1) * 257 / 256, because s >= 256.
-        max_error = 257 / 256 / 2 ** (bits - 1)
+        max_error = 257 / 256 / 2 ** min(bits - 1, 62)
 
     # The bound is a number times the quantities that are not known before the run.
     unknown_factors = []
@@ -57,7 +57,10 @@ def describe_rounding(bits: int, parties: int | None, max_weight: float | None, 
         max_error *= clip_norm
     if not parties:
         unknown_factors.append("the number of parties")
-    if max_weight is not None:
+    if max_weight is not None and bits == 64:  # the cap is not the user's, and no party reaches it
+        max_error *= max_weight
+        unknown_factors.append("1 / the mean of their example counts")
+    elif max_weight is not None:
         unknown_factors.append(f"{max_weight:g} / the mean of their capped example counts")
 
     # The two digits that are shown are rounded up, so that they remain an upper bound.
