@@ -175,6 +175,20 @@ def test_without_a_model_each_client_trains_its_own_and_receives_the_initial_one
     assert max(sizes["ChangeTask"] + sizes["ContributionWithExtras"]) < run.params.flat.nbytes / 3
 
 
+def test_client_that_withdrew_receives_the_model_again() -> None:
+    first = DATA.names[0]
+
+    def fail_once(local: ClientRound, model: Params, update: Update) -> Slots:
+        if (local.party, local.round) == (first, 2):
+            raise ValueError("the disk is full")
+        return summarize(local, model, update)
+
+    run = hs.simulate(make_plan(rounds=4, sends_model=False, compute=fail_once), DATA).raise_if_failed()
+    invitations = [entry.kind for entry in run.log.entries if entry.to == first]
+    assert invitations == ["TrainTask", "ChangeTask", "TrainTask", "ChangeTask", "EvaluateTask"]
+    assert_reduces(run, list(range(len(SIZES))))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("sends_model", [True, False])
 def test_extras_survive_restarts(sends_model: bool) -> None:
