@@ -9,7 +9,7 @@
   with one set of options for all actions, which could stand in any position.
 
 :meth:`FormerCommandLines.get_command` attaches these spellings to a command when it is loaded. A line in the flat form
-is not parsed as such: :func:`_to_subcommand_line` first rewrites it to a line for today's subcommand.
+is not parsed as such: :mod:`hansa._compat.flat_command_line` first rewrites it to a line for today's subcommand.
 
 The functions with former signatures import the standard commands when they run, so that ``hansa --help`` stays fast.
 """
@@ -17,14 +17,15 @@ The functions with former signatures import the standard commands when they run,
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Final, NamedTuple, get_type_hints
+from typing import Annotated, Any, Final, get_type_hints
 
 import typer
 from typer.core import TyperGroup
 from typer.main import get_command
 
+from hansa._compat.flat_command_line import to_subcommand_line
 from hansa.errors import ConfigError
 
 _Json = Annotated[bool, typer.Option("--json")]
@@ -230,125 +231,22 @@ def _flat_model(
 _FLAT_FORMS: Final[Mapping[str, Callable[..., None]]] = {"audit": _flat_audit, "model": _flat_model}
 """The former signature of each group."""
 
-_PLAN_AUDITS: Final = ("mechanism", "run", "leak", "imprint", "membership", "property", "attacks")
-"""The former actions of ``hansa audit`` that test privacy or robustness, and do not read the audit log."""
-
 
 def _add_flat_form(group: Any, signature: Callable[..., None]) -> None:
-    """Give a group the parameters of its flat form, by which :func:`_to_subcommand_line` rewrites a line."""
+    """Give a group the parameters of its flat form, by which :func:`to_subcommand_line` rewrites a line."""
     flat_command = _build_command(group.name, signature)
     for param in flat_command.params:
         param.hidden = True
 
     # The check against earlier releases reads the actions from the help of the first argument.
+    action_param = flat_command.params[0]
     actions = [f"{name}: {command.get_short_help_str()}" for name, command in group.commands.items()]
-    flat_command.params[0].help = "; ".join(actions)
+    action_param.help = "; ".join(actions)
 
     group.params = flat_command.params
     group.callback = flat_command.callback
     # The group itself parses only --help, because a rewritten line has every other option after the subcommand.
     group.get_params = lambda ctx: [group.get_help_option(ctx)]
-
-
-class _FlatLine(NamedTuple):
-    """A command line, split by the parameters of a flat form.
-
-    Args:
-        words: the positional words.
-        options: for each flag that is set, the words that set it.
-        rest: everything from the first option that the flat form does not accept, such as ``--help``.
-    """
-
-    words: list[str]
-    options: dict[str, list[str]]
-    rest: list[str]
-
-
-def _split_line(args: Sequence[str], options: Mapping[str, Any]) -> _FlatLine:
-    """Split a line into positional words and the given options, which are keyed by their flags."""
-    words: list[str] = []
-    words_by_flag: dict[str, list[str]] = {}
-    rest = list(args)
-    while rest:
-        word = rest[0]
-        if word == "--":  # Everything after it is positional.
-            return _FlatLine(words + rest[1:], words_by_flag, rest=[])
-        if word == "-" or not word.startswith("-"):
-            words.append(rest.pop(0))
-            continue
-
-        # An unknown or malformed option stays in the rest, so that the subcommand reports it.
-        flag, has_inline_value, value = word.partition("=")
-        option = options.get(flag)
-        if option is None:
-            break
-
-        if option.is_flag:
-            if has_inline_value:
-                break
-            words_by_flag[flag] = [rest.pop(0)]
-            continue
-
-        # The value is given either as "--flag=value" or as "--flag value".
-        if has_inline_value:
-            rest = rest[1:]
-        elif len(rest) > 1:
-            value = rest[1]
-            rest = rest[2:]
-        else:
-            break
-
-        if option.multiple:
-            words_by_flag.setdefault(flag, []).extend([flag, value])
-        else:
-            words_by_flag[flag] = [flag, value]
-
-    return _FlatLine(words, words_by_flag, rest)
-
-
-def _get_ignored_flags(group: str, action: str, flags: Collection[str]) -> tuple[str, ...]:
-    """Return the flags that an action accepted without using them. Any other foreign flag was, and is, an error."""
-    if group != "audit" or action in ("verify", "hub", "watch", "verify-proof"):
-        return ()
-    if action == "head" and "--hub" in flags:
-        return ()  # Ignoring --head here would look like a passed check for a split view.
-    if action in _PLAN_AUDITS:
-        return ("--head", "--log", "--key", "--ethereum", "--listen", "--home")
-    if action == "witness":
-        return ("--head", "--log", "--ethereum", "--out", "--home", "--json")
-    if action == "check" and "--ethereum" in flags:
-        return ("--head", "--log", "--key")
-    return ("--head",)
-
-
-def _to_subcommand_line(group: Any, args: Sequence[str]) -> list[str]:
-    """Rewrite the words after a group's name from its flat form to ``ACTION [OPTIONS] [ARGUMENT]``."""
-    action_param, argument_param = (param for param in group.params if param.param_type_name == "argument")
-    options = {param.opts[0]: param for param in group.params if param.param_type_name == "option"}
-    line = _split_line(args, options)
-
-    # Without an action, the group itself prints its help or reports the missing action.
-    asks_for_help = line.rest[:1] in (["--help"], ["-h"])
-    if not line.words and (action_param.required or asks_for_help):
-        return line.rest
-    action, *arguments = line.words or [action_param.default]
-
-    # An empty string was the default of most parameters, so scripts could pass an unset variable to any action.
-    # Options and arguments that merely repeat their default are therefore dropped.
-    set_options = {flag: words for flag, words in line.options.items() if words[1:] != [options[flag].default]}
-    if arguments == [argument_param.default]:
-        arguments = []
-
-    ignored_flags = _get_ignored_flags(group.name, action, [*set_options, *line.rest])
-    rewritten = [action]
-    for flag, words in set_options.items():
-        if flag not in ignored_flags:
-            rewritten += words
-
-    # "--" protects an argument that starts with a dash, but it would also turn the unparsed options into arguments.
-    if line.rest:
-        return [*rewritten, *arguments, *line.rest]
-    return [*rewritten, "--", *arguments]
 
 
 # The top-level group
@@ -401,7 +299,7 @@ class FormerCommandLines(TyperGroup):
         """Return the command that a line names, with its name and the words that it is to parse."""
         name, command, words = super().resolve_command(ctx, args)
         if name in _FLAT_FORMS:
-            words = _to_subcommand_line(command, words)
+            words = to_subcommand_line(command, words)
         return name, command, words
 
     def _build_former_command(self, ctx: Any, line: str) -> Any:

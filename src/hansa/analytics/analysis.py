@@ -7,8 +7,9 @@ A :class:`~hansa.analytics.query.Query` defines what is computed, and this modul
 3. The plan's aggregation adds up the vectors; see :class:`~hansa.aggregation.statistics.exact_sum.ExactSum`.
 4. The server unflattens the total and suppresses its small cells. From it the query computes the next state, or the answer.
 
-A *cell* is a sum that counts rows. DP noise can come from two places: each party adds that of ``record_level_dp`` to its
-own sums, and a noise stage in the aggregation gives client-level DP.
+A *cell* is a sum that counts rows; see :mod:`hansa.analytics.suppression`. An *optional* sum is one that a party may
+omit, and that is never sent under noise. DP noise can come from two places: each party adds that of
+``record_level_dp`` to its own sums, and a noise stage in the aggregation gives client-level DP.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, is_noisy, require_linear
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
 from hansa.analytics.query import NOISY, Answer, Query, State, Sums
+from hansa.analytics.suppression import find_small_cells, find_suppressed
 from hansa.analytics.table import Table
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
@@ -45,6 +47,7 @@ from hansa.core.protocol import (
     Progress,
     Protocol,
     Role,
+    StageState,
     Withdraw,
     sent_by,
 )
@@ -175,8 +178,6 @@ class Analysis(Protocol):
     uses = frozenset({"aggregation"})
     sums = True
 
-    # A query reads whole tables, and declares sample weights in Query.supports_weights.
-
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.count("Analysis.min_rows", self.min_rows)
@@ -185,6 +186,7 @@ class Analysis(Protocol):
         validation.in_unit("Analysis.quorum", self.quorum, zero=False)
 
     def requirements(self) -> Requirements:
+        # A query reads whole tables, and declares in Query.supports_weights whether it uses sample weights.
         return Requirements(data_options=("weight", "missing", "event", "split_by", "test"))
 
     def terms(self) -> Terms:
@@ -198,10 +200,12 @@ class Analysis(Protocol):
 
     @property
     def rests_on(self) -> int | None:
-        """The minimum cell size of a released value; None under DP."""
+        """The minimum number of rows behind a released value; None if DP noise protects the rows instead."""
         if self.record_level_dp is None:
             return 1 if self.query.exposes_rows else self.min_rows
-        return None if self.record_level_dp.suffices else 1
+
+        has_small_epsilon = self.record_level_dp.suffices
+        return None if has_small_epsilon else 1
 
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
@@ -255,12 +259,16 @@ class Analysis(Protocol):
                 f"Analysis: record_level_dp needs bounded sensitivity, but that of {name} is unbounded; "
                 "set the columns' range if the query takes one, or remove record_level_dp"
             )
-        if self.query.tests and self._has_noise(aggregation):
+
+        reports_p_values = self.query.tests
+        if reports_p_values and self._has_noise(aggregation):
             raise ConfigError(
                 f"Analysis: noise would invalidate the p-values and confidence intervals of {name}; "
                 "remove the noise, or query 'statistics' or a 'histogram'"
             )
-        if self.query.searches and self.min_rows > 1 and self._reveals_local_sums(aggregation):
+
+        counts_reveal_rows = self.query.searches
+        if counts_reveal_rows and self.min_rows > 1 and self._reveals_local_sums(aggregation):
             raise ConfigError(
                 f"Analysis: the counts for {name} jointly reveal individual rows, so the server must not see a party's "
                 "local counts; end the aggregation with 'secure_sum'"
@@ -310,23 +318,13 @@ class Analysis(Protocol):
         quorum = share_of(len(clients), self.quorum)
         while True:
             round = checkpoint.round + 1
-            self._require_allowed(round)
+            self._require_within_agreed_rounds(round)
             if checkpoint.round > 0 and aggregation.is_secure:
                 # No party may drop out any more: the sums of a restarted query would differ from the earlier ones by
                 # exactly that party's.
                 quorum = len(checkpoint.parties)
 
-            question = Question(
-                round=round,
-                state=checkpoint.state,
-                seconds=self.deadline,
-                quorum=quorum,
-                told=dict(aggregation.get_broadcast_settings(checkpoint.memory)),
-                parties=len(checkpoint.parties),
-            )
-            await broadcast(me, checkpoint.parties, question)
-            summation = self._make_sum(aggregation, question)
-            total, contributors, memory = await summation.collect(me, checkpoint.parties, checkpoint.memory)
+            total, contributors, memory = await self._ask_and_sum(aggregation, me, checkpoint, quorum)
 
             note = ""
             has_dropouts = len(contributors) < len(checkpoint.parties)
@@ -352,6 +350,23 @@ class Analysis(Protocol):
                 layout=_LAYOUT,
             )
             await me.save(checkpoint)
+
+    async def _ask_and_sum(
+        self, aggregation: Aggregation[Any, Any], me: Party, checkpoint: Inquiry, quorum: int
+    ) -> tuple[Array, list[str], StageState]:
+        """Run the round after ``checkpoint``, and return the total, its contributors and the aggregation's state."""
+        question = Question(
+            round=checkpoint.round + 1,
+            state=checkpoint.state,
+            seconds=self.deadline,
+            quorum=quorum,
+            told=dict(aggregation.get_broadcast_settings(checkpoint.memory)),
+            parties=len(checkpoint.parties),
+        )
+        await broadcast(me, checkpoint.parties, question)
+
+        summation = self._make_sum(aggregation, question)
+        return await summation.collect(me, checkpoint.parties, checkpoint.memory)
 
     async def _start_or_resume(
         self, aggregation: Aggregation[Any, Any], me: Party, initial_state: dict[str, Tensor]
@@ -391,7 +406,7 @@ class Analysis(Protocol):
 
         try:
             state = _to_arrays(question.state)
-            self._require_allowed(question.round)
+            self._require_within_agreed_rounds(question.round)
             vector = await self._compute_vector(aggregation, me, state)
             if self.record_level_dp is not None:
                 sensitivity = self.query.reach(state)
@@ -409,7 +424,8 @@ class Analysis(Protocol):
         with conceal_failure(aggregation, me):
             sums = dict(await me.compute(_compute_local_sums, self.query, me.data, state, noisy))
 
-            # An optional sum that this party omits counts as zero. Under noise none is sent.
+            # An optional sum that this party omits counts as zero. Under noise, `shapes` has no optional sums, and
+            # none is sent.
             optional = self.query.optional_shapes(state)
             for name, shape in optional.items():
                 sums.setdefault(name, np.zeros(shape))
@@ -427,7 +443,7 @@ class Analysis(Protocol):
         return np.zeros(_count_elements(shapes))
 
     async def _add_noise(self, me: Party, round: int, vector: Array, sensitivity: float | None) -> Array:
-        """Add row-level DP noise to this party's sums.
+        """Record the round as answered, and add row-level DP noise to this party's sums.
 
         Raises:
             MessageRefused: the server repeated a round, which would reuse noise or exceed the accounted number of
@@ -448,7 +464,7 @@ class Analysis(Protocol):
         """Return whether a second sum for the same round would leak more than the first."""
         return aggregation.is_secure or self._has_noise(aggregation)
 
-    def _require_allowed(self, round: int) -> None:
+    def _require_within_agreed_rounds(self, round: int) -> None:
         """Check that a round is within the agreed number of rounds.
 
         Raises:
@@ -506,8 +522,7 @@ class Analysis(Protocol):
             if min_rows > 1:  # 1 also disables the query's own minimum
                 min_rows = max(min_rows, self.query.get_min_local_rows(name, state))
 
-            is_small = (sums[name] > 0) & (sums[name] < min_rows)
-            if is_small.any():
+            if find_small_cells(sums[name], min_rows).any():
                 raise DataError(
                     f"small cell: a local count in '{name}' covers fewer than {min_rows} rows, and the server would see it; "
                     "end the aggregation with 'secure_sum'"
@@ -520,18 +535,16 @@ class Analysis(Protocol):
         if optional and self._has_noise(aggregation):
             sums[NOISY] = np.ones(())  # tells the query that its optional sums were not sent
 
-        start = 0
-        for name, shape in self._list_shapes(aggregation, state).items():
-            part = total[start : start + math.prod(shape)].reshape(shape)
-            start += part.size
+        for name, part in _unflatten(total, self._list_shapes(aggregation, state)).items():
             is_omitted_by_all = name in optional and not part.any()
             if is_omitted_by_all:
                 continue
 
-            if name in self.query.cells or name in optional:
+            is_cell = name in self.query.cells
+            if is_cell or name in optional:
                 part = _snap_to_integers(part)
-            if name in self.query.cells:
-                suppressed = _find_suppressed(np.rint(part), self.min_rows, partitioned=name in self.query.divided)
+            if is_cell:
+                suppressed = find_suppressed(np.rint(part), self.min_rows, partitioned=name in self.query.divided)
                 part = np.where(suppressed, np.nan, part)
             sums[name] = part
 
@@ -578,26 +591,6 @@ def _snap_to_integers(values: Array) -> Array:
     return np.where(np.isclose(values, nearest, rtol=1e-14, atol=0), nearest, values)
 
 
-def _find_suppressed(counts: Array, min_rows: int, partitioned: bool) -> Array:
-    """Return a mask of the counts to suppress.
-
-    If ``partitioned``, the counts along the last axis add up to a total, and the next smallest is suppressed too
-    wherever the total would reveal a small sum.
-    """
-    suppressed: Array = (counts > 0) & (counts < min_rows)
-    if not partitioned:
-        return suppressed
-
-    for index in np.ndindex(counts.shape[:-1]):
-        row = counts[index]
-        row_mask = suppressed[index]  # a view, through which the mask is updated
-        if 0 < row[row_mask].sum() < min_rows:
-            next_smallest = np.where(row >= min_rows, row, np.inf).argmin()
-            row_mask[next_smallest] = True
-
-    return suppressed
-
-
 def _flatten(sums: Sums, shapes: Mapping[str, tuple[int, ...]]) -> Array:
     """Flatten all sums into one vector.
 
@@ -609,6 +602,17 @@ def _flatten(sums: Sums, shapes: Mapping[str, tuple[int, ...]]) -> Array:
             "query state shape mismatch: the server's state gives sums of other shapes than the query declares"
         )
     return np.concatenate([sums[name].ravel() for name in shapes]).astype(np.float64)
+
+
+def _unflatten(vector: Array, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Array]:
+    """Split a vector into named sums; the inverse of :func:`_flatten`."""
+    sums = {}
+    start = 0
+    for name, shape in shapes.items():
+        end = start + math.prod(shape)
+        sums[name] = vector[start:end].reshape(shape)
+        start = end
+    return sums
 
 
 def _count_elements(shapes: Mapping[str, tuple[int, ...]]) -> int:

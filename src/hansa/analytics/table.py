@@ -18,7 +18,7 @@ from typing import Final, final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.examples import Shard, weights_of
+from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.table import Column, ColumnError, Reading
 from hansa.core.tensor import Array
 from hansa.errors import DataError, nearest
@@ -132,6 +132,7 @@ class Table:
         if not self.is_target(name) or self.read_column(name).kind != "string":
             return ()
 
+        # `ordinal` has the declared order of each column's categories.
         declared = None if self._table is None else self._table.ordinal.get(self._table.target)
         return declared or self._shard.classes
 
@@ -149,7 +150,7 @@ class Table:
         """Read a stored column, the target under its alias, or the indicator ``COLUMN=CATEGORY``."""
         table = self._table
         if table is None:
-            return self._read_feature(name)
+            return self._read_untyped(name)
         if name in table:
             return self._read_stored(name)
 
@@ -160,15 +161,22 @@ class Table:
             # The source binarizes its target.
             return Column("integer", (target.values > table.threshold).astype(np.int64), target.valid)
 
-        # In "target=CATEGORY", replace the alias by the stored column's name.
-        has_target_alias = TARGET not in table and table.target and table.threshold is None
-        if has_target_alias and name.startswith(f"{TARGET}="):
-            name = table.target + name.removeprefix(TARGET)
-
+        name = self._expand_target_alias(name)
         categorical = self._find_indicator_column(name)
         if table.resolve(name) in table or not categorical:
             return self._read_stored(name)  # raises if there is no such column
         return self._read_indicator(categorical, category=name.removeprefix(f"{categorical}="))
+
+    def _expand_target_alias(self, name: str) -> str:
+        """Replace the alias in ``target=CATEGORY`` by the stored column's name. Any other name is returned unchanged."""
+        table = self._table
+        assert table is not None
+
+        # A stored column called "target" hides the alias, and a binarized target differs from its stored column.
+        has_target_alias = TARGET not in table and table.target and table.threshold is None
+        if has_target_alias and name.startswith(f"{TARGET}="):
+            return table.target + name.removeprefix(TARGET)
+        return name
 
     def _find_indicator_column(self, name: str) -> str:
         """Return the ``COLUMN`` of ``COLUMN=CATEGORY``, or an empty string. Both parts may contain ``=``."""
@@ -199,7 +207,7 @@ class Table:
         self._names_read.add(name)
         return column
 
-    def _read_feature(self, name: str) -> Column:
+    def _read_untyped(self, name: str) -> Column:
         """Read a feature or the target of a source that is not tabular."""
         shard = self._shard
         parts = [part for part in (shard.train, shard.test) if len(part)]
@@ -207,17 +215,7 @@ class Table:
             parts = [shard.train]
 
         if name in shard.features:
-            index = shard.features.index(name)
-            values = np.concatenate([part.read_by(lambda x, _: x[:, index]).x for part in parts])
-            if values.dtype != np.float32:
-                return Column.from_numbers(values)
-            if not self._noisy and (np.abs(values) > _MAX_EXACT_FLOAT32).any():
-                raise DataError(
-                    f"the column '{name}' is kept only in float32, which has rounded its values above 2^24; query the"
-                    " source itself, or write a stored population again with hansa partition"
-                )
-            return Column("real", values, ~np.isnan(values))
-
+            return self._read_feature(name, parts)
         if name != TARGET or not shard.train.labelled:
             raise ColumnError(f"the table has no column {name!r}", nearest(name, [*shard.features, TARGET]))
 
@@ -226,13 +224,27 @@ class Table:
             return Column.from_numbers(y)
         return Column.from_strings(np.array(shard.classes)[y].tolist(), np.ones(len(y), bool))
 
+    def _read_feature(self, name: str, parts: Sequence[Examples]) -> Column:
+        """Read one feature from the training and test examples in ``parts``."""
+        index = self._shard.features.index(name)
+        values = np.concatenate([part.read_by(lambda x, _: x[:, index]).x for part in parts])
+        if values.dtype != np.float32:
+            return Column.from_numbers(values)
+
+        if not self._noisy and (np.abs(values) > _MAX_EXACT_FLOAT32).any():
+            raise DataError(
+                f"the column '{name}' is kept only in float32, which has rounded its values above 2^24; query the"
+                " source itself, or write a stored population again with hansa partition"
+            )
+        return Column("real", values, ~np.isnan(values))
+
     def round(self, values: Sequence[float], column: str = "") -> Array:
         """Return a plan's numbers in the precision of a column, so that comparisons with its rows are exact."""
         is_float32 = self._table is None or (column and self.read_column(column).values.dtype == np.float32)
         return round_to_float32(values) if is_float32 else np.array(values, np.float64)
 
     def locate(self, name: str, edges: Sequence[float | str]) -> Array:
-        """Return the number of increasing edges that each row's value reaches, or -1 where it is missing.
+        """Return each row's bin: how many of the increasing ``edges`` are at most its value, or -1 if that is missing.
 
         An edge is a number, the digits of a large integer, or an ISO 8601 date.
 
@@ -299,7 +311,10 @@ class Table:
         return values
 
     def _to_numbers(self, name: str, column: Column) -> Array:
-        """Return a column as float64. Strings are read as booleans, as numbers, or as indices of ordered categories."""
+        """Return a column as float64. Strings are read as booleans, as numbers, or as indices of ordered categories.
+
+        In the last case, the order is recorded for :attr:`reading`.
+        """
         if column.kind != "string" or not column.categories:
             return column.to_float64()
 
@@ -307,19 +322,22 @@ class Table:
         if set(words) <= {"false", "true"} and not self._noisy:  # under DP one other word must not decide the type
             return _map_categories(column, np.array([word == "true" for word in words]))
 
-        order = self._find_order(name, column)
-        if not order:
+        order = self._resolve_order(name, column)
+        has_numeric_categories = not order
+        if has_numeric_categories:
             return _map_categories(column, np.array(column.categories, np.float64))
 
         self._orders[name] = order
         index_in_order = {text: index for index, text in enumerate(order)}
         category_numbers = np.array([index_in_order.get(text, np.nan) for text in column.categories])
         numbers = _map_categories(column, category_numbers)
+
+        # Under DP, an unlisted category counts as a missing value, because one row must not cause an error.
         if not self._noisy and (np.isnan(numbers) & column.valid).any():
             raise DataError(f"the column '{name}' holds a category that its classes or codebook do not list; add it")
         return numbers
 
-    def _find_order(self, name: str, column: Column) -> tuple[str, ...]:
+    def _resolve_order(self, name: str, column: Column) -> tuple[str, ...]:
         """Return the categories of a string column in code order; empty if they are numbers and stand for themselves.
 
         The order is the declared one. Without one, the target's classes, and other categories if the source allows it,

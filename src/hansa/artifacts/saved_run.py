@@ -12,7 +12,6 @@ import os
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple, final
 
@@ -22,6 +21,7 @@ from msgspec import structs
 from hansa import plan as plans
 from hansa._compat import run_folder
 from hansa.artifacts import formats, model_file, part_file, personal_models, pretrained_folder
+from hansa.artifacts.metric_series import is_quality_metric as is_quality_metric  # noqa: PLC0414
 from hansa.artifacts.metrics_log import read_lines
 from hansa.artifacts.model_artifact import ModelArtifact, require_example_inputs
 from hansa.artifacts.prediction import Prediction, read_schema
@@ -35,8 +35,7 @@ from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, PlanError, nearest
-from hansa.learners.metric_distribution import smaller_is_better
-from hansa.learners.metrics import Better, direction
+from hansa.learners.metrics import Better
 from hansa.privacy.lineage import make_unknown, select_data_inputs
 from hansa.privacy.statement import Statement
 
@@ -234,13 +233,7 @@ class SavedRun:
         is_personalized = plan is not None and personal_models.has_any(self.folder, plan)
         personal = None
         if party and plan is not None and is_personalized:
-            if best:
-                raise ConfigError(f"{self.folder} keeps the personalized models of the last round only; omit --best")
-            personal = personal_models.load(self.folder, plan, party)
-
-            # A party without a model of its own gets the global one, unless its name is wrong or its model elsewhere.
-            if personal is None and party not in signature.recipe.get("parties", ()):
-                self._require_member(party)
+            personal = self._find_personal_params(plan, signature, party, best)
 
         if personal is None:
             model = self._read_global_model(learner, signature, best)
@@ -270,6 +263,22 @@ class SavedRun:
             plan_digest=str(self.status.get("digest") or ""),
         )
 
+    def _find_personal_params(self, plan: plans.Plan, signature: Signature, party: str, best: bool) -> Params | None:
+        """Return a party's model in a personalized run, or None if it has none and gets the global model.
+
+        Raises:
+            ConfigError: ``best`` is set, the party is unknown, or its model is on another machine.
+        """
+        if best:
+            raise ConfigError(f"{self.folder} keeps the personalized models of the last round only; omit --best")
+
+        params = personal_models.load(self.folder, plan, party)
+
+        # The preprocessor's recipe lists the parties if each was standardized by its own statistics.
+        if params is None and party not in signature.recipe.get("parties", ()):
+            self._require_member(party)
+        return params
+
     def _read_global_model(self, learner: Learner | None, signature: Signature, best: bool) -> _SelectedModel:
         """Read the global model of the last or the best round."""
         if learner is None:
@@ -291,7 +300,10 @@ class SavedRun:
         return _SelectedModel(params, "personal", signature, {model_file.PARTY: party})
 
     def _parse_plan_with(self, learner: Learner | None) -> plans.Plan | None:
-        """Return the plan, with ``learner`` if one is given; then None if the rest of it cannot be read either."""
+        """Return the plan, with its learner replaced by ``learner`` if one is given.
+
+        A caller that supplies the learner can do without the plan, and gets None if it cannot be read.
+        """
         if learner is None:
             return self.parse_plan()
 
@@ -313,7 +325,10 @@ class SavedRun:
             raise ConfigError(f"{self.folder} lacks the personalized model of {party!r}; fetch the run on its node")
 
     def _explain_choice(self, plan: plans.Plan | None, party: str, best: bool, omits_personal: bool) -> str:
-        """Return the :attr:`ModelArtifact.notice` for the chosen model."""
+        """Return the :attr:`ModelArtifact.notice` for the chosen model.
+
+        ``omits_personal`` says that the run has personalized models, but the chosen model is none of them.
+        """
         if plan is not None and best and plan.dp_unit:
             return "the best round was selected by metrics without noise, which the DP guarantee does not cover"
         if plan is None or not omits_personal:
@@ -430,7 +445,7 @@ class SavedRun:
         Raises:
             ConfigError: the folder holds no self-contained model, or the table does not match it.
         """
-        return self._select(learner, party, best).predict(table)
+        return self._select_and_warn(learner, party, best).predict(table)
 
     def predict_proba(
         self, table: Any, learner: Learner | None = None, party: str = "", *, best: bool = False
@@ -443,9 +458,9 @@ class SavedRun:
         Raises:
             ConfigError: as for :meth:`predict`, or the model does not output probabilities.
         """
-        return self._select(learner, party, best).predict_proba(table)
+        return self._select_and_warn(learner, party, best).predict_proba(table)
 
-    def _select(self, learner: Learner | None, party: str, best: bool) -> ModelArtifact:
+    def _select_and_warn(self, learner: Learner | None, party: str, best: bool) -> ModelArtifact:
         """Return the model to predict with, and issue its notice as a warning to the caller of the public method."""
         artifact = self.artifact(learner, party=party, best=best)
         if artifact.notice:
@@ -647,65 +662,6 @@ def _find_tail_offset(file: BinaryIO, window: int) -> int:
         window *= 2
 
     return 0
-
-
-def is_quality_metric(metric: str, *, directions: Mapping[str, Better] | None = None) -> bool:
-    """Return whether a metric measures model quality and has a known direction (higher or lower is better).
-
-    >>> is_quality_metric("test_accuracy")
-    True
-    >>> [is_quality_metric(name) for name in ("contributors", "party_count", "train_steps", "test_width")]
-    [False, False, False, False]
-
-    Args:
-        metric: the name in the round metrics.
-        directions: those that the run's own metrics declare; see :attr:`SavedRun.directions`.
-    """
-    if not metric.startswith(("train_", "test_", "party_")):
-        return False
-    if directions:
-        return direction(metric, directions) is not None
-    return _has_direction_by_name(metric)
-
-
-@lru_cache(maxsize=4096)
-def _has_direction_by_name(metric: str) -> bool:
-    return direction(metric) is not None
-
-
-def names(records: Sequence[RoundRecord]) -> list[str]:
-    """Return every metric of the records, in the order of appearance."""
-    return list(dict.fromkeys(metric for record in records for metric in record.metrics))
-
-
-def select_primary_metric(records: Sequence[RoundRecord], *, directions: Mapping[str, Better] | None = None) -> str:
-    """Select the primary metric, preferring central test over per-party over training metrics, and scores over losses.
-
-    ROC AUC is preferred to accuracy, which is misleading under class imbalance. Returns an empty string if the records have
-    no quality metric. ``directions`` are as for :func:`is_quality_metric`.
-    """
-    available = names(records)
-
-    def is_candidate(name: str) -> bool:
-        is_summary_of_parties = name.endswith(("_mean", "_median", "_worst_decile"))
-        if not is_quality_metric(name, directions=directions) or is_summary_of_parties:
-            return False
-        return any(finite(record.metrics.get(name)) is not None for record in records)
-
-    for prefix in ("test_", "party_", "train_"):
-        candidates = [name for name in available if name.startswith(prefix) and is_candidate(name)]
-        if candidates:
-            return min(
-                candidates,
-                key=lambda name: (smaller_is_better(name, directions=directions), not name.endswith("roc_auc")),
-            )
-
-    return ""
-
-
-def series(records: Sequence[RoundRecord], metric: str) -> list[tuple[RoundRecord, float | None]]:
-    """Return the records that have a metric, each with its value; None where that is not finite."""
-    return [(record, finite(record.metrics[metric])) for record in records if metric in record.metrics]
 
 
 def _holds_run(folder: Path) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import zip_longest
 
-from hansa.artifacts import saved_run
+from hansa.artifacts import metric_series
 from hansa.artifacts.saved_run import SavedRun
 from hansa.console.pages import badge, frame, make_run_url, panel
 from hansa.console.run_rows import display_name
@@ -104,8 +104,8 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
     ``runs`` are the first of ``total`` runs, as many as there are distinct line styles.
     """
     # The runs' primary metrics come first.
-    primary_metrics = [saved_run.select_primary_metric(run.records, directions=run.directions) for run in runs]
-    all_metrics = [name for run in runs for name in saved_run.names(run.records)]
+    primary_metrics = [metric_series.select_primary_metric(run.records, directions=run.directions) for run in runs]
+    all_metrics = [name for run in runs for name in metric_series.list_metric_names(run.records)]
     metrics = dict.fromkeys([name for name in primary_metrics if name] + all_metrics)
 
     curves = []
@@ -120,7 +120,7 @@ def _render_charts(runs: Sequence[SavedRun], names: Sequence[str], total: int) -
         else:
             chart = _draw_single_values(f"{title}, evaluated once", series, metric)
 
-        is_quality = any(saved_run.is_quality_metric(metric, directions=run.directions) for run in runs)
+        is_quality = any(metric_series.is_quality_metric(metric, directions=run.directions) for run in runs)
         is_main = is_quality and not metric.endswith(("_mean", "_median", "_worst_decile"))
         if not is_main and metric != "epsilon":
             others.append(chart)
@@ -139,7 +139,7 @@ def _list_series(runs: Sequence[SavedRun], names: Sequence[str], metric: str) ->
     """Return a line for each run that has the metric. A run keeps its style in all charts."""
     series = []
     for style, (run, name) in enumerate(zip(runs, names, strict=False)):
-        points = [(record.round, value) for record, value in saved_run.series(run.records, metric)]
+        points = [(record.round, value) for record, value in metric_series.series(run.records, metric)]
         if points:
             series.append(Series(name, points, style))
     return series

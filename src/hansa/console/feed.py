@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, BinaryIO, Final, NamedTuple, Protocol, final
 
-from hansa.artifacts import saved_run
+from hansa.artifacts import metric_series
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import dumps, finite
@@ -308,7 +308,7 @@ def curves(run: SavedRun) -> dict[str, Any]:
 def points(records: Sequence[RoundRecord]) -> dict[str, Any]:
     """Return the round numbers and each metric's values: None if not finite, an empty string if missing."""
     values = {}
-    for name in saved_run.names(records):
+    for name in metric_series.list_metric_names(records):
         values[name] = [finite(record.metrics[name]) if name in record.metrics else "" for record in records]
     return {"rounds": [record.round for record in records], "values": values}
 

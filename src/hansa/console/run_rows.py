@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, final
 
-from hansa.artifacts import saved_run
+from hansa.artifacts import metric_series
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
@@ -92,7 +92,7 @@ def select_primary(
     """Return the primary metric, as the run's report selects it."""
     metrics = {name: best[name] for name in final if name in best}
     record = RoundRecord(round=0, metrics=metrics, parties={}, note="", time=0.0, seconds=0.0)
-    return saved_run.select_primary_metric([record], directions=directions)
+    return metric_series.select_primary_metric([record], directions=directions)
 
 
 def make_row(run: SavedRun, modified: float) -> RunRow:

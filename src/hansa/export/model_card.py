@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from hansa.artifacts import model_file, saved_run
+from hansa.artifacts import metric_series, model_file
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.core.escaping import printable
@@ -121,7 +121,7 @@ def _render_results(run: SavedRun) -> list[str]:
     metrics = {
         name: finite(value)
         for name, value in run.metrics.items()
-        if saved_run.is_quality_metric(name, directions=run.directions)
+        if metric_series.is_quality_metric(name, directions=run.directions)
     }
 
     rows = []
@@ -177,7 +177,7 @@ def _render_privacy(run: SavedRun) -> list[str]:
     label = "Guarantee of this run alone" if composed else "Guarantee"
     lines.append(f"{label}: {_escape_markdown(statement.own_guarantee, _MAX_PROSE)}.")
 
-    epsilons = [value for _, value in saved_run.series(run.records, "epsilon") if value is not None]
+    epsilons = [value for _, value in metric_series.series(run.records, "epsilon") if value is not None]
     if epsilons:
         spender = "this run alone" if composed else "the training"
         scope = f" {statement.budget_scope}".rstrip()

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from time import monotonic
 from typing import Any, Final, TypeAlias, final
 
-from hansa.artifacts import saved_run
+from hansa.artifacts import metric_series
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, Tracker
 from hansa.artifacts.saved_run import SavedRun
 from hansa.reporting import details, headline, svg_charts
@@ -44,9 +44,9 @@ def render_summary(run: SavedRun) -> str:
         notes += run.statement.summarize()
     head += "".join(f"<br>{text(note)}" for note in notes if note)
 
-    metric = saved_run.select_primary_metric(run.records, directions=run.directions)
+    metric = metric_series.select_primary_metric(run.records, directions=run.directions)
     baselines = headline.get_baselines(metric, run.table("baselines"))
-    points = [(record.round, value) for record, value in saved_run.series(run.records, metric)]
+    points = [(record.round, value) for record, value in metric_series.series(run.records, metric)]
     if baselines:
         chart = headline.render_result_chart(metric, points, baselines, directions=run.directions)
         comparison = f'<div style="max-width: 34rem">{chart}</div>'

@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, Final, final
 
-from hansa.artifacts import saved_run
+from hansa.artifacts import metric_series, saved_run
 from hansa.artifacts.ancestors import list_lineage
 from hansa.artifacts.credit import total_credits
 from hansa.artifacts.saved_run import SavedRun
@@ -209,7 +209,7 @@ class Comparison:
     def _metric_lines(self, metric: str) -> list[list[str]]:
         """Return the line of a metric's final values, and one of its best values if any run was better earlier."""
         final_line = [metric, *(_format_metric(row.final, metric) for row in self.rows)]
-        if saved_run.is_quality_metric(metric, directions=self.directions):
+        if metric_series.is_quality_metric(metric, directions=self.directions):
             final_line += self._spread_cell([row.final.get(metric) for row in self.rows])
 
         was_better_earlier = any(metric in row.best and row.best[metric] != row.final.get(metric) for row in self.rows)
@@ -246,7 +246,7 @@ class Comparison:
 
         lines = [["mean ± std", *heads]]
         for metric in self._metrics():
-            if saved_run.is_quality_metric(metric, directions=self.directions):
+            if metric_series.is_quality_metric(metric, directions=self.directions):
                 cells = [str(by_metric.get(metric, "-")) for by_metric in spreads]
                 lines.append([f"  {metric}", *cells])
         return lines
@@ -417,7 +417,7 @@ def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
         for metric, raw in record.metrics.items():
             value = finite(raw)
             final[metric] = value
-            if value is not None and saved_run.is_quality_metric(metric, directions=directions):
+            if value is not None and metric_series.is_quality_metric(metric, directions=directions):
                 better = min if smaller_is_better(metric, directions=directions) else max
                 best[metric] = better(best.get(metric, value), value)
 
@@ -555,7 +555,7 @@ def _format_metric(values: Mapping[str, float | None], metric: str) -> str:
     value = values[metric]
     if value is None:
         return "not finite"
-    if value.is_integer() and not saved_run.is_quality_metric(metric):
+    if value.is_integer() and not metric_series.is_quality_metric(metric):
         return f"{value:,.0f}"  # a count
     return f"{value:,.4f}" if abs(value) < 1e9 else f"{value:.4g}"
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, final
 
-from hansa.artifacts import saved_run
+from hansa.artifacts import metric_series
 from hansa.artifacts.credit import total_credits
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
@@ -97,7 +97,7 @@ def _party_chart(run: SavedRun, last: RoundRecord, metric: str) -> str:
     """Chart a metric of each party, with the worst decile marked: as bars, or as a histogram if there are many."""
     values = {party: party_metrics[metric] for party, party_metrics in last.parties.items() if metric in party_metrics}
     minimize = smaller_is_better(metric, directions=run.directions)
-    is_quality_metric = saved_run.is_quality_metric(f"party_{metric}", directions=run.directions)
+    is_quality_metric = metric_series.is_quality_metric(f"party_{metric}", directions=run.directions)
 
     # The worst first; a value that is not finite counts as worse than any number.
     ordered = sorted(values, key=lambda party: _badness(values[party], minimize), reverse=True)
@@ -125,12 +125,12 @@ def _badness(value: float, small_is_better: bool) -> float:
 def metrics(run: SavedRun) -> str:
     """Return a table of all metrics: the first value, the last and the best."""
     rows = []
-    for metric in saved_run.names(run.records):
-        points = saved_run.series(run.records, metric)
+    for metric in metric_series.list_metric_names(run.records):
+        points = metric_series.series(run.records, metric)
         finite_points = [(record, value) for record, value in points if value is not None]
 
         best_cells = ["", ""]
-        if finite_points and saved_run.is_quality_metric(metric, directions=run.directions):
+        if finite_points and metric_series.is_quality_metric(metric, directions=run.directions):
             pick = min if smaller_is_better(metric, directions=run.directions) else max
             best_record, best_value = pick(finite_points, key=lambda point: point[1])
             best_cells = [number(best_value), str(best_record.round)]
@@ -190,7 +190,7 @@ def _render_baselines(run: SavedRun) -> str:
     metrics = list(dict.fromkeys(metric for values in baselines.values() for metric in values))
     final = {}
     for metric in metrics:
-        points = saved_run.series(run.records, f"test_{metric}")
+        points = metric_series.series(run.records, f"test_{metric}")
         if points:
             _, last_value = points[-1]
             final[metric] = last_value
@@ -216,7 +216,7 @@ def curves(run: SavedRun) -> str:
     has_virtual_time = run.virtual and len({record.time for record in records}) > 1
     if has_virtual_time:
         for chart, metrics in groups.items():
-            if any(saved_run.is_quality_metric(metric, directions=run.directions) for metric in metrics.values()):
+            if any(metric_series.is_quality_metric(metric, directions=run.directions) for metric in metrics.values()):
                 charts.append(_render_curve(run, chart, metrics, virtual=True))
 
     return f'<div class="charts">{"".join(charts)}</div>'
@@ -227,18 +227,18 @@ def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
     groups: dict[str, dict[str, str]] = {}
     records = run.records
     vertical = facts.get_kind(run).layout == "vertical"
-    for metric in saved_run.names(records):
+    for metric in metric_series.list_metric_names(records):
         chart, line = _chart_and_line(metric)
         if vertical:
             line = _VERTICAL_LINES.get(line, line)
 
-        values = [value for _, value in saved_run.series(records, metric)]
+        values = [value for _, value in metric_series.series(records, metric)]
         if not line or len(values) <= 1:
             continue
 
         # Skip constant counters, unless they are a limit drawn in an existing chart.
         varies = len(set(values)) > 1
-        if saved_run.is_quality_metric(metric, directions=run.directions) or varies or chart in groups:
+        if metric_series.is_quality_metric(metric, directions=run.directions) or varies or chart in groups:
             groups.setdefault(chart, {})[line] = metric
 
     return groups
@@ -263,7 +263,7 @@ def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], virtual:
 
     series = []
     for line, metric in metrics.items():
-        points = [(get_x(record), value) for record, value in saved_run.series(run.records, metric)]
+        points = [(get_x(record), value) for record, value in metric_series.series(run.records, metric)]
         series.append(Series(line, points))
 
     remark = ""
@@ -377,7 +377,7 @@ def _defaults(run: SavedRun) -> list[tuple[str, Any]]:
 
 def _render_party_metrics(run: SavedRun) -> str:
     # The primary metric's chart is in the section on the participants.
-    charts = render_party_charts(run, skip=saved_run.select_primary_metric(run.records, directions=run.directions))
+    charts = render_party_charts(run, skip=metric_series.select_primary_metric(run.records, directions=run.directions))
     return f'<div class="charts">{join_blocks(charts)}</div>' if charts else ""
 
 

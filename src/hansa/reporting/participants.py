@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from hansa.artifacts import saved_run
+from hansa.artifacts import metric_series
 from hansa.artifacts.saved_run import SavedRun
 from hansa.reporting import facts
 from hansa.reporting.details import render_party_charts
@@ -181,7 +181,7 @@ def _render_exclusions(run: SavedRun) -> str:
 
 def _render_quality(run: SavedRun) -> str:
     """Render the chart of the primary metric by party; empty if the parties did not report it."""
-    metric = saved_run.select_primary_metric(run.records, directions=run.directions)
+    metric = metric_series.select_primary_metric(run.records, directions=run.directions)
     charts = render_party_charts(run, only=metric) if metric else []
     if not charts:
         return ""

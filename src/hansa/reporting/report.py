@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from hansa.artifacts import result_table, saved_run
+from hansa.artifacts import metric_series, result_table, saved_run
 from hansa.artifacts.records import mean_message_sizes
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
@@ -240,18 +240,18 @@ def _format_date(began: float | None) -> str:
 
 def _get_primary_metric(run: SavedRun) -> tuple[str, _Points, Mapping[str, float]]:
     """Return the primary metric, its values by round and its baseline values."""
-    metric = saved_run.select_primary_metric(run.records, directions=run.directions)
+    metric = metric_series.select_primary_metric(run.records, directions=run.directions)
     if not metric:
         return "", [], {}
 
-    points = [(record.round, value) for record, value in saved_run.series(run.records, metric)]
+    points = [(record.round, value) for record, value in metric_series.series(run.records, metric)]
     if not points:
         return metric, points, {}
     _, final = points[-1]
     if final is None:  # A diverged model is not compared with baselines.
         return metric, points, {}
 
-    party_counts = [value for _, value in saved_run.series(run.records, "party_count")]
+    party_counts = [value for _, value in metric_series.series(run.records, "party_count")]
     all_parties_evaluated = bool(party_counts) and party_counts[-1] == run.number("parties")
     baselines = get_baselines(metric, run.table("baselines"), all_parties_evaluated)
     return metric, points, baselines | get_party_baselines(metric, run.metrics)
@@ -428,7 +428,7 @@ def _render_cost(run: SavedRun) -> str:
 
 def _privacy_figures(run: SavedRun) -> list[_Figure]:
     """Return the epsilon spent, with its budget and what it covers; nothing for a run without DP."""
-    epsilons = [value for _, value in saved_run.series(run.records, "epsilon")]
+    epsilons = [value for _, value in metric_series.series(run.records, "epsilon")]
     if not epsilons:
         return []
     spent = math.inf if epsilons[-1] is None else epsilons[-1]
@@ -436,7 +436,7 @@ def _privacy_figures(run: SavedRun) -> list[_Figure]:
     remarks = []
     if run.statement is not None and run.statement.ancestors:
         remarks.append("for this run alone, without its ancestors")
-    limits = [value for _, value in saved_run.series(run.records, "epsilon_limit")]
+    limits = [value for _, value in metric_series.series(run.records, "epsilon_limit")]
     if limits and limits[-1] is not None:
         remarks.append(f"of a budget of {limits[-1]:g} per party")
 

@@ -5,15 +5,15 @@ from typing import Final
 _STORE: Final = "hansa.deployment.store.tables"
 _WORKER: Final = "hansa.deployment.worker"
 _ENGINE: Final = "hansa.horizontal.engine"
-_STAGES: Final = "hansa._compat.v0_1.stages"
+_STAGE_FLOW: Final = "hansa._compat.v0_1.stage_flow"
 _FUNCTIONS: Final = "hansa._compat.v0_1.members"
 
 NAMES: Final = {
     "hansa.core.message": {"tag_of": "hansa.core.message:tag_in"},
     "hansa.core.pipeline": {
         "compose": "hansa.core.pipeline_typing:compose",
-        "Form": f"{_STAGES}:Form",
-        "FORMS": f"{_STAGES}:FORMS",
+        "Form": f"{_STAGE_FLOW}:Form",
+        "FORMS": f"{_STAGE_FLOW}:FORMS",
     },
     "hansa.decentralized": {"weights_of": f"{_FUNCTIONS}:weights_of"},
     "hansa.deployment.identity": {"renewable": "hansa.deployment.identity:require_renewable"},

@@ -10,7 +10,8 @@ Clients send their updates in the clear, and the aggregator (:meth:`Rule.collect
 
 Filters and mixing stages precede the rule in the pipeline, but they need all updates at once. The rule therefore runs
 them itself, and finds them among the stages that it is passed as ``before``. Throughout, n is the number of updates
-and f the number of Byzantine clients to tolerate.
+and f the number of Byzantine clients to tolerate. An update is a flat vector: its first ``Vectors.trained`` coordinates
+are trainable parameters, and the rest are running statistics.
 """
 
 from __future__ import annotations
@@ -72,6 +73,8 @@ PLAINTEXT_NOTE: Final = "; the server sees every party's update in the clear"
 """The suffix of every rule's :attr:`~hansa.core.pipeline.Stage.effect`."""
 _ASSUMED_KEY: Final = "assumed"
 """The key in the rule's state of the f that ``"auto"`` assumed in the previous round."""
+_ACCEPTED: Final = ""
+"""Stands in a list of reasons for exclusion for an update that no filter excludes."""
 _MAX_SCORE: Final = 1e30
 """The cap on outlier scores, because the distance of an extreme update can overflow to infinity."""
 
@@ -169,10 +172,10 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
 
     def _check_quorum(self, terms: Terms, mixing: Sequence[Mixing[Any]]) -> None:
         """Check that the smallest round that the plan allows has enough updates, and else suggest a quorum."""
+        # A plan either names its parties or sets the size of the cohort.
         cohort = terms.cohort if terms.named is None else len(terms.named)
         if cohort is None or terms.sampling in ("poisson", "any"):
             return  # the cohort size varies, so collect() checks it in every round
-
         quorum = share_of(cohort, terms.quorum)
         problem = self._explain_shortfall(quorum, mixing)
         if not problem:
@@ -290,23 +293,22 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             return combined, verdicts, {}
 
         # The state has one numbered part for each filter, and a last one for the rule.
-        filter_contexts = [
-            replace(context, memory=get_stage_state(context.memory, number)) for number in range(len(filters))
-        ]
-        rule_state = get_stage_state(context.memory, len(filters))
+        rule_number = len(filters)
+        filter_contexts = [_with_stage_state(context, number) for number in range(len(filters))]
+        rule_context = _with_stage_state(context, rule_number)
 
-        # An empty reason marks an accepted update.
         reasons = _find_exclusions(filters, filter_contexts, vectors)
-        n_accepted = reasons.count("")
-        if self._explain_shortfall(n_accepted, mixing, context.n_byzantine):
+        n_accepted = reasons.count(_ACCEPTED)
+        too_few_survive = bool(self._explain_shortfall(n_accepted, mixing, context.n_byzantine))
+        if too_few_survive:
             # Byzantine clients can make honest ones look like outliers, so all f of them may be among the survivors.
-            # If too few survive for the rule to tolerate f, skip filtering in this round.
-            reasons = [""] * len(reasons)
+            # The rule could not tolerate that, so filtering is skipped in this round.
+            reasons = [_ACCEPTED] * len(reasons)
 
-        combined, verdicts = self._combine_accepted(vectors, replace(context, memory=rule_state), mixing, reasons)
+        combined, verdicts = self._combine_accepted(vectors, rule_context, mixing, reasons)
 
         # Each filter updates its state from the round's verdicts and aggregate.
-        next_state = prefix_stage_state(len(filters), combined.memory)
+        next_state = prefix_stage_state(rule_number, combined.memory)
         for number, stage in enumerate(filters):
             filter_state = stage.learn(filter_contexts[number], verdicts, combined.delta[: vectors.trained])
             next_state |= prefix_stage_state(number, filter_state)
@@ -340,9 +342,12 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
     def judged(
         self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]]
     ) -> tuple[Combined, Sequence[Verdict]]:
-        """Mix and aggregate the updates, and return the result with a verdict on each. A pure function."""
+        """Mix and aggregate updates that no filter has seen, and return the result with a verdict on each.
+
+        This is a pure function.
+        """
         combined, distances, used = self._mix_and_combine(vectors, context, mixing)
-        no_reasons = [""] * len(distances)
+        no_reasons = [_ACCEPTED] * len(distances)
         return combined, _make_verdicts(distances, used, float(np.median(distances)), no_reasons)
 
     def _mix_and_combine(self, vectors: Vectors, context: RuleContext, mixing: Sequence[Mixing[Any]]) -> _Outcome:
@@ -365,8 +370,9 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         else:
             used = vectors.on_origin(weights) != 0
 
-        # If the Gram matrix is cached, it gives the distances without another pass over the updates.
-        if weights is not None and combined.exact and vectors.compared:
+        # A cached Gram matrix gives the distances to a weighted sum without another pass over the updates.
+        has_gram_matrix = vectors.compared
+        if weights is not None and combined.exact and has_gram_matrix:
             distances = vectors.distances_from(weights)
         else:
             distances = vectors.distances_to(combined.delta)
@@ -415,16 +421,21 @@ def _check_filter_positions(before: Sequence[Any]) -> None:
             )
 
 
+def _with_stage_state(context: RuleContext, number: int) -> RuleContext:
+    """Return the context with only the part of its state that belongs to the stage ``number``."""
+    return replace(context, memory=get_stage_state(context.memory, number))
+
+
 def _find_exclusions(
     filters: Sequence[Filter[Any]], contexts: Sequence[RuleContext], vectors: Vectors
 ) -> list[Code | str]:
-    """Return for each update the reason of the first filter that excludes it, or an empty string."""
+    """Return for each update the reason of the first filter that excludes it, or :data:`_ACCEPTED`."""
     by_filter = [stage.find_exclusions(vectors, context) for stage, context in zip(filters, contexts, strict=True)]
 
     first_reasons: list[Code | str] = []
     for candidates in zip(*by_filter, strict=True):
         reasons = [reason for reason in candidates if reason]
-        first_reasons.append(reasons[0] if reasons else "")
+        first_reasons.append(reasons[0] if reasons else _ACCEPTED)
     return first_reasons
 
 

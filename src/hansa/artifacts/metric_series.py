@@ -1,0 +1,72 @@
+"""Query the metrics in a run's round records: their names, their values by round, and which of them measure quality."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+
+from hansa.artifacts.records import RoundRecord
+from hansa.artifacts.strict_json import finite
+from hansa.learners.metric_distribution import smaller_is_better
+from hansa.learners.metrics import Better, direction
+
+
+def is_quality_metric(metric: str, *, directions: Mapping[str, Better] | None = None) -> bool:
+    """Return whether a metric measures model quality and has a known direction (higher or lower is better).
+
+    >>> is_quality_metric("test_accuracy")
+    True
+    >>> [is_quality_metric(name) for name in ("contributors", "party_count", "train_steps", "test_width")]
+    [False, False, False, False]
+
+    Args:
+        metric: the name in the round metrics.
+        directions: those that the run's own metrics declare; see :attr:`hansa.artifacts.saved_run.SavedRun.directions`.
+    """
+    if not metric.startswith(("train_", "test_", "party_")):
+        return False
+    if directions:
+        return direction(metric, directions) is not None
+    return _has_direction_by_name(metric)
+
+
+@lru_cache(maxsize=4096)
+def _has_direction_by_name(metric: str) -> bool:
+    return direction(metric) is not None
+
+
+def list_metric_names(records: Sequence[RoundRecord]) -> list[str]:
+    """Return every metric of the records, in the order of appearance."""
+    return list(dict.fromkeys(metric for record in records for metric in record.metrics))
+
+
+def select_primary_metric(records: Sequence[RoundRecord], *, directions: Mapping[str, Better] | None = None) -> str:
+    """Select the primary metric, preferring central test over per-party over training metrics, and scores over losses.
+
+    ROC AUC is preferred to accuracy, which is misleading under class imbalance. Returns an empty string if the records have
+    no quality metric. ``directions`` are as for :func:`is_quality_metric`.
+    """
+    available = list_metric_names(records)
+
+    def is_candidate(name: str) -> bool:
+        is_summary_of_parties = name.endswith(("_mean", "_median", "_worst_decile"))
+        if not is_quality_metric(name, directions=directions) or is_summary_of_parties:
+            return False
+        return any(finite(record.metrics.get(name)) is not None for record in records)
+
+    def rank(name: str) -> tuple[bool, bool]:
+        """Sort scores before losses, and ROC AUC before other scores."""
+        is_loss = smaller_is_better(name, directions=directions)
+        return is_loss, not name.endswith("roc_auc")
+
+    for prefix in ("test_", "party_", "train_"):
+        candidates = [name for name in available if name.startswith(prefix) and is_candidate(name)]
+        if candidates:
+            return min(candidates, key=rank)
+
+    return ""
+
+
+def series(records: Sequence[RoundRecord], metric: str) -> list[tuple[RoundRecord, float | None]]:
+    """Return the records that have a metric, each with its value; None where that is not finite."""
+    return [(record, finite(record.metrics[metric])) for record in records if metric in record.metrics]
