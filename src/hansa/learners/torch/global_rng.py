@@ -56,17 +56,18 @@ def forked(device: torch.device, user_code: bool) -> Iterator[Seeding]:
 
 @final
 class RNGState:
-    """The current state of the global torch, NumPy and Python RNGs, to which they can be set back."""
+    """The current state of the global RNGs, to which they can be set back. The arguments are those of :func:`forked`."""
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, user_code: bool) -> None:
         self._device = device
         self._cpu = torch.get_rng_state()
         self._accelerator = None if device.type == "cpu" else torch.get_device_module(device.type).get_rng_state(device)
-        self._restore_others = global_rng.save_states()
+        self._restore_others = global_rng.save_states() if user_code else None
 
     def restore(self) -> None:
         """Set the RNGs back, so that they draw the same numbers again."""
         torch.set_rng_state(self._cpu)
         if self._accelerator is not None:
             torch.get_device_module(self._device.type).set_rng_state(self._accelerator, self._device)
-        self._restore_others()
+        if self._restore_others is not None:
+            self._restore_others()

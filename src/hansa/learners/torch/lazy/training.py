@@ -67,7 +67,7 @@ def fit_lazy(
     ):
         seed(seed_from(rng.child("torch")))
         batches, size = open_batches(cached.module, data, config.batch_size, shuffle=True)
-        with closing(training):
+        with closing(training.second_reader):
             first_pass = _run_epochs(training, batches, work, duration)
 
     # The buffers follow the trained parameters in the flat buffer. Local ones get a delta of zero.
@@ -128,6 +128,16 @@ def _iter_epoch(caller: ModelCaller, batches: Iterable[Any], drop_last: bool) ->
             yield batch
 
 
+def _group_into_steps(batches: Iterator[Batch], accumulate: int, full_batch: bool) -> Iterator[Iterable[Batch]]:
+    """Yield the batches of each step. Several are read on demand, so that only one has to be in memory."""
+    further_batches = None if full_batch else accumulate - 1
+    for first in batches:
+        if further_batches == 0:
+            yield [first]
+        else:
+            yield chain([first], islice(batches, further_batches))
+
+
 @final
 class _Training:
     """The optimizer and the counters of one local training.
@@ -156,9 +166,8 @@ class _Training:
 
         objective = Objective(config, cached, self.caller, origin, work)
         self.trainable = objective.trainable
-        self._gradients = StepGradients(objective, work.step_rule, self._draw_batches, rng)
-        self._second_reader = self._read_again(data)  # it opens the data only if a step rule asks for a new batch
-        self._position = 0  # of the current step in its epoch
+        self.second_reader = _SecondReader(config, self.caller, data, work.full_batch)
+        self._gradients = StepGradients(objective, work.step_rule, self.second_reader.draw_batches, rng)
 
         self.steps = 0
         self.examples = 0
@@ -169,8 +178,9 @@ class _Training:
     def run_epoch(self, batches: Iterator[Batch], epoch: int, max_steps: int | None) -> int:
         """Train on ``batches`` until they or the steps run out; return the number of examples read."""
         before = self.examples
-        for position, batches_of_step in enumerate(self._group_into_steps(batches)):
-            self._position = position
+        steps = _group_into_steps(batches, self._config.accumulate, self._work.full_batch)
+        for position, batches_of_step in enumerate(steps):
+            self.second_reader.own_position = position
             rate = learning_rate(self._config.optimizer, self._work, epoch, self.steps)
             result = self._gradients.compute(self.steps, batches_of_step, rate)
             if self.trainable:
@@ -186,35 +196,43 @@ class _Training:
 
         return self.examples - before
 
-    def close(self) -> None:
-        """Release the second reader, which may hold open files and worker processes."""
-        self._second_reader.close()
 
-    def _group_into_steps(self, batches: Iterator[Batch]) -> Iterator[Iterable[Batch]]:
-        """Yield the batches of each step. Several are read on demand, so that only one has to be in memory."""
-        further_batches = None if self._work.full_batch else self._config.accumulate - 1
-        for first in batches:
-            if further_batches == 0:
-                yield [first]
-            else:
-                yield chain([first], islice(batches, further_batches))
+@final
+class _SecondReader:
+    """Reads the new batches of a step rule without disturbing the training's own reader. It opens the data on first use.
 
-    def _draw_batches(self, _step: int, _draw: int) -> list[Batch]:
-        """Return a new batch for a step rule, split for accumulation."""
-        position, batches = next(self._second_reader)
-        if position == self._position:  # a loader that does not shuffle has given the step's own batch
-            _, batches = next(self._second_reader)
+    Attributes:
+        own_position: the position of the training's current step in its epoch.
+    """
+
+    def __init__(self, config: TrainConfig, caller: ModelCaller, data: LocalData, full_batch: bool) -> None:
+        self._config = config
+        self._caller = caller
+        self._full_batch = full_batch
+        self._steps = self._iter_steps(data)
+        self.own_position = 0
+
+    def draw_batches(self, _step: int, _draw: int) -> list[Batch]:
+        """Return a new batch, split for accumulation."""
+        position, batches = next(self._steps)
+        if position == self.own_position:  # a loader that does not shuffle has given the step's own batch
+            _, batches = next(self._steps)
         return batches
 
-    def _read_again(self, data: LocalData) -> Generator[tuple[int, list[Batch]], None, None]:
-        """Yield each step's position in its epoch and its batches, endlessly, without disturbing the training's reader."""
-        batches, _ = open_batches(self._cached.module, data.derive(_copy_loader), self._config.batch_size, shuffle=True)
+    def close(self) -> None:
+        """Release the data, which may hold open files and worker processes."""
+        self._steps.close()
+
+    def _iter_steps(self, data: LocalData) -> Generator[tuple[int, list[Batch]], None, None]:
+        """Yield each step's position in its epoch and its batches, endlessly."""
+        batches, _ = open_batches(self._caller.module, data.derive(_copy_loader), self._config.batch_size, shuffle=True)
         while True:
             # A short last batch would give a noisier gradient, and BatchNorm rejects a single example.
-            epoch = _iter_epoch(self.caller, batches, drop_last=not self._work.full_batch)
+            epoch = _iter_epoch(self._caller, batches, drop_last=not self._full_batch)
+            steps = _group_into_steps(epoch, self._config.accumulate, self._full_batch)
 
             position = None
-            for position, batches_of_step in enumerate(self._group_into_steps(epoch)):
+            for position, batches_of_step in enumerate(steps):
                 yield position, list(batches_of_step)
 
             if position is None:

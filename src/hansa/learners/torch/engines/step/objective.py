@@ -16,6 +16,7 @@ from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.step.autograd import GradientAccumulator, Gradients, compute_gradients
 from hansa.learners.torch.engines.step.batch import Batch, Caller, Prediction
 from hansa.learners.torch.engines.step.forward_passes import ForwardPasses, LossTermBatch, ModelResults
+from hansa.learners.torch.global_rng import RNGState
 from hansa.learners.torch.losses.logit_offsets import LogitOffsets
 from hansa.learners.torch.model.module import CachedModule
 
@@ -65,6 +66,11 @@ class Objective:
         self._caller = caller
         self._loss_term = work.loss_term
         self._offsets = None if work.logit_offsets is None else LogitOffsets(work.logit_offsets, config.loss)
+
+    def save_rng_state(self) -> RNGState:
+        """Return the state of the global RNGs from which a pass over a batch can draw."""
+        has_custom_loss = self.config.loss.each is None or self._loss_term is not None
+        return RNGState(self.cached.device, user_code=self.cached.runs_user_code or has_custom_loss)
 
     @cached_property
     def trainable_spans(self) -> list[slice]:

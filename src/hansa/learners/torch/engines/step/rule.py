@@ -62,9 +62,9 @@ class StepGradients:
             with forked(device, user_code=True) as seed:
                 seed(seed_from(self.rng.child("torch new batch", step, draw)))
                 batches = self.draw_batches(step, draw)
-                stream = RNGState(device)
+                stream = self.objective.save_rng_state()
 
-            yield _RepeatableBatches(device, batches, own_stream=stream)
+            yield _RepeatableBatches(self.objective, batches, own_stream=stream)
 
 
 @final
@@ -72,7 +72,7 @@ class _RepeatableBatches:
     """The batches of one step, over which every training-mode pass draws the same random numbers, such as dropout masks.
 
     Args:
-        device: the training device.
+        objective: what the passes compute.
         batches: a list, or an iterator that reads them on demand.
         own_stream: the state from which the first pass draws; None to draw from the training's random stream.
 
@@ -80,9 +80,9 @@ class _RepeatableBatches:
         batches: as given; a list once the first pass has read them.
     """
 
-    def __init__(self, device: torch.device, batches: Iterable[Batch], own_stream: RNGState | None = None) -> None:
+    def __init__(self, objective: Objective, batches: Iterable[Batch], own_stream: RNGState | None = None) -> None:
         self.batches = batches
-        self._device = device
+        self._objective = objective
         self._own_stream = own_stream
         self._states: dict[int, RNGState] = {}  # before each batch's forward pass, by the batch's id
 
@@ -97,7 +97,7 @@ class _RepeatableBatches:
             yield batches, before_pass
             return
 
-        training_stream = RNGState(self._device)
+        training_stream = self._objective.save_rng_state()
         if self._own_stream is not None:
             self._own_stream.restore()
         try:
@@ -113,7 +113,7 @@ class _RepeatableBatches:
         self.batches = kept
 
     def _record(self, batch: Batch) -> None:
-        self._states[id(batch)] = RNGState(self._device)
+        self._states[id(batch)] = self._objective.save_rng_state()
 
     def _replay(self, batch: Batch) -> None:
         self._states[id(batch)].restore()
@@ -145,7 +145,7 @@ class _Step:
         exchanged = array_of(self._cached.flat)
         self.params = np.concatenate([exchanged, self._cached.frozen_values], dtype=exchanged.dtype)
 
-        self._own = _RepeatableBatches(self._cached.device, batches)
+        self._own = _RepeatableBatches(objective, batches)
         self._current = self._own
         self._first_result: StepResult | None = None
 
