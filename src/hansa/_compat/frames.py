@@ -56,6 +56,18 @@ _CLASSES: Final = {
 }
 """Today's class for each tag whose frames may differ. The frames of all other tags of 0.1.0 are still canonical."""
 
+_NESTING: Final = frozenset(
+    {
+        "hansa.api.event/1",
+        "hansa.control.kept-list/1",
+        "hansa.control.report/1",
+        "hansa.link.sending/1",
+        "hansa.peer-state/1",
+        "hansa.snapshot/1",
+    }
+)
+"""The tags whose frames hold other frames. Such a frame can be canonical itself and still hold an old one."""
+
 
 @dataclass(frozen=True)
 class BufferOrder:
@@ -156,9 +168,15 @@ def _reorder(fields: Fields, order: BufferOrder) -> None:
         params["names"] = [name for name, _ in tensors]
         params["shapes"] = [shape for _, shape in tensors]
 
-    # These are the places at which the messages of 0.1.0 held vectors.
-    holders = [fields, params, fields.get("slots"), fields.get("before"), fields.get("shared")]
-    holders += fields.get("ahead", ())
+    # Any of these maps may hold model-sized vectors; a message has only some of them.
+    holders = [
+        fields,
+        params,
+        fields.get("slots"),  # the algorithm's state, in the state of a server or a client
+        fields.get("before"),  # a client's algorithm state before its last round
+        fields.get("shared"),  # the vectors that a task sends along with the model
+        *fields.get("ahead", ()),  # the neighbours' models for later rounds, in a peer's state
+    ]
     for holder in holders:
         if isinstance(holder, dict):
             holder.update({name: order.apply(value) for name, value in holder.items() if isinstance(value, Tensor)})
@@ -167,11 +185,12 @@ def _reorder(fields: Fields, order: BufferOrder) -> None:
 def _mark_best_lost(fields: Fields) -> None:
     """Record that 0.1.0 kept no best model; otherwise the current model would be written as that of the best round."""
     best = fields.get("best")
-    if not best or "rounds_since" not in best:
-        return  # The message does not track the best round.
+    if not best:
+        return
 
-    if "model" not in best and best["round"] != fields["round"]:
-        best["model"] = Params.of({})
+    is_best_round_record = "rounds_since" in best  # the number of rounds since the best one
+    if is_best_round_record and "model" not in best and best["round"] != fields["round"]:
+        best["model"] = Params.of({})  # an empty model stands for one that was lost
 
 
 def _convert_computed(fields: Fields, order: BufferOrder | None) -> Fields:
@@ -239,5 +258,3 @@ _CONVERSIONS: Final[Mapping[str, Callable[[Fields, BufferOrder | None], Fields]]
     "hansa.peer-state/1": _convert_peer_state,
     "hansa.snapshot/1": _convert_snapshot,
 }
-_NESTING: Final = frozenset(_CONVERSIONS) - {"hansa.computed/1"}
-"""Tags whose frames can be canonical themselves and still hold an old frame."""

@@ -127,7 +127,7 @@ class Member:
 
             # A hub of 0.2.0 refuses a guest's requests other than reads, whatever the guest's permissions.
             hub = client.ask(self.credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-            if hub.protocol > 1 or isinstance(request, api.ListMembers):
+            if not hub.predates_0_3 or isinstance(request, api.ListMembers):
                 raise
 
             raise VersionMismatch(

@@ -164,63 +164,6 @@ def parts(message: Message) -> list[bytes | memoryview]:
     return chunks
 
 
-def wire_size(message: Message) -> int:
-    """Return ``len(encode(message))`` without materializing any tensor."""
-    try:
-        sizer: _Sizer = _thread_state.sizer
-    except AttributeError:
-        sizer = _Sizer()
-        _thread_state.sizer = sizer
-
-    sizer.tensor_bytes = 0
-    body = sizer.encoder.encode(message)
-    head_bytes = _HEADER_SIZE + len(type(message).tag) + len(body)
-
-    # The simulator measures every message, so the functions that measure repeat the formula of _align instead of calling it.
-    return -(-head_bytes // _ALIGN) * _ALIGN + sizer.tensor_bytes
-
-
-def list_wire_sizes(messages: Sequence[Message]) -> list[int]:
-    """Return the :func:`wire_size` of each message.
-
-    A vectorized simulation sends many messages of one class, whose only tensor is a row of one shared batch; see
-    :class:`~hansa.core.tensor.Tensor`. These tensors all have the same size, so such messages are measured without a
-    call of Python code for each. Any other messages are measured one by one.
-    """
-    # The hook collects each value that MessagePack cannot encode. It returns None, which is encoded as one nil byte.
-    tensors: list[Any] = []
-    encode_body = msgspec.msgpack.Encoder(enc_hook=tensors.append).encode
-
-    # The map is lazy, so ``tensors`` grows as the bodies are read. A length is kept only if the hook has collected
-    # as many values as there were messages so far.
-    bodies = enumerate(map(encode_body, messages), start=1)
-    body_lengths = [len(body) for count, body in bodies if len(tensors) == count]
-
-    has_one_value_each = len(body_lengths) == len(messages)
-    has_one_class = len(set(map(type, messages))) == 1
-    if not (has_one_value_each and has_one_class and _are_rows_of_one_batch(tensors)):
-        return list(map(wire_size, messages))
-
-    # A row has one dimension, and its extension takes the place of the nil byte.
-    extension_bytes = len(encode_body(_PLACEHOLDERS[1])) - 1
-    other_head_bytes = _HEADER_SIZE + len(messages[0].tag) + extension_bytes
-    tensor_bytes = _align(tensors[0].nbytes)
-    return [-(-(other_head_bytes + length) // _ALIGN) * _ALIGN + tensor_bytes for length in body_lengths]
-
-
-def _are_rows_of_one_batch(values: Sequence[Any]) -> bool:
-    """Return whether the values are all tensors of one dtype that refer to rows of the same batch."""
-    if set(map(type, values)) != {Tensor}:
-        return False
-
-    rows = values[0].rows
-    dtype = values[0].dtype
-    if rows is None:
-        return False
-    others = [value for value in values if value.rows is not rows or value.dtype is not dtype]
-    return not others
-
-
 @overload
 def decode(frame: Frame, kinds: type[M], max_bytes: int = MAX_FRAME, own: bool = False) -> M: ...
 @overload
@@ -277,7 +220,7 @@ def decode(
     try:
         message = msgspec.msgpack.Decoder(kind, ext_hook=reader.read, dec_hook=_decode_custom).decode(body)
         reader.finish()
-        if not own:
+        if not own:  # a frame of an earlier version may lack newer fields, and would fail this check
             _check_canonical(body, message)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, OverflowError, TypeError, ValueError) as error:
         raise MalformedMessage(f"{kind.tag}: {error}") from None
@@ -342,6 +285,7 @@ def _check_canonical(body: memoryview, message: Message) -> None:
     """Reject a non-canonical encoding of ``message``: duplicate or unordered keys, or non-minimal forms."""
     section_length = 0
 
+    # This is the hook of `parts`, except that a decoded message holds no NumPy scalars and its tensors are not collected.
     def encode_custom(value: Any) -> Any:
         nonlocal section_length
         if isinstance(value, Params):
@@ -526,6 +470,75 @@ def _align(size: int) -> int:
     return -(-size // _ALIGN) * _ALIGN
 
 
+# Measuring frames without building them.
+
+
+def wire_size(message: Message) -> int:
+    """Return ``len(encode(message))`` without materializing any tensor."""
+    try:
+        sizer: _Sizer = _thread_state.sizer
+    except AttributeError:
+        sizer = _Sizer()
+        _thread_state.sizer = sizer
+
+    sizer.tensor_bytes = 0
+    body = sizer.encoder.encode(message)
+    head_bytes = _HEADER_SIZE + len(type(message).tag) + len(body)
+
+    # The simulator measures every message, so the functions that measure repeat the formula of _align instead of calling it.
+    return -(-head_bytes // _ALIGN) * _ALIGN + sizer.tensor_bytes
+
+
+def list_wire_sizes(messages: Sequence[Message]) -> list[int]:
+    """Return the :func:`wire_size` of each message.
+
+    A vectorized simulation sends many messages of one class, whose only tensor is a row of one shared batch; see
+    :class:`~hansa.core.tensor.Tensor`. These tensors all have the same size, so such messages are measured without a
+    call of Python code for each. Any other messages are measured one by one.
+    """
+    body_lengths, tensors = _measure_single_tensor_bodies(messages)
+    has_one_tensor_each = len(body_lengths) == len(messages)
+    has_one_class = len(set(map(type, messages))) == 1
+    if not (has_one_tensor_each and has_one_class and _are_rows_of_one_batch(tensors)):
+        return list(map(wire_size, messages))
+
+    # In a real body, the extension of a tensor of one dimension takes the place of the nil.
+    extension_bytes = len(msgspec.msgpack.encode(_PLACEHOLDERS[1])) - _NIL_BYTES
+    other_head_bytes = _HEADER_SIZE + len(messages[0].tag) + extension_bytes
+    tensor_bytes = _align(tensors[0].nbytes)
+    return [-(-(other_head_bytes + length) // _ALIGN) * _ALIGN + tensor_bytes for length in body_lengths]
+
+
+def _measure_single_tensor_bodies(messages: Sequence[Message]) -> tuple[list[int], list[Any]]:
+    """Encode each message's body with a nil in place of each value that MessagePack lacks, usually a tensor.
+
+    Returns:
+        The bodies' lengths, and the replaced values. There is a length for every message only if each has exactly one
+        such value.
+    """
+    # As the encoder's hook, `append` collects the value and returns None, and it runs no Python code.
+    values: list[Any] = []
+    encode_body = msgspec.msgpack.Encoder(enc_hook=values.append).encode
+
+    # The map is lazy, so after n bodies `values` holds the values of exactly the first n messages.
+    bodies = enumerate(map(encode_body, messages), start=1)
+    body_lengths = [len(body) for n_encoded, body in bodies if len(values) == n_encoded]
+    return body_lengths, values
+
+
+def _are_rows_of_one_batch(values: Sequence[Any]) -> bool:
+    """Return whether the values are all tensors of one dtype that refer to rows of the same batch."""
+    if set(map(type, values)) != {Tensor}:
+        return False
+
+    rows = values[0].rows
+    dtype = values[0].dtype
+    if rows is None:
+        return False
+    others = [value for value in values if value.rows is not rows or value.dtype is not dtype]
+    return not others
+
+
 class _Sizer:
     """The encoder of :func:`wire_size`, which writes a placeholder for each tensor and adds its size to ``tensor_bytes``.
 
@@ -554,6 +567,7 @@ class _Sizer:
         return _PLACEHOLDERS[n_dimensions]
 
 
+_NIL_BYTES: Final = 1
 _MAX_NUMPY_DIMENSIONS: Final = 64
 _PLACEHOLDERS: Final = tuple(
     msgspec.msgpack.Ext(_TENSOR_EXTENSION, bytes(_EXTENSION_FIXED_BYTES + _DIMENSION_BYTES * n_dimensions))
@@ -563,6 +577,8 @@ _PLACEHOLDERS: Final = tuple(
 _thread_state = threading.local()
 """Holds each thread's :class:`_Sizer`."""
 
+
+# Limits on the scalars that a message reports.
 
 MAX_SCALARS = 100
 MAX_SCALAR_NAME_LENGTH = 100

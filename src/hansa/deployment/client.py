@@ -225,7 +225,7 @@ def list_nodes(credentials: Credentials) -> list[NodeEntry]:
         async with hub_client.calling(credentials) as hub:
             greeting = await hub.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
             peer = versions.Peer(greeting.software, greeting.protocol)
-            if peer.protocol < 2:
+            if peer.predates_0_3:
                 raise VersionMismatch(
                     f"the hub runs Hansa {peer.release}, and the data catalogue needs 0.3.0; upgrade the hub"
                 )

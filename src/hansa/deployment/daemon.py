@@ -534,7 +534,7 @@ async def _publish_periodically(hub: Hub) -> None:
     while True:
         delay = RETRY_DELAY
         try:
-            hub.countersigning.publish(await witnesses.countersigned(hub.audit.checkpoint()))
+            hub.cosigning.publish(await witnesses.countersigned(hub.audit.checkpoint()))
             delay = PUBLISH_INTERVAL
         except HansaError as error:
             hub.log.warning("audit log checkpoint not published", reason=str(error))

@@ -115,23 +115,24 @@ class XGBoost(LibraryTrees):
     @property
     def form(self) -> BoostedTrees:
         """The equivalent :class:`~hansa.learners.BoostedTrees` learner, which defines the model format."""
-        forest = get_positive_int("XGBoost", self.params, "num_parallel_tree", 1)
+        n_trees = get_positive_int("XGBoost", self.params, "num_parallel_tree", 1)
         sample_rates = [validation.real(f"XGBoost: {name!r}", self.params.get(name, 1.0)) for name in _SUBSAMPLE_PARAMS]
-        if forest > 1 and min(sample_rates) == 1:
+        if n_trees > 1 and min(sample_rates) == 1:
             raise ConfigError("XGBoost: 'num_parallel_tree' would grow identical trees; set 'subsample' below 1")
 
-        subsample = 1.0 if forest == 1 else min(sample_rates)
-        return self._make_form(_OBJECTIVES, num_parallel_tree=forest, subsample=subsample)
+        # XGBoost does the sampling. The rate is passed on only because BoostedTrees rejects a forest that samples nothing.
+        subsample = 1.0 if n_trees == 1 else min(sample_rates)
+        return self._make_form(_OBJECTIVES, num_parallel_tree=n_trees, subsample=subsample)
 
     def grow(
         self, model: Trees, codes: Array, y: Array, scores: Array, rng: Key, *, weights: Array | None = None
     ) -> Sequence[Tree]:
         """Run one XGBoost boosting round from the current ``scores`` and return the new trees."""
-        form = self.form
+        trees_per_output = self.form.num_parallel_tree
         bins = model.bins.count
         outputs = len(model.start)
         if not len(y):
-            return [make_leaf(bins)] * (outputs * form.num_parallel_tree)
+            return [make_leaf(bins)] * (outputs * trees_per_output)
 
         positive_weight = self._get_number(1.0, "scale_pos_weight")
         gradient, hessian, unit = compute_gradients(model.loss, scores, y, weights, positive_weight)
@@ -141,9 +142,11 @@ class XGBoost(LibraryTrees):
         if model.loss == "softmax":
             hessian = 2 * hessian
         elif model.loss == "poisson":
+            # Hansa's Hessian already has the factor exp(POISSON_MAX_STEP), which the user's max_delta_step replaces.
             hessian = hessian * np.exp(settings["max_delta_step"] - POISSON_MAX_STEP)
 
-        dmatrix = xgboost.DMatrix(to_matrix(codes, bins), np.zeros(len(y)), nthread=1)
+        dummy_labels = np.zeros(len(y))  # the custom objective ignores them
+        dmatrix = xgboost.DMatrix(to_matrix(codes, bins), dummy_labels, nthread=1)
         booster = xgboost.train(settings, dmatrix, num_boost_round=1, obj=lambda *_: (gradient, hessian))
 
         return finish_trees(
@@ -153,7 +156,7 @@ class XGBoost(LibraryTrees):
             codes=codes,
             residuals=y - scores[:, 0],
             weights=weights,
-            rate=self._get_number(0.3, "eta", "learning_rate") / form.num_parallel_tree,
+            rate=self._get_number(0.3, "eta", "learning_rate") / trees_per_output,
         )
 
     def _make_settings(self, model: Trees, unit: float, rng: Key) -> dict[str, Any]:
@@ -168,8 +171,10 @@ class XGBoost(LibraryTrees):
         }
         if model.loss == "poisson":
             settings["max_delta_step"] = self._get_number(POISSON_MAX_STEP, "max_delta_step")
-        if self.form.numbers:
-            settings["objective"] = "reg:squarederror"  # the others would refit the leaves to the absent labels
+
+        is_regression = self.form.numbers
+        if is_regression:
+            settings["objective"] = "reg:squarederror"  # the others would refit the leaves to the dummy labels
 
         groups = settings.get("interaction_constraints")
         if isinstance(groups, tuple):  # XGBoost reads sequences as feature names; indices need a JSON string
@@ -190,7 +195,7 @@ def _read_trees(booster: xgboost.Booster, outputs: int, bins: int) -> list[Tree]
 
 def _parse_tree(tree: Mapping[str, Any], bins: int) -> Tree:
     """Convert a tree of XGBoost's JSON model. Its thresholds apply to bin indices, on which it was trained."""
-    values = np.arange(bins - 1)
+    bin_indices = np.arange(bins - 1)  # without the last bin, which holds the missing values
 
     def parse_node(node: int) -> ParsedNode:
         left = tree["left_children"][node]
@@ -199,7 +204,7 @@ def _parse_tree(tree: Mapping[str, Any], bins: int) -> Tree:
         if left < 0:
             return float(condition)
 
-        goes_left = np.append(values < condition, bool(tree["default_left"][node]))
+        goes_left = np.append(bin_indices < condition, bool(tree["default_left"][node]))
         return tree["split_indices"][node], goes_left, tree["loss_changes"][node], left, right
 
     return convert_tree(0, parse_node, bins)

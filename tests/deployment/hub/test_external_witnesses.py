@@ -151,7 +151,7 @@ def test_node_cosigns_only_with_its_witness_quorum(tmp_path: Path, logged: list[
                     "no checkpoint is published yet",
                 )
                 publishing = asyncio.ensure_future(daemon._publish_periodically(fed.hub))
-                await fed.until(lambda: fed.hub.countersigning._published, "the witness cosigns")
+                await fed.until(lambda: fed.hub.cosigning._published, "the witness cosigns")
                 for node in fed.nodes.values():
                     node.witness.ask()
                 await fed.until(fed.nodes["node-0"].witness.seen, "a node cosigns")

@@ -78,7 +78,7 @@ async def request_checkpoints(fed: Federation) -> None:
     """Make every node request the current checkpoint, as it does hourly."""
     await fed.until(lambda: fed.hub.nodes() == len(fed.nodes), "all are connected")
     await fed.until(lambda: all(node.connected.is_set() for node in fed.nodes.values()), "all know it")
-    fed.hub.countersigning.publish()
+    fed.hub.cosigning.publish()
     for node in fed.nodes.values():
         node.witness.ask()
 
@@ -204,10 +204,10 @@ def test_hub_rejects_unsolicited_or_foreign_cosignature(tmp_path: Path) -> None:
             line = (folder / "node-0").read_text().splitlines()[-1] + "\n"
             for name in ("node-0", "node-1"):
                 with pytest.raises(AuditError, match="unexpected cosignature"):
-                    fed.hub.countersigning.receive(name, Cosignature(line))
-            fed.hub.countersigning._sent_checkpoints["node-1"] = fed.hub.audit.checkpoint()
+                    fed.hub.cosigning.receive(name, Cosignature(line))
+            fed.hub.cosigning._sent_checkpoints["node-1"] = fed.hub.audit.checkpoint()
             with pytest.raises(AuditError, match="not signed by the key"):
-                fed.hub.countersigning.receive("node-1", Cosignature(line))
+                fed.hub.cosigning.receive("node-1", Cosignature(line))
 
     drive(scenario())
 

@@ -169,7 +169,7 @@ def _restart_active_runs(database: Database, mailbox: Mailbox, now: float) -> No
         for host in dict.fromkeys(seat.host for seat in hub_runs.seats(run) if seat.host != HUB):
             tags = (packets.Offer.tag, packets.Start.tag)
             mailbox.withdraw(host, tags, lambda frame: open_fields(frame)["run"] == run)  # noqa: B023 - called at once
-            mailbox.put(host, "", "", "", packets.control(packets.End(run, record.attempt, "stopped", CAUSE)))
+            mailbox.put_control(host, packets.control(packets.End(run, record.attempt, "stopped", CAUSE)))
 
         hub_runs.clear_answers(run)
         hub_runs.set(run, status="queued", attempt=record.attempt + 1)

@@ -8,8 +8,10 @@ Once the factors' levels are settled, the query goes through these phases:
                on the partial likelihood (see the module ``partial_likelihood``)
     sandwich   with ``robust``, one last round sums the outer products of the rows' score residuals
 
-The public state of these rounds holds, besides the entries of ``newton.start``:
+The public state of these rounds holds:
 
+    at, before      the coefficients at which the next sums are taken, and those of the last accepted step
+    steps           the number of Newton steps so far; ``newton.start`` lists the other entries of the solver
     centre, scale   each covariate's mean and standard deviation; the fit runs on standardized covariates
     unit            the power of two by which the weights are divided
     repeats         whether the weights count as repeated rows
@@ -17,6 +19,10 @@ The public state of these rounds holds, besides the entries of ``newton.start``:
     wide            whether the risk-set sums are sent as limbs (see the module ``wide_sums``)
     rows, died      the numbers of rows and of events, for the answer
     hazards         for the sandwich round, each risk set's hazard and mean covariates; ``covariance`` is the fit's
+
+The sums that concern events are named ``event`` (the values that mean an event, in the summary round), ``died`` (their
+total number), ``events`` (their number at each time) and ``of events`` (the sum of their covariates). These names are
+sent, so they cannot change.
 
 A time's *risk set* is the rows that have had neither their event nor their censoring before it. A sum of 0/1 flags, such
 as ``overflow``, counts the parties that set the flag, and is compared with 0.5 because the aggregation may round.
@@ -27,7 +33,7 @@ Reference: Cox, "Regression Models and Life-Tables", Journal of the Royal Statis
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import ClassVar, Final, Literal, NamedTuple, TypeAlias, final
 
@@ -61,6 +67,11 @@ MAX_SUMS: Final = 2**22
 _MAX_SUM: Final = 2.0**39
 _MIN_RISK: Final = 2.0**-20
 """Outside these bounds a secure sum would overflow or lose digits, and the risk-set sums are sent as wide limbs."""
+_OTHER_ROUNDS: Final = 4
+"""The rounds besides the search for times and the Newton steps: the summary, a repeat with limbs, the sandwich, and
+one in which the solver reports that it has not converged."""
+_MIN_STEPS_TO_DIVERGE: Final = 3
+"""Within this many steps, an overflow counts as an overshoot and not as divergence."""
 
 
 _Phase: TypeAlias = Literal["summary", "times", "fit", "sandwich"]
@@ -146,7 +157,7 @@ class Cox(RegressionQuery):
 
     @property
     def rounds(self) -> int:
-        return PREPARATION_ROUNDS + event_times.MAX_ATTEMPTS + 4 + newton.MAX_STEPS
+        return PREPARATION_ROUNDS + event_times.MAX_ATTEMPTS + _OTHER_ROUNDS + newton.MAX_STEPS
 
     @property
     def exposes_rows(self) -> bool:
@@ -311,34 +322,52 @@ class Cox(RegressionQuery):
         sets = _build_risk_sets(state, total)
         overflow = total["overflow"] > 0.5
         smallest_risk = sets.at_risk[-1, 0]  # the sum of w exp(x b) over the last, and so smallest, risk set
-        if not state["wide"] and (overflow or smallest_risk < _MIN_RISK):
+        needs_limbs = overflow or smallest_risk < _MIN_RISK
+        if needs_limbs and not state["wide"]:
             return {**state, "wide": np.array(1)}  # the round is repeated with limbs
 
-        beta = state["at"]
         names = self._name_coefficients(design)
+        derivatives = self._differentiate(state, sets, total)
+        exceeds_limbs = overflow or smallest_risk < wide_sums.MIN_FLOAT
+        if exceeds_limbs:
+            derivatives = self._reject_step(state, derivatives, names)
+
+        result = newton.step(state, derivatives, names, may_diverge=not self.ridge)
+        if isinstance(result, newton.Maximum):
+            return self._finish_fit(design, state, sets, result)
+        return result
+
+    def _differentiate(self, state: State, sets: partial_likelihood.RiskSets, total: Sums) -> Sums:
+        """Return the penalized log partial likelihood, its gradient and its information at the current coefficients."""
+        beta = state["at"]
+
         # The ridge penalty is defined on the columns' own scales and weights, whereas the fit is standardized.
         penalties = self.ridge / state["scale"] ** 2 / state["unit"]
         with np.errstate(all="ignore"):
             derivatives = partial_likelihood.differentiate(sets, total["of events"], beta)
-            derivatives = newton.penalize(derivatives, beta, penalties)
+            return newton.penalize(derivatives, beta, penalties)
 
-        # If even limbs cannot hold the sums, the coefficients either diverge or have overshot.
-        if overflow or smallest_risk < wide_sums.MIN_FLOAT:
-            if state["steps"] > 3 and not self.ridge and _is_diverging(state):
-                raise newton.build_separation_error(beta, names)
-            derivatives = {**derivatives, "likelihood": np.array(np.nan)}  # NaN halves the step
+    def _reject_step(self, state: State, derivatives: Sums, names: Sequence[str]) -> Sums:
+        """Handle sums that even limbs cannot hold: return a likelihood of NaN, at which the solver halves its last step.
 
-        result = newton.step(state, derivatives, names, may_diverge=not self.ridge)
-        if not isinstance(result, newton.Maximum):
-            return result
+        Raises:
+            RunError: the coefficients have not overshot, but diverge.
+        """
+        if state["steps"] > _MIN_STEPS_TO_DIVERGE and not self.ridge and _is_diverging(state):
+            raise newton.build_separation_error(state["at"], names)
+        return {**derivatives, "likelihood": np.array(np.nan)}
 
+    def _finish_fit(
+        self, design: Design, state: State, sets: partial_likelihood.RiskSets, result: newton.Maximum
+    ) -> State | Answer:
+        """Return the answer for a converged fit or, with ``robust``, the state of the sandwich round."""
         # The fit ran on weights divided by the unit, which has scaled and shifted the log-likelihood.
-        likelihood = state["unit"] * (result.likelihood - total["weight"].sum() * np.log(state["unit"]))
+        likelihood = state["unit"] * (result.likelihood - sets.weight.sum() * np.log(state["unit"]))
         state = {**state, "at": result.coefficients, "likelihood": np.asarray(likelihood)}
         if not self.robust:
             return self._report(design, state, result.covariance / state["unit"])
 
-        hazards = partial_likelihood.tabulate_hazards(sets, len(beta))
+        hazards = partial_likelihood.tabulate_hazards(sets, len(result.coefficients))
         return {**state, "covariance": result.covariance, "hazards": hazards}
 
     def _report(self, design: Design, state: State, covariance: Array) -> Answer:

@@ -96,7 +96,7 @@ class HubRows:
 
         greeting = client.ask(self._credentials(), api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
         hub = versions.Peer(greeting.software, greeting.protocol)
-        if hub.protocol < 2:
+        if hub.predates_0_3:
             self.notice = f"The hub runs Hansa {hub.release}. This table's data, settings and metrics need 0.3.0 there."
             return {}
 

@@ -59,20 +59,22 @@ def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) 
         DataError: a column or option is unknown, or a value is missing or cannot be parsed.
     """
     table, options = attach_evidence(table, options)
-    is_vertical = bool(options.ids) and not held_out and not skips_features()
+    is_for_query = skips_features()  # the caller is inside `hansa.data.raw.skip_features`
+    is_vertical = bool(options.ids) and not held_out and not is_for_query
     _check_options(table, options, name, keys_only=is_vertical)
 
     options = _declare_typed_dates(table, options)
     try:
         if is_vertical:
             return _build_with_ids(table, options, name)
-        if skips_features():
+        if is_for_query:
             return _build_table_only(table, options, name, held_out, f"{name} was read for a query")
 
         error = _explain_unusable_target(table, options, name)
         if error:
             return _build_table_only(table, options, name, held_out, error)
 
+        # A query parses its columns later, so the two results above keep the evidence. These features are complete.
         dataset = _build_dataset(table, options, name, held_out)
         options.spelling.evidence.release_table()
         return dataset
@@ -109,23 +111,10 @@ def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Datase
     ``raw.error``, and raised only by a plan that needs these features.
     """
     all_rows = np.arange(len(table.origins))
-    are_options_valid = False
     try:
-        _check_options(table, options, name)
-        are_options_valid = True
-        dataset = _build_dataset(table, options, name, held_out=0)
+        dataset = _build_checked_dataset(table, options, name)
     except DataError as error:
-        reason = str(error)
-        if not reason.startswith(name):
-            reason = f"{name}: {reason}"
-
-        if are_options_valid:
-            dataset = _build_table_only(table, options, name, held_out=0, error=reason)
-        else:
-            # A misspelled drop= must not expose the column to a query, so this dataset has no columns at all.
-            empty = np.zeros((len(all_rows), 0), np.float32)
-            dataset = Dataset(empty, empty, name=name, raw=RawData(table=Table({}, len(empty)), error=reason))
-
+        dataset = _build_placeholder(table, options, name, error)
         if len(dataset) < len(all_rows):  # rows were dropped, so the ids below would not line up
             raise
         dataset = replace(dataset, ids=_read_ids(table, options, all_rows))
@@ -137,6 +126,28 @@ def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Datase
     columns = {column: cells for column, cells in table.columns.items() if column not in options.ids}
     source = SourceTable(replace(table, columns=columns), options, all_ids)
     return replace(dataset, raw=replace(dataset.raw, source=source))
+
+
+def _build_checked_dataset(table: RawTable, options: TableOptions, name: str) -> Dataset:
+    """Check all options, including those that a prediction does not need, and build a dataset with features."""
+    _check_options(table, options, name)
+    return _build_dataset(table, options, name, held_out=0)
+
+
+def _build_placeholder(table: RawTable, options: TableOptions, name: str, error: DataError) -> Dataset:
+    """Build a dataset without features that records ``error``. A query can read it if the options are valid."""
+    reason = str(error)
+    if not reason.startswith(name):
+        reason = f"{name}: {reason}"
+
+    try:
+        _check_options(table, options, name)
+    except DataError:
+        # A misspelled drop= must not expose the column to a query, so this dataset has no columns at all.
+        empty = np.zeros((len(table.origins), 0), np.float32)
+        return Dataset(empty, empty, name=name, raw=RawData(table=Table({}, len(empty)), error=reason))
+
+    return _build_table_only(table, options, name, held_out=0, error=reason)
 
 
 def _declare_typed_dates(table: RawTable, options: TableOptions) -> TableOptions:
@@ -176,7 +187,7 @@ def _build_table_only(table: RawTable, options: TableOptions, name: str, held_ou
     party = _get_party_column(table, options, provenance)
     empty = np.zeros((len(rows), 0), np.float32)
     raw = RawData(table=build_typed_table(table, options, {}).take(rows), error=error)
-    columns = {party: provenance.owners[rows]} if party else {}
+    columns = {party: provenance.party_names[rows]} if party else {}
     recipe = record_detection(table, parse_formatted(table, options))
 
     return Dataset(empty, empty, columns=columns, name=name, recipe=recipe, party=party, raw=raw)
@@ -266,39 +277,49 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
     party = _get_party_column(table, options, encoded.provenance)
     dataset = _build_training_set(table, options, name, encoded, party=party, split=parsed.split)
 
-    # Some plans need more than the float32 arrays: the typed table, or features and targets that are not rounded.
-    typed_table = build_typed_table(table, options, parsed.reusable)
     num_train_rows = len(table.origins) - held_out
+    typed_table = build_typed_table(table, options, parsed.reusable)
     if held_out:
         typed_table = typed_table.take(np.arange(num_train_rows))
 
-    has_dropped_rows = len(dataset) != num_train_rows
-    has_inputs = bool(parsed.features or options.ids)
-    raw = RawData(
-        float64=partial(_encode_float64, encoded.blocks, len(dataset)) if encoded.blocks else None,
-        table=typed_table,
-        kept=encoded.rows[encoded.train] if has_dropped_rows else None,
-        owners=provenance.owners if party and has_dropped_rows else None,
-        error="" if has_inputs else f"{name}: no feature columns left after target, party and drop",
-    )
-    if encoded.y is not None:
-        is_test = encoded.provenance.is_test
-        test_y = encoded.y[is_test] if is_test.any() else None
-        raw = replace(raw, targets=keep_float64_targets(encoded.y[encoded.train], test_y, dataset.y))
+    # Some plans need more than the float32 arrays: the typed table, or features and targets that are not rounded.
+    raw = _keep_unrounded(RawData(table=typed_table), encoded, dataset)
+    if len(dataset) != num_train_rows:  # missing=drop removed rows, which the typed table still has
+        raw = replace(raw, kept=encoded.rows[encoded.train], owners=provenance.party_names if party else None)
+    if not parsed.features and not options.ids:
+        raw = replace(raw, error=f"{name}: no feature columns left after target, party and drop")
 
     recipe = build_recipe(encoded.columns, encoded.blocks, options) | record_detection(table, parsed.reusable)
+    mixed_by = dataset.mixed_by or _find_first_mixing_option(encoded.columns, options)
+    test_set = _select_test_set(encoded)
+    used_options = (*dataset.options, "event") if options.event else dataset.options
+
+    # These fields of the dataset tell the DP checks what was inferred from the rows.
+    fitted_fields = describe_fitted_steps(encoded.columns, encoded.blocks, options, bool(encoded.classes), party)
     return replace(
         dataset,
         raw=raw,
         mappings={block.column: block.categories for block in encoded.blocks if block.categories},
         codes={block.column: block.code for block in encoded.blocks},
         recipe=recipe,
-        mixed_by=dataset.mixed_by or _find_first_mixing_option(encoded.columns, options),
-        test=_select_test_set(encoded),
+        mixed_by=mixed_by,
+        test=test_set,
         party=party,
-        options=(*dataset.options, "event") if options.event else dataset.options,
-        **describe_fitted_steps(encoded.columns, encoded.blocks, options, bool(encoded.classes), party),
+        options=used_options,
+        **fitted_fields,
     )
+
+
+def _keep_unrounded(raw: RawData, encoded: _EncodedRows, dataset: Dataset) -> RawData:
+    """Return ``raw`` with access to the float64 values of the features and targets that ``dataset`` has rounded."""
+    if encoded.blocks:
+        raw = replace(raw, float64=partial(_encode_float64, encoded.blocks, len(dataset)))
+
+    if encoded.y is not None:
+        is_test = encoded.provenance.is_test
+        test_y = encoded.y[is_test] if is_test.any() else None
+        raw = replace(raw, targets=keep_float64_targets(encoded.y[encoded.train], test_y, dataset.y))
+    return raw
 
 
 def _parse_columns(table: RawTable, options: TableOptions) -> _ParsedColumns:
@@ -353,7 +374,7 @@ def _build_training_set(
     train = encoded.train
     auxiliary_columns = {}
     if party:
-        auxiliary_columns[party] = encoded.provenance.owners[train]
+        auxiliary_columns[party] = encoded.provenance.party_names[train]
     if split is not None:
         auxiliary_columns[split.name] = _to_array(split.select(encoded.rows))[train]
 

@@ -213,7 +213,7 @@ class Publisher:
         if not has_changed and not (must_resend and has_published):
             return
 
-        if hub.protocol < 2:
+        if hub.predates_0_3:
             if must_resend:
                 reason = f"the hub runs Hansa {hub.release}, and the data catalogue needs 0.3.0; upgrade the hub"
                 self._log.warning("datasets not published", reason=reason)
@@ -223,7 +223,7 @@ class Publisher:
             self._record(previous, catalogue, sha256(frame).hexdigest())
             self._table.put(_THIS_NODE, StoredCatalogue(frame, "", self._clock()))
 
-        self._mailbox.put(HUB, "", "", "", packets.control(catalogue))
+        self._mailbox.put_control(HUB, packets.control(catalogue))
 
     def _record(self, previous: Catalogue, catalogue: Catalogue, digest: str) -> None:
         """Write each change to the audit log, before the hub learns of it."""

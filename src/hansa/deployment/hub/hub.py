@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, final
 
-from hansa.core.message import decode
+from hansa.core.message import Message, decode
 from hansa.deployment.audit_log.writer import AuditLog, detach
 from hansa.deployment.catalogue.directory import Directory
 from hansa.deployment.hub import membership
@@ -125,82 +125,12 @@ class Hub:
 
         self.renew()
 
-        # Storage.
-        self.database = database or open_database(home, settings, self.credentials.authority_pem)
-        self.spool = open_spool(home, settings, self.database, self.credentials.sealing)
-        self.mailbox = Mailbox(self.database, self.spool, on_duplicate=metrics.duplicates.add)
-        self.power_loss = PowerLoss(self.database, self.spool)
-        self.journal = Journal(self.database, self.mailbox)
-        self.members = MemberTable(self.database)
+        # Each step uses the services of those before it.
+        self._open_storage(database)
+        self._open_audit_log()
+        self._create_member_services()
+        self._create_run_services(workers, add_span)
 
-        # The audit log, and the services that need no run.
-        if settings.store.url:
-            detach(home / "audit.log", self.database.confirm)  # fence off a previous leader, which may only be paused
-        self.audit = AuditLog(home / "audit.log", clock, key=self.credentials.sealing.sign)
-        self.countersigning = Cosigning(
-            home=home,
-            audit=self.audit,
-            credentials=lambda: self.credentials,
-            certificate_of=self._certificate,
-            send=lambda node, message: self.mailbox.put(node, "", "", "", packets.control(message)),
-            log=log,
-            clock=clock,
-            witnessed=settings.witnesses.quorum > 0,
-        )
-        self.operator_renewal = OperatorRenewal(
-            home / "operator", self.database, self.members, self._certify, self.log, clock
-        )
-        self.directory = Directory(self.database, self.members, self.mailbox, self.audit, self.connected, clock)
-
-        # Runs, and the hub's own programs in them.
-        self.round_records = RoundRecords(CommitmentTable(self.database), self.mailbox, self.audit, self._signing_key)
-        self.runs = Runs(
-            database=self.database,
-            mailbox=self.mailbox,
-            journal=self.journal,
-            members=self.members,
-            workers=workers,
-            settings=settings,
-            certificate=lambda: self.credentials.certificate.pem,
-            connected=self.connected,
-            log=log,
-            metrics=metrics,
-            rounds=self.round_records,
-            clock=clock,
-        )
-        self.supervisor = Supervisor(
-            name=HUB,
-            database=self.database,
-            mailbox=self.mailbox,
-            journal=self.journal,
-            workers=workers,
-            egress=self.runs.running,
-            spool=self.spool,
-            log=log,
-            metrics=metrics,
-            signatures=Signatures(lambda: self.credentials, self._signing_key),
-            memory=settings.limits.memory,
-            cpu=settings.limits.max_cpu_time,
-            largest=settings.limits.max_message_size,
-            spans=None if add_span is None else ProgramSpans(add_span),
-        )
-        # The runs and the supervisor refer to each other, so one of the two references is set afterwards.
-        self.runs.running.supervisor = self.supervisor
-        self.runs.on_end = self._run_ended
-        self.retention = Retention(
-            database=self.database,
-            spool=self.spool,
-            audit=self.audit,
-            log=log,
-            keep=settings.limits.retention,
-            due=self._list_expired_runs,
-            erase=self.runs.forget,
-            exists=lambda run: self.runs.table.get(run) is not None,
-            clock=clock,
-            folder=home / "runs",
-        )
-
-        # Connections.
         self.address: Address | None = None
         self.draining = False
         self._links: dict[str, Link] = {}
@@ -213,6 +143,96 @@ class Hub:
         self._failure: asyncio.Future[StoreError] = asyncio.get_running_loop().create_future()
         self.database.on_failure = self._fail
         self.supervisor.on_failure = self._fail
+
+    def _open_storage(self, database: Database | None) -> None:
+        """Open the spool and, unless it is given, the database, with the tables that several services share."""
+        self.database = database or open_database(self.home, self.settings, self.credentials.authority_pem)
+        self.spool = open_spool(self.home, self.settings, self.database, self.credentials.sealing)
+        self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
+        self.power_loss = PowerLoss(self.database, self.spool)
+        self.journal = Journal(self.database, self.mailbox)
+        self.members = MemberTable(self.database)
+
+    def _open_audit_log(self) -> None:
+        """Open the audit log, and create the service through which the nodes cosign it."""
+        path = self.home / "audit.log"
+        if self.settings.store.url:
+            detach(path, self.database.confirm)  # fence off a previous leader, which may only be paused
+        self.audit = AuditLog(path, self.clock, key=self.credentials.sealing.sign)
+
+        self.cosigning = Cosigning(
+            home=self.home,
+            audit=self.audit,
+            credentials=lambda: self.credentials,
+            certificate_of=self._certificate,
+            send=self._send_control,
+            log=self.log,
+            clock=self.clock,
+            witnessed=self.settings.witnesses.quorum > 0,
+        )
+
+    def _create_member_services(self) -> None:
+        """Create the renewal of the operator's certificate, and the directory of the members' datasets."""
+        self.operator_renewal = OperatorRenewal(
+            self.home / "operator", self.database, self.members, self._certify, self.log, self.clock
+        )
+        self.directory = Directory(self.database, self.members, self.mailbox, self.audit, self.connected, self.clock)
+
+    def _create_run_services(self, workers: Workers, add_span: AddSpan | None) -> None:
+        """Create the services that manage runs, execute the hub's own programs in them, and delete old ones."""
+        limits = self.settings.limits
+        self.round_records = RoundRecords(CommitmentTable(self.database), self.mailbox, self.audit, self._signing_key)
+        self.runs = Runs(
+            database=self.database,
+            mailbox=self.mailbox,
+            journal=self.journal,
+            members=self.members,
+            workers=workers,
+            settings=self.settings,
+            certificate=lambda: self.credentials.certificate.pem,
+            connected=self.connected,
+            log=self.log,
+            metrics=self.metrics,
+            rounds=self.round_records,
+            clock=self.clock,
+        )
+        self.supervisor = Supervisor(
+            name=HUB,
+            database=self.database,
+            mailbox=self.mailbox,
+            journal=self.journal,
+            workers=workers,
+            egress=self.runs.running,
+            spool=self.spool,
+            log=self.log,
+            metrics=self.metrics,
+            signatures=Signatures(lambda: self.credentials, self._signing_key),
+            memory=limits.memory,
+            cpu=limits.max_cpu_time,
+            largest=limits.max_message_size,
+            spans=None if add_span is None else ProgramSpans(add_span),
+        )
+
+        # The runs and the supervisor refer to each other, so one of the two references is set afterwards.
+        self.runs.running.supervisor = self.supervisor
+        self.runs.on_end = self._run_ended
+
+        self.retention = Retention(
+            database=self.database,
+            spool=self.spool,
+            audit=self.audit,
+            log=self.log,
+            keep=limits.retention,
+            due=self._list_expired_runs,
+            erase=self.runs.forget,
+            exists=lambda run: self.runs.table.get(run) is not None,
+            clock=self.clock,
+            folder=self.home / "runs",
+        )
+
+    def _send_control(self, node: str, message: Message) -> None:
+        """Queue a control message for a node."""
+        self.mailbox.put_control(node, packets.control(message))
 
     def _signing_key(self, run: str, machine: str) -> bytes | None:
         """Return the signature verification key from a member's certificate."""
@@ -344,6 +364,9 @@ class Hub:
 
     def require_valid(self, certificate: Certificate) -> None:
         """Check that a certificate was issued here and not revoked.
+
+        A restore from a backup loses the record of the certificates issued since. Such a certificate is accepted, and is
+        recorded again as a side effect; see :func:`hansa.deployment.hub.membership.adopt`.
 
         Raises:
             IdentityError: it was revoked, or not issued here.
@@ -490,8 +513,8 @@ class Hub:
         with self._recording():
             membership.revoke(self.members, self.mailbox, self.audit, name, by, self.clock(), through=through)
 
-        self.runs.stop_revoked()
-        self.runs.do_without_revoked()
+        self.runs.stop_runs_of_revoked_submitters()
+        self.runs.remove_revoked_nodes()
         self.log.warning("revoked", peer=name, by=by)
         self.database.commit()
         for close in list(self._streaming.get(name, ())):
@@ -590,11 +613,14 @@ class Hub:
 
     def _check_epoch(self, name: str, link: Link, epoch: str) -> None:
         """Detect by its new epoch that a node was restored from a backup, and has lost its state for its runs."""
-        if self.mailbox.epoch_of(name) not in ("", epoch):
-            # This is rate-limited, because each restore costs a scan of the node's runs and an audit record.
+        # Each restore costs a scan of the node's runs and an audit record, so the rate limit is checked before `greet`
+        # stores the new epoch and resets the node's lanes.
+        has_new_epoch = self.mailbox.epoch_of(name) not in ("", epoch)
+        if has_new_epoch:
             self._restorations.count(name, "restored homes")
 
-        if link.greet(epoch):
+        was_reset = link.greet(epoch)
+        if was_reset:
             self.log.warning("node was restored from a backup", peer=name)
             self.audit.append("peer-restored", peer=name)
             self.runs.node_lost_state(name, f"{name} was restored from a backup and lost its state")
@@ -606,7 +632,7 @@ class Hub:
         self.log.info("node connected", peer=name, software="0.1.0 or 0.2.0" if peer.ambiguous else peer.software)
 
         if peer.ambiguous:  # a node of 0.1.0 rejects the probe; see `refused`
-            self.mailbox.put(name, "", "", "", packets.control(versions.NODE_PROBE))
+            self._send_control(name, versions.NODE_PROBE)
         self.runs.set_version(name, peer)
         self.runs.node_connected(name)
 
@@ -692,7 +718,7 @@ class Hub:
         try:
             message = translation.upgrade(decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET))
             if isinstance(message, ReadHead | Cosignature):
-                self.countersigning.receive(peer, message)
+                self.cosigning.receive(peer, message)
             elif isinstance(message, Catalogue):
                 self.directory.receive(peer, message)
             else:

@@ -217,7 +217,7 @@ class Joining:
             return replace(bundled, lineage={})
 
         peer = self._peers.get(node)
-        if not lineage or peer is None or peer.protocol < 2:
+        if not lineage or peer is None or peer.predates_0_3:
             return offer
 
         extended = OfferWithLineage(**asdict(offer), lineage=lineage)
@@ -380,7 +380,7 @@ class Joining:
         """Put nodes on standby if ``waiting``, and otherwise call them up. Their count of answers starts again."""
         code = OnStandby() if waiting else CalledUp()
         for node in nodes:
-            if node in self._peers and self._peers[node].protocol >= 2:  # a node of 0.2.0 keeps its reservations
+            if node in self._peers and not self._peers[node].predates_0_3:  # a node of 0.2.0 keeps its reservations
                 self._table.set_reason(record.run, node, str(code), code=code)
                 self._answers.pop((record.run, node), None)
                 self._run_events.send(node, Standby(record.run, record.attempt, waiting))

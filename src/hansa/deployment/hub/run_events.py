@@ -89,7 +89,7 @@ class RunEvents:
 
     def send(self, machine: str, message: Offer | Start | End | Standby | Absences) -> None:
         """Send a control message to a node."""
-        self._mailbox.put(machine, "", "", "", packets.control(message))
+        self._mailbox.put_control(machine, packets.control(message))
 
     def withdraw(self, machine: str, run: str) -> None:
         """Withdraw a finished run's queued ``Offer`` and ``Start`` messages to a machine.

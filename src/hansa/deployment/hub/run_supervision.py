@@ -202,7 +202,7 @@ class Running:
         for name in plan.files:
             inputs[name] = (record.run, "")
 
-        outdated = {host for host in hosts.values() if host in self._peers and self._peers[host].protocol < 2}
+        outdated = {host for host in hosts.values() if host in self._peers and self._peers[host].predates_0_3}
         return RunSpec(
             run=record.run,
             attempt=record.attempt,

@@ -488,7 +488,7 @@ class Runs:
             elif record.status == "running":
                 self.running.node_lost_state(record, node, reason)
 
-    def do_without_revoked(self) -> None:
+    def remove_revoked_nodes(self) -> None:
         """Remove revoked nodes from the active runs, which then continue or fail."""
         revoked = [
             member.name for member in self._members.all() if member.kind == "node" and member.revoked is not None
@@ -501,7 +501,7 @@ class Runs:
                 elif record.status == "running":
                     self.running.revoked(record, node)
 
-    def stop_revoked(self) -> None:
+    def stop_runs_of_revoked_submitters(self) -> None:
         """Stop the runs whose submitters were revoked since they submitted them; an operator may resume them."""
         unfinished = [record for status in ("queued", *ACTIVE) for record in self.table.all((status,))]
         for record in unfinished:  # queued runs first, or ending an active run would start them
@@ -519,7 +519,7 @@ class Runs:
         Args:
             doubtful: runs that may have lost messages in a power failure. They start a new attempt from their saved state.
         """
-        self.stop_revoked()  # a hub's owner can revoke a member while the hub is down
+        self.stop_runs_of_revoked_submitters()  # a hub's owner can revoke a member while the hub is down
 
         # Restarting a run starts queued ones too, so all others are recovered first.
         restarts: dict[str, Ending] = {}
@@ -535,7 +535,7 @@ class Runs:
             else:
                 self.running.begin(record)
 
-        self.do_without_revoked()
+        self.remove_revoked_nodes()
         for run, ending in restarts.items():
             self._begin_new_attempt(run, ending)
 

@@ -115,7 +115,7 @@ class NodeEgress:
     def send_to_hub(self, message: Answer | Report | Trouble | Finished | ReadHead | Cosignature) -> None:
         """Send a control message to the hub, in the form that the hub's release decodes."""
         outgoing = translation.downgrade(message, self._runs.hub_protocol())
-        self._mailbox.put(HUB, "", "", "", packets.control(outgoing))
+        self._mailbox.put_control(HUB, packets.control(outgoing))
 
     def send(self, spec: RunSpec, sender: str, receiver: str, body: Body) -> None:
         """Send a message to a party on another machine, sealed unless that is the hub."""

@@ -28,6 +28,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from hansa.core.codes import Code
@@ -344,7 +345,7 @@ class Offers:
         free_slots = self._settings().limits.max_concurrent_runs - used_slots
 
         for run in self._runs.all(("approved", "offered")):
-            if isinstance(run.code, OnStandby):
+            if _is_on_standby(run):  # it gets no slot until the hub asks for it again; see `stand_by`
                 continue
 
             if free_slots <= 0:
@@ -378,11 +379,11 @@ class Offers:
         settings = self._settings()
         refusal = await self._find_refusal(offer)
 
-        if self._is_current(offer) and self._have_terms_changed(settings, offer):
-            self._runs.set_state(run, "offered")  # the settings were reloaded, so the offer is examined again
-
         if self._is_current(offer):
-            self._decide(offer, refusal, settings)
+            if self._have_terms_changed(settings, offer):
+                self._runs.set_state(run, "offered")  # the settings were reloaded, so the offer is examined again
+            else:
+                self._decide(offer, refusal, settings)
         self.consider_next()
 
     async def _find_refusal(self, offer: Offer) -> Code | str:
@@ -456,7 +457,7 @@ class Offers:
         settings = self._settings()
         policy = self._policy_for(offer)
         require_bundle_allowed(settings, offer, described)
-        require_allowed(settings.policy, offer, described, offer)
+        require_allowed(settings.policy, offer, plan=described, roster=offer)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
 
         owns_data = any(described.roles[role].owns for role in described.roles_at(self._name, offer.hosts))
@@ -486,7 +487,7 @@ class Offers:
     async def _examine_data(self, offer: Offer, described: Described, settings: NodeSettings, policy: Policy) -> None:
         """Load the run's dataset, check it against the policy, and store its shape and what the run reads of it."""
         measured = await self._measure(offer, self._build_binding(offer, described, settings, policy))
-        if isinstance(measured.refusal, tuple):
+        if measured.refusal is not UNSET:
             public_reason, private_reason = measured.refusal
             self._log.warning("data cannot be used", run=offer.run, data=offer.data, reason=private_reason)
             raise ConfigError(public_reason)
@@ -494,11 +495,12 @@ class Offers:
 
         # The shape's `spelling` is sent only if the hub can decode it, which one of protocol 1 cannot.
         shape = measured.shape.without_spelling()
-        if shape != measured.shape and (await self._hub_version()).protocol > 1:
+        if shape != measured.shape and not (await self._hub_version()).predates_0_3:
             shape = measured.shape
 
         if self._is_current(offer):
             self._runs.keep_shape(offer.run, shape)
+            # The stored description is replaced as a whole, so the lineage is added again.
             self._runs.keep_described(offer.run, replace(self._add_lineage(offer, described), data_use=measured.use))
 
     def _build_binding(
@@ -544,7 +546,8 @@ class Offers:
         """Add the run's ancestors to its statement, from this node's own records; only a model file's come from the hub."""
         earlier = {}
         for run in offer.inputs.values():
-            if self._runs.start(run) is None:
+            has_started = self._runs.start(run) is not None
+            if not has_started:
                 continue
             parent = self._runs.described(run)
             if parent is not None:
@@ -605,6 +608,11 @@ class Offers:
         )
 
 
+def _is_on_standby(run: NodeRun) -> bool:
+    """Return whether an approved run waits for other nodes. Its stored reason tells it from one that waits for a slot."""
+    return isinstance(run.code, OnStandby)
+
+
 def _require_bindings(settings: NodeSettings, offer: Offer, described: Described) -> None:
     """Raise ``ConfigError`` unless ``node.toml`` defines the run's dataset and the programs that its plan launches."""
     if offer.data not in settings.data:
@@ -623,8 +631,8 @@ def _require_bindings(settings: NodeSettings, offer: Offer, described: Described
 def _require_data_allowed(policy: Policy, offer: Offer, described: Described, measured: Measured) -> None:
     """Check the loaded data against the policy's floors, and against what the plan's DP guarantee assumes."""
     summary = described.summary
-    smallest_batch = measured.smallest_batch if isinstance(measured.smallest_batch, int) else None
-    if measured.lazy is True:
+    smallest_batch = None if measured.smallest_batch is UNSET else measured.smallest_batch
+    if measured.lazy is not UNSET and measured.lazy:
         check_lazy_batches(policy, summary, smallest_batch)
 
     rows = None if smallest_batch else measured.train_rows  # the party's own loader ignores the plan's batch_size

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 import sqlite3
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, final
@@ -39,6 +40,8 @@ _CLEARED_TABLES: Final = (
     "recalls",
     "blob_sources",
 )
+_OWN_EPOCH: Final = "peer = ''"
+"""Selects the database's own row in ``epochs``; the other rows hold the epochs of its peers."""
 _NODE_ACTIVE_STATES: Final = ", ".join(f"'{state}'" for state in UNDER_WAY)
 _HUB_ACTIVE_STATES: Final = ", ".join(f"'{status}'" for status in ("queued", *ACTIVE))
 _NEEDED: Final = f"""
@@ -96,7 +99,7 @@ def list_referenced_blobs(copy: Path) -> dict[str, int]:
 def epoch_of(copy: Path) -> str:
     """Return the epoch of the database that was copied."""
     with contextlib.closing(sqlite3.connect(copy)) as connection:
-        ((epoch,),) = connection.execute("SELECT epoch FROM epochs WHERE peer = ''")
+        ((epoch,),) = connection.execute(f"SELECT epoch FROM epochs WHERE {_OWN_EPOCH}")  # noqa: S608 - constant SQL
         return str(epoch)
 
 
@@ -112,8 +115,7 @@ def require_ours(copy: Path) -> None:
             contextlib.closing(sqlite3.connect(":memory:")) as reference,
         ):
             connection.execute("PRAGMA trusted_schema = OFF")
-            steps = (STEP_1, *MIGRATIONS[1:]) if has_legacy_schema(connection) else MIGRATIONS
-            for script in steps[: _read_version(connection, copy)]:
+            for script in _list_applied_migrations(connection, copy):
                 reference.executescript(script)
 
             if _read_schema(connection) != _read_schema(reference):
@@ -124,6 +126,13 @@ def require_ours(copy: Path) -> None:
                 raise StoreError(f"{copy.name} is damaged: {verdict}")
     except sqlite3.Error as error:
         raise StoreError(f"{copy.name} is not a database, or is corrupt: {error}") from None
+
+
+def _list_applied_migrations(connection: sqlite3.Connection, path: Path) -> Sequence[str]:
+    """Return the SQL scripts that have built the schema of a database, judging by its version."""
+    # Release 0.1.0 created its tables with a first script of its own.
+    scripts = (STEP_1, *MIGRATIONS[1:]) if has_legacy_schema(connection) else MIGRATIONS
+    return scripts[: _read_version(connection, path)]
 
 
 def reset_after_restore(database: Database, spool: Spool, taken: float, now: float) -> RestoreSummary:
@@ -139,13 +148,10 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
     for name in _CLEARED_TABLES:
         database.write(f"DELETE FROM {name}")  # noqa: S608 - our own names
 
-    database.write("UPDATE epochs SET epoch = ? WHERE peer = ''", secrets.token_hex(16))
+    # The new epoch tells the peers that this machine has lost its state.
+    database.write(f"UPDATE epochs SET epoch = ? WHERE {_OWN_EPOCH}", secrets.token_hex(16))  # noqa: S608
+    _charge_reservations(database)
 
-    # Active runs may have spent the rest of their privacy reservation since the backup, so charge it in full.
-    database.write(
-        "UPDATE expenses SET answers = max(answers, most)"
-        " WHERE run IN (SELECT run FROM node_runs WHERE state IN ('approved', 'accepted', 'started'))"
-    )
     members = MemberTable(database)
     members.add_restoration(taken, now)
 
@@ -154,13 +160,29 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
     lost = _end_node_runs(database, cause)
     _recount_blobs(database, spool)
 
+    hub_results = _count_rows(
+        database, "runs WHERE tag != ''"
+    )  # a run's row holds its result, whose message tag this is
+    node_results = _count_rows(database, "results")
     return RestoreSummary(
         members=_count_rows(database, "members"),
         runs=_count_rows(database, "runs"),
-        results=_count_rows(database, "runs WHERE tag != ''") + _count_rows(database, "results"),
+        results=hub_results + node_results,
         failed=failed,
         lost=lost,
         invitations=members.void_invitations(now),
+    )
+
+
+def _charge_reservations(database: Database) -> None:
+    """Charge the whole privacy reservation of each run that may have spent the rest of it since the backup.
+
+    In ``expenses``, ``answers`` counts the rounds that the node has answered, and ``most`` those that it has reserved.
+    Only the runs that the owner had already allowed are charged.
+    """
+    database.write(
+        "UPDATE expenses SET answers = max(answers, most)"
+        " WHERE run IN (SELECT run FROM node_runs WHERE state IN ('approved', 'accepted', 'started'))"
     )
 
 
@@ -171,11 +193,12 @@ def _fail_hub_runs(database: Database, spool: Spool, cause: str, now: float) -> 
     for record in failed:
         remedy = f"restart it with: hansa resume {record.run}"
         table.set(record.run, status="failed", cause=cause, party="", remedy=remedy, ended=now)
-        table.set(record.run, tag="", size=0, inline=None, blob="")
+        table.set(record.run, tag="", size=0, inline=None, blob="")  # discard the result, if there is one
         ended = Ended("failed", cause)
         table.add_event(now, record.run, ended.kind, str(ended), code=ended)
 
-    # Stopped and failed runs may also have been resumed since the backup, with a different outcome.
+    # Stopped and failed runs may also have been resumed since the backup, with a different outcome. With `anew` set,
+    # `hansa resume` restarts a run from scratch.
     database.write("UPDATE runs SET anew = 1 WHERE status != 'completed'")
     return failed
 

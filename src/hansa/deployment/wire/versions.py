@@ -72,6 +72,11 @@ class Peer:
         return (self.software, self.protocol) == (FIRST_RELEASE, 1)
 
     @property
+    def predates_0_3(self) -> bool:
+        """Whether it lacks protocol version 2, and with it the messages and fields that release 0.3.0 added."""
+        return self.protocol < 2
+
+    @property
     def release(self) -> str:
         """Its release, for display. An ambiguous peer counts as 0.2.0 until a probe shows otherwise."""
         return "0.2.0" if self.ambiguous else self.software[:40]
@@ -232,7 +237,7 @@ def require_bundle_support(hub: Peer) -> None:
     Raises:
         VersionMismatch: it is too old.
     """
-    if hub.protocol < 2:
+    if hub.predates_0_3:
         raise VersionMismatch(
             f"the hub runs Hansa {hub.release} and this machine {SOFTWARE}; a code bundle needs protocol 2 (Hansa 0.3.0)"
             " on every machine of the run: upgrade the hub"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from hashlib import blake2b
 from typing import final
 
@@ -207,6 +208,19 @@ class SelectedColumns(Resumable, frozen=True):
         """Return the index and information value of each of the party's features, and whether it was selected."""
         numbers = np.arange(self.values.shape[0])
         return {"column": numbers, "value": self.values.array, "kept": np.isin(numbers, self.places.array)}
+
+
+def get_party_columns(me: Party, columns_by_party: Mapping[str, tuple[int, ...]]) -> tuple[int, ...]:
+    """Return this party's entry in a setting that lists columns by party, or an empty tuple if it has none.
+
+    Raises:
+        ConfigError: the setting names a party that is neither the guest nor a host.
+    """
+    parties = [*me.roster["guest"], *me.roster["host"]]
+    unknown = sorted(set(columns_by_party) - set(parties))
+    if unknown:
+        raise ConfigError(f"the plan names columns of {', '.join(unknown)}, and the parties are {', '.join(parties)}")
+    return tuple(columns_by_party.get(me.name, ()))
 
 
 def get_selection(me: Party) -> SelectedColumns | None:

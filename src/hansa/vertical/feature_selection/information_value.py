@@ -33,12 +33,14 @@ from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DataError, MessageError
 from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.grower import build_histograms, quantization_step, quantize
+from hansa.vertical.engine.aligned_labels import randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.receive import expect, needed
+from hansa.vertical.engine.training_schema import get_party_columns
 from hansa.vertical.feature_selection.weight_of_evidence import compute_iv_woe, merge_bins
 from hansa.vertical.psi import common_rows as alignment_messages
-from hansa.vertical.psi.common_rows import common_rows, get_party_columns, randomize_aligned_labels
+from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.he_histograms import HistogramCipher
 

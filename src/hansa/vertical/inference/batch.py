@@ -41,6 +41,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import UNCOUNTED, Terms
 from hansa.errors import ConfigError, DataError, MessageError
 from hansa.vertical.engine import masked_scores
+from hansa.vertical.engine.aligned_labels import randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.masked_scores import aggregate_scores
@@ -52,7 +53,6 @@ from hansa.vertical.inference.new_rows import NewRows
 from hansa.vertical.linear.glm import inverse_link
 from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.psi import common_rows as alignment_messages
-from hansa.vertical.psi.common_rows import randomize_aligned_labels
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.model import GuestTrees, OwnSplits
 from hansa.vertical.split_learning.messages import Representation

@@ -48,6 +48,7 @@ from hansa.errors import ConfigError, MessageError, MissingExtra
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import SGD, Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint, masked_scores
+from hansa.vertical.engine.aligned_labels import decode_integer_targets, randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
@@ -79,7 +80,7 @@ from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.linear.quasi_newton import Iterate, find_next_point
 from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
 from hansa.vertical.psi import common_rows as alignment_messages
-from hansa.vertical.psi.common_rows import common_rows, decode_integer_targets, randomize_aligned_labels
+from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 
 if TYPE_CHECKING:

@@ -56,6 +56,7 @@ from hansa.crypto.mpc.beaver import sum_shares
 from hansa.errors import ConfigError, DataError, MessageError
 from hansa.learners.optimizers import SGD
 from hansa.vertical.engine import checkpoint, masked_scores
+from hansa.vertical.engine.aligned_labels import decode_integer_targets, randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
@@ -104,7 +105,7 @@ from hansa.vertical.linear.mpc_sgd import (
 from hansa.vertical.linear.mpc_step_size import choose_learning_rate, choose_momentum, summarize_columns
 from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
 from hansa.vertical.psi import common_rows as alignment_messages
-from hansa.vertical.psi.common_rows import common_rows, decode_integer_targets, randomize_aligned_labels
+from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 
 THREAT_MODEL: Final = ThreatModel(

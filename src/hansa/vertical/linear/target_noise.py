@@ -32,7 +32,7 @@ import numpy as np
 
 from hansa.core.party import Party
 from hansa.core.tensor import Array
-from hansa.vertical.psi.common_rows import derive_noise_key
+from hansa.vertical.engine.aligned_labels import derive_noise_key
 
 
 def calibrate_noise(targets: Array, rows: int, features: int) -> Array:

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from hashlib import blake2b
 from typing import Final
 
 import numpy as np
 
-from hansa.core.examples import Examples, has_integer_names, require_numbers
+from hansa.core.examples import Examples
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.protocol import sent_by
-from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment
-from hansa.vertical.engine.checkpoint import compute_on_start
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.engine.training_schema import get_selection
 from hansa.vertical.psi import protocol as intersection
@@ -37,75 +33,6 @@ HOST: Final = intersection.HOST | sent_by("guest", kinds=(SameRows,))
 """The messages that a host receives in :func:`common_rows`."""
 
 
-def get_party_columns(me: Party, columns_by_party: Mapping[str, tuple[int, ...]]) -> tuple[int, ...]:
-    """Return this party's entry in a setting that lists columns by party, or an empty tuple if it has none.
-
-    Raises:
-        ConfigError: the setting names a party that is neither the guest nor a host.
-    """
-    parties = [*me.roster["guest"], *me.roster["host"]]
-    unknown = sorted(set(columns_by_party) - set(parties))
-    if unknown:
-        raise ConfigError(f"the plan names columns of {', '.join(unknown)}, and the parties are {', '.join(parties)}")
-    return tuple(columns_by_party.get(me.name, ()))
-
-
-async def derive_noise_key(me: Party, values: Array) -> bytes:
-    """Derive the 32-byte key for noise that is added once to this party's labels or features.
-
-    Every attempt at a run must use the same key, because fresh noise would spend the privacy budget again. The key is
-    therefore a hash of a signature that never leaves the party; Ed25519 signatures are deterministic (RFC 8032).
-    """
-    signature = await me.sign("exchanged labels", blake2b(np.ascontiguousarray(values).tobytes()).digest())
-    return blake2b(signature, digest_size=32, person=b"hansa.labels").digest()
-
-
-async def randomize_aligned_labels(me: Party, rows: Aligned, epsilon: float | None, classes: int = 2) -> Aligned:
-    """Return the rows with randomized response applied to all labels; unchanged at a host, or if ``epsilon`` is None.
-
-    The test rows are included, because every node of a run can fetch its metrics. A label's noise depends on its
-    position in the table, so an attempt that aligns the rows in another order repeats it.
-
-    Args:
-        me: the party.
-        rows: the result of :func:`common_rows`.
-        epsilon: the epsilon of label DP.
-        classes: the number of classes, if it exceeds the largest aligned label plus one.
-    """
-    if epsilon is None or not rows.labelled:
-        return rows
-
-    from hansa.vertical.engine.randomized_response import randomize_labels  # needs the vertical extra
-
-    table = rows.own
-    labels = np.zeros_like(table.y)
-    labels[rows.rows] = rows.y  # classes that occur only outside the intersection do not count
-    key = await derive_noise_key(me, table.y)
-    labels = await compute_on_start(me, randomize_labels, labels, epsilon, key, classes)
-
-    return Aligned(rows.alignment, Examples(table.x, labels, ids=table.ids, weights=table.weights), rows.part)
-
-
-def decode_integer_targets(me: Party, rows: Aligned) -> Aligned:
-    """Return the rows for a model of numbers: targets that the source read as classes, such as counts, get their values.
-
-    Raises:
-        ConfigError: the classes are not numbers.
-    """
-    classes = me.data.classes
-    table = rows.own
-    if not rows.labelled or not classes:
-        return rows
-
-    if not has_integer_names(classes):
-        require_numbers(classes)
-        return rows
-
-    class_values = np.array([float(name) for name in classes])
-    y = class_values[table.y]
-    return Aligned(rows.alignment, Examples(table.x, y, ids=table.ids, weights=table.weights), rows.part)
-
-
 async def common_rows(
     me: Party, how: PSI, known: Alignment | None = None, labelled: bool = True, missing: bool = False
 ) -> Aligned:
@@ -120,7 +47,8 @@ async def common_rows(
         me: the guest or a host, whose role receives :data:`GUEST` or :data:`HOST`.
         how: the PSI settings.
         known: the alignment from the party's checkpoint, when the program resumes.
-        labelled: whether to require that the guest has labels and no host does.
+        labelled: whether the protocol learns from the labels. If so, the guest must have labels, no host may, and the
+            plan may name no model to start from.
         missing: whether the protocol accepts missing values (NaN).
 
     Raises:
@@ -130,11 +58,13 @@ async def common_rows(
     """
     examples = me.data.train
     selected = get_selection(me)
-    _check_table(me, examples, labelled)
+    _check_table(me, examples, is_training=labelled)
 
     if selected is not None:
         y = examples.y if examples.labelled else None
-        examples = Examples(selected.read.chosen(me, examples.x), y, ids=examples.ids, weights=examples.weights)
+        selected_schema = selected.read
+        x = selected_schema.chosen(me, examples.x)  # the selected features, encoded as they were for the selection
+        examples = Examples(x, y, ids=examples.ids, weights=examples.weights)
 
     if not missing and examples.x.dtype.kind == "f" and np.isnan(examples.x).any():
         raise DataError(
@@ -152,11 +82,11 @@ async def common_rows(
     return Aligned(alignment, examples)
 
 
-def _check_table(me: Party, examples: Examples, labelled: bool) -> None:
-    """Check that this party's table fits its role; ``labelled`` is as in :func:`common_rows`."""
+def _check_table(me: Party, examples: Examples, *, is_training: bool) -> None:
+    """Check that this party's table fits its role."""
     guest = me.roster["guest"][0]
     is_guest = me.name == guest
-    if labelled:
+    if is_training:
         if "model" in me.inputs:
             raise ConfigError(
                 "[inputs] model: vertical training has no warm start, and would ignore the model; remove it"

@@ -54,20 +54,15 @@ from hansa.learners.boosting.gradient_boosting import Training
 from hansa.learners.boosting.grower import Growth, Split, build_histograms
 from hansa.learners.boosting.losses import LOSSES
 from hansa.vertical.engine import checkpoint
+from hansa.vertical.engine.aligned_labels import decode_integer_targets, derive_noise_key, randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import compute_on_start, finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.metrics import compute_metrics
 from hansa.vertical.engine.receive import expect, needed
-from hansa.vertical.engine.training_schema import TrainedOn
+from hansa.vertical.engine.training_schema import TrainedOn, get_party_columns
 from hansa.vertical.psi import common_rows as alignment_messages
-from hansa.vertical.psi.common_rows import (
-    common_rows,
-    decode_integer_targets,
-    derive_noise_key,
-    get_party_columns,
-    randomize_aligned_labels,
-)
+from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.bin_noise import randomize_bins
 from hansa.vertical.secureboost.he_backend import HEGuest, HEHost

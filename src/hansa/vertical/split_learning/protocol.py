@@ -50,6 +50,7 @@ from hansa.learners.metrics import probabilities, values
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint, masked_scores
+from hansa.vertical.engine.aligned_labels import randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment, count_train_rows
 from hansa.vertical.engine.checkpoint import Resumable, finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
@@ -58,7 +59,7 @@ from hansa.vertical.engine.receive import expect_from_each, needed
 from hansa.vertical.engine.row_weights import compute_moments, normalize_weights
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.psi import common_rows as alignment_messages
-from hansa.vertical.psi.common_rows import common_rows, randomize_aligned_labels
+from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.split_learning.distance_correlation import dcor_and_grad
 from hansa.vertical.split_learning.messages import Representation, Slopes

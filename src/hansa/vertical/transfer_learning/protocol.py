@@ -43,6 +43,7 @@ from hansa.errors import ConfigError, DataError, MessageError, NonFinite
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint
+from hansa.vertical.engine.aligned_labels import derive_noise_key
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment
 from hansa.vertical.engine.checkpoint import Resumable, finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
@@ -53,7 +54,7 @@ from hansa.vertical.engine.row_weights import compute_moments
 from hansa.vertical.linear.glm import inverse_link
 from hansa.vertical.linear.he_gradients import derive_public_key
 from hansa.vertical.psi import common_rows as alignment_messages
-from hansa.vertical.psi.common_rows import common_rows, derive_noise_key
+from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.transfer_learning.he_matmul import EncryptedMatmul
 

@@ -75,7 +75,7 @@ def _require_remaining_rows(keep: Array, incomplete: Sequence[Column], provenanc
     emptied_parties = np.setdiff1d(provenance.owner[is_party_row], provenance.owner[is_party_row & keep])
     if len(emptied_parties):
         party = min(provenance.parties[owner] for owner in emptied_parties.tolist())
-        party_rows = is_party_row & (provenance.owners == party)
+        party_rows = is_party_row & (provenance.party_names == party)
         worst = max(incomplete, key=lambda column: int(column.absent[party_rows].sum())).name
         raise DataError(
             f"missing=drop removes every row of party '{party}', where '{worst}' is missing most often; "

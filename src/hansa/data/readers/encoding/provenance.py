@@ -58,7 +58,7 @@ class Provenance:
         )
 
     @property
-    def owners(self) -> Array:
+    def party_names(self) -> Array:
         """A new array of each row's party name."""
         return np.asarray(self.parties)[self.owner]
 

@@ -131,7 +131,7 @@ class Absentees:
 
         for node in _find_waiting_nodes(plan, seats):
             needs_update = changed or node == also_to
-            if needs_update and self._connected(node) and self._peers[node].protocol >= 2:
+            if needs_update and self._connected(node) and not self._peers[node].predates_0_3:
                 self._run_events.send(node, Absences(run, record.attempt, absent.offline, absent.gone, round))
 
     def _find_absent(self, plan: Described, seats: list[Seat]) -> _Absent:

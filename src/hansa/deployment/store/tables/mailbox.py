@@ -76,6 +76,10 @@ class Mailbox:
         else:
             self._wake[peer] = wake
 
+    def put_control(self, peer: str, body: Body) -> None:
+        """Queue a control message for ``peer``. It belongs to no run, and so has no sending or receiving party."""
+        self.put(peer, run="", sender="", receiver="", body=body)
+
     def put(self, peer: str, run: str, sender: str, receiver: str, body: Body, sealed: bool = False) -> None:
         """Queue a body for ``peer``. It is sent only after the commit."""
         db = self._db

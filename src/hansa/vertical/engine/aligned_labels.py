@@ -1,0 +1,74 @@
+"""Changes to the guest's labels between alignment and training: randomized response, and decoding of integer targets."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+import numpy as np
+
+from hansa.core.examples import Examples, has_integer_names, require_numbers
+from hansa.core.party import Party
+from hansa.core.tensor import Array
+from hansa.vertical.engine.aligned_rows import Aligned
+from hansa.vertical.engine.checkpoint import compute_on_start
+
+
+async def derive_noise_key(me: Party, values: Array) -> bytes:
+    """Derive the 32-byte key for noise that is added once to this party's labels or features.
+
+    Every attempt at a run must use the same key, because fresh noise would spend the privacy budget again. The key is
+    therefore a hash of a signature that never leaves the party; Ed25519 signatures are deterministic (RFC 8032).
+    """
+    signature = await me.sign("exchanged labels", blake2b(np.ascontiguousarray(values).tobytes()).digest())
+    return blake2b(signature, digest_size=32, person=b"hansa.labels").digest()
+
+
+async def randomize_aligned_labels(me: Party, rows: Aligned, epsilon: float | None, classes: int = 2) -> Aligned:
+    """Return the rows with randomized response applied to all labels; unchanged at a host, or if ``epsilon`` is None.
+
+    The test rows are included, because every node of a run can fetch its metrics. A label's noise depends on its
+    position in the table, so an attempt that aligns the rows in another order repeats it.
+
+    Args:
+        me: the party.
+        rows: the result of :func:`~hansa.vertical.psi.common_rows.common_rows`.
+        epsilon: the epsilon of label DP.
+        classes: the number of classes, if it exceeds the largest aligned label plus one.
+    """
+    if epsilon is None or not rows.labelled:
+        return rows
+
+    from hansa.vertical.engine.randomized_response import randomize_labels  # needs the vertical extra
+
+    table = rows.own  # all of the party's rows, whether they are in the intersection or not
+    aligned_indices = rows.rows
+    labels = np.zeros_like(table.y)
+    labels[aligned_indices] = rows.y  # classes that occur only outside the intersection do not count
+    key = await derive_noise_key(me, table.y)
+    labels = await compute_on_start(me, randomize_labels, labels, epsilon, key, classes)
+
+    return _replace_labels(rows, labels)
+
+
+def decode_integer_targets(me: Party, rows: Aligned) -> Aligned:
+    """Return the rows for a model of numbers: targets that the source read as classes, such as counts, get their values.
+
+    Raises:
+        ConfigError: the classes are not numbers.
+    """
+    classes = me.data.classes
+    if not rows.labelled or not classes:
+        return rows
+
+    if not has_integer_names(classes):
+        require_numbers(classes)  # what passes, such as two named classes, keeps its class indices
+        return rows
+
+    class_values = np.array([float(name) for name in classes])
+    return _replace_labels(rows, class_values[rows.own.y])
+
+
+def _replace_labels(rows: Aligned, labels: Array) -> Aligned:
+    """Return the same aligned rows with other labels, which are given for all rows of the party's table."""
+    table = rows.own
+    return Aligned(rows.alignment, Examples(table.x, labels, ids=table.ids, weights=table.weights), rows.part)
