@@ -17,39 +17,28 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple, final
+from collections.abc import Sequence
+from typing import Final, NamedTuple, final
 
-import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from hansa.auditing.observation import (
+    Observation,
+    observe_run,
+)
 from hansa.core.examples import Shard
-from hansa.core.learner import uses_dp_sgd
-from hansa.core.params import Params
 from hansa.core.privacy.claim import Adjacency, DPClaim, Unit, format_scope
-from hansa.core.protocol import View
-from hansa.core.tensor import Tensor
 from hansa.data import FederatedData
 from hansa.errors import AuditError, ConfigError
 from hansa.plan import Plan
 from hansa.privacy.claims import list_claims
 from hansa.privacy.empirical_epsilon import PREDICTABLE_NOISE, two_sample_bound
 from hansa.simulation.plan_data import split_for_audit
-from hansa.simulation.simulate import simulate
 
 Floats = npt.NDArray[np.float64]
-Observation = dict[str, npt.NDArray[np.float32]]
-"""One run's outputs by name, each flattened. A string is part of the name, with the value 1."""
 
 _MIN_RUNS: Final = 20
-_MESSAGES_PER_LINK: Final = 2
-"""How many messages of one type between two parties are read in full; later ones are only counted."""
-_MAX_ELEMENTS: Final = 50_000
-"""The number of elements of a tensor that are read, evenly spaced."""
-_TEST_METRICS: Final = ("test_", "best_", "party_")
-_METRIC_MESSAGES: Final = ("hansa.scores", "hansa.examined", "hansa.peer-scores", "hansa.measured")
-"""The metrics and the messages that carry them, which every claim excludes."""
 _BLIND_SPOTS: Final = (
     "test metrics, which the claim excludes",
     "leaks that only other pairs of datasets show",
@@ -105,12 +94,33 @@ class _FeatureTable(NamedTuple):
     Args:
         outputs: the name of each output.
         output_of_feature: each feature's index into ``outputs``.
-        features: shape (runs, features).
+        features: shape (runs, features). The first half of the runs is on the data, and the second on its neighbour.
     """
 
     outputs: list[str]
     output_of_feature: npt.NDArray[np.intp]
     features: Floats
+
+    @property
+    def on_data(self) -> Floats:
+        """The features of the runs on the data."""
+        return self.features[: len(self.features) // 2]
+
+    @property
+    def on_neighbour(self) -> Floats:
+        """The features of the runs on the neighbouring data."""
+        return self.features[len(self.features) // 2 :]
+
+
+class _LinearAttack(NamedTuple):
+    """A classifier that guesses from a run's features on which of the two datasets it ran."""
+
+    weights: Floats
+    threshold: float
+
+    def guess(self, features: Floats) -> Floats:
+        """Return for each run 1 if it seems to be on the data, and 0 if on the neighbour."""
+        return (features @ self.weights > self.threshold).astype(np.float64)
 
 
 def audit_end_to_end(
@@ -150,27 +160,20 @@ def audit_end_to_end(
     _check_stability(data, neighbour, claim.unit, trains="learner" in plan.protocol.uses)
 
     # Every run has its own seed.
-    observations = [_observe(plan.with_seed(seed + 2 * run), data, claim) for run in range(runs)]
-    observations += [_observe(plan.with_seed(seed + 2 * run + 1), neighbour, claim) for run in range(runs)]
+    observations = [observe_run(plan.with_seed(seed + 2 * run), data, claim) for run in range(runs)]
+    observations += [observe_run(plan.with_seed(seed + 2 * run + 1), neighbour, claim) for run in range(runs)]
     table = _tabulate(observations)
-    _check_noiseless_outputs(table, runs)
+    _check_noiseless_outputs(table)
 
     # Train a linear attack on a third of the runs, and let it guess the dataset of the others.
-    on_data = table.features[:runs]
-    on_neighbour = table.features[runs:]
     n_train = runs // 3
-    weights = _train_attack(on_data[:n_train], on_neighbour[:n_train])
-
-    # The threshold lies midway between the two datasets' mean scores, and a guess of 1 means ``data``.
-    threshold = (on_data[:n_train] + on_neighbour[:n_train]).mean(axis=0) @ weights / 2
-    guesses_on_data = (on_data[n_train:] @ weights > threshold).astype(np.float64)
-    guesses_on_neighbour = (on_neighbour[n_train:] @ weights > threshold).astype(np.float64)
+    attack = _train_attack(table.on_data[:n_train], table.on_neighbour[:n_train])
+    guesses_on_data = attack.guess(table.on_data[n_train:])
+    guesses_on_neighbour = attack.guess(table.on_neighbour[n_train:])
 
     epsilon = two_sample_bound(guesses_on_data, guesses_on_neighbour, delta, confidence)
     if epsilon > claimed:
-        # An output's influence is the sum, over its features, of how much each one moves the score.
-        influence = np.bincount(table.output_of_feature, np.abs(weights) * table.features.std(axis=0))
-        strongest = table.outputs[int(influence.argmax())]
+        strongest = _find_strongest_output(table, attack)
         raise AuditError(
             f"privacy claim refuted: the empirical epsilon is at least {epsilon:.3g}, but {claimed:.3g} is claimed for "
             f"this pair {format_scope(delta, claim.unit, adjacency)}; the attack relies most on {strongest}"
@@ -189,23 +192,29 @@ def audit_end_to_end(
     )
 
 
-def _check_noiseless_outputs(table: _FeatureTable, runs: int) -> None:
+def _find_strongest_output(table: _FeatureTable, attack: _LinearAttack) -> str:
+    """Return the name of the output on which the attack relies most."""
+    # An output's influence is the sum, over its features, of how much each one moves the score.
+    influence = np.bincount(table.output_of_feature, np.abs(attack.weights) * table.features.std(axis=0))
+    return table.outputs[int(influence.argmax())]
+
+
+def _check_noiseless_outputs(table: _FeatureTable) -> None:
     """Check that no feature is constant on each dataset, and yet differs between the two.
 
     Raises:
         AuditError: one is.
     """
-    on_data = table.features[:runs]
-    on_neighbour = table.features[runs:]
-    is_constant = (np.ptp(on_data, axis=0) == 0) & (np.ptp(on_neighbour, axis=0) == 0)
-    is_revealing = is_constant & (on_data[0] != on_neighbour[0])
+    is_constant = (np.ptp(table.on_data, axis=0) == 0) & (np.ptp(table.on_neighbour, axis=0) == 0)
+    is_revealing = is_constant & (table.on_data[0] != table.on_neighbour[0])
     if not is_revealing.any():
         return
 
     names = dict.fromkeys(table.outputs[index] for index in table.output_of_feature[is_revealing])
     differing = "; ".join(list(names)[:3])
+    n_runs = len(table.features)
     raise AuditError(
-        f"privacy claim refuted: without noise, these outputs tell the datasets apart in all {2 * runs} runs: {differing}"
+        f"privacy claim refuted: without noise, these outputs tell the datasets apart in all {n_runs} runs: {differing}"
     )
 
 
@@ -235,11 +244,12 @@ def _select_claim(plan: Plan, data: FederatedData, neighbour: FederatedData) -> 
         return _PairClaim(claim, claim.replace_epsilon, claim.delta, "replace-one")
 
     # A replacement is a removal and an addition, so group privacy applies (Dwork and Roth, 2014, section 2.3).
-    group_delta = (1 + math.exp(min(claim.epsilon, 100.0))) * claim.delta
+    group_delta = (1 + math.exp(min(claim.epsilon, 100.0))) * claim.delta  # the cap avoids an overflow
     return _PairClaim(claim, 2 * claim.epsilon, min(1.0, group_delta), "replace-one")
 
 
 def _count_rows(data: FederatedData) -> npt.NDArray[np.int64]:
+    """Return each party's number of rows, both training and test."""
     shards = (data.shard(party) for party in range(len(data)))
     return np.array([len(shard.train) + len(shard.test) for shard in shards])
 
@@ -276,86 +286,6 @@ def _count_examples(shard: Shard, *, include_test: bool) -> Counter[bytes]:
     return Counter(x.tobytes() + y.tobytes() for part in parts for x, y in zip(part.x, part.y, strict=True))
 
 
-def _observe(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
-    """Run the plan once and return the attacker's view."""
-    roles = plan.protocol.roles(plan.learner, plan.aggregation)
-    servers = [name for name, role in roles.items() if not role.multi_party]
-    run = simulate(plan, data, record=(*servers, *data.names), progress=False)
-
-    outputs: dict[str, Any] = {"status": run.status, "cause": run.cause, "model": run.params}
-    outputs |= {f"result of {name}": run.results.get(name) for name in servers}
-    for record in run.history:
-        metrics = {name: value for name, value in record.metrics.items() if not name.startswith(_TEST_METRICS)}
-        fields = {name: getattr(record, name) for name in ("note", "verdicts", "invited", "credits")}
-        outputs[f"round {record.round}"] = metrics | fields
-
-    # A server that is trusted to add the noise receives updates without any.
-    is_server_trusted = claim.mechanism.startswith(("central", "DP-FTRL"))
-    receivers = [name for name in run.journals if not (is_server_trusted and name in servers)]
-    outputs |= _collect_messages({name: run.view(name) for name in receivers})
-
-    # Under DP-SGD, the numbers of training examples are public, so the outputs that only state them are dropped.
-    public_counts = set()
-    if uses_dp_sgd(plan.learner):
-        public_counts = {*data.sizes.tolist(), int(data.sizes.sum())}
-
-    observation = {}
-    for name, output in outputs.items():
-        for path, values in _flatten(name, output):
-            is_count = path.endswith((".examples", ".weight")) and values.size == 1
-            if not (is_count and values.item() in public_counts):
-                observation[path] = values
-
-    return observation
-
-
-def _collect_messages(views: Mapping[str, View]) -> dict[str, Any]:
-    """Return the first messages on each link and the number of all, except for those that carry metrics."""
-    outputs: dict[str, Any] = {}
-    counts: Counter[str] = Counter()
-    for receiver, view in views.items():
-        for sender, message in view.messages:
-            if message.tag.partition("/")[0] in _METRIC_MESSAGES:
-                continue
-
-            link = f"{type(message).__name__} from {sender} to {receiver}"
-            counts[link] += 1
-            if counts[link] <= _MESSAGES_PER_LINK:
-                outputs[f"{link} #{counts[link]}"] = message
-
-    outputs["number of"] = counts
-    return outputs
-
-
-def _flatten(path: str, value: Any) -> Iterator[tuple[str, npt.NDArray[np.float32]]]:
-    """Yield the leaves of a message, record or result, as the entries of an :data:`Observation` under ``path``."""
-    if isinstance(value, Params):
-        value = value.flat
-    elif isinstance(value, Tensor):
-        value = value.array
-
-    if isinstance(value, np.ndarray | np.number | int | float) and np.asarray(value).dtype.kind in "biuf":
-        stride = 1 + np.size(value) // _MAX_ELEMENTS
-        elements = np.ravel(value)[::stride]
-        # The clip keeps NaN and overflow as visible outliers whose squares still fit in float32.
-        finite = np.nan_to_num(elements.astype(np.float64), nan=-1e15).clip(-1e15, 1e15)
-        name = f"{path} of shape {np.shape(value)}" if np.ndim(value) else path
-        yield name, finite.astype(np.float32)
-    elif isinstance(value, bytes | memoryview):
-        yield f"length of {path}", np.array([len(value)], np.float32)
-    elif isinstance(value, str):
-        yield f"{path} = {value!r}", np.ones(1, np.float32)
-    elif isinstance(value, Mapping):
-        for key, item in value.items():
-            yield from _flatten(f"{path}.{key}", item)
-    elif isinstance(value, list | tuple):
-        yield from _flatten(path, dict(enumerate(value)))
-    elif isinstance(value, msgspec.Struct):
-        yield from _flatten(path, msgspec.structs.asdict(value))
-    elif dataclasses.is_dataclass(value):
-        yield from _flatten(path, {field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
-
-
 def _tabulate(observations: Sequence[Observation]) -> _FeatureTable:
     """Turn the observations of all runs into features.
 
@@ -373,8 +303,8 @@ def _tabulate(observations: Sequence[Observation]) -> _FeatureTable:
     return _FeatureTable(list(sizes), output_of_feature, np.hstack(blocks))
 
 
-def _train_attack(on_data: Floats, on_neighbour: Floats) -> Floats:
-    """Return the weights of a diagonal linear discriminant, on all features or only on the significant ones.
+def _train_attack(on_data: Floats, on_neighbour: Floats) -> _LinearAttack:
+    """Fit a diagonal linear discriminant on the significant features, or on all if none is significant.
 
     A feature's weight is the difference of its means on the two datasets, divided by the sum of its variances. Both
     arguments have the shape (runs, features).
@@ -389,4 +319,9 @@ def _train_attack(on_data: Floats, on_neighbour: Floats) -> Floats:
     # Among d features without signal, the largest t statistic is near sqrt(2 ln d).
     significant = t > 1.5 * math.sqrt(2 * math.log(len(t)))
     weights: Floats = difference / variance
-    return np.where(significant, weights, 0.0) if significant.any() else weights
+    if significant.any():
+        weights = np.where(significant, weights, 0.0)
+
+    # The threshold lies midway between the two datasets' mean scores.
+    threshold = (on_data + on_neighbour).mean(axis=0) @ weights / 2
+    return _LinearAttack(weights, threshold)

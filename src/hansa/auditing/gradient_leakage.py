@@ -1,4 +1,9 @@
-"""Gradient leakage audit: run gradient inversion attacks on the server's view and score the reconstructions."""
+"""Gradient leakage audit: run gradient inversion attacks on the server's view and score the reconstructions.
+
+:func:`audit_leak` records the updates of a plan's first round, and hands each to an :class:`_Attacker`. That recovers
+the labels from the last layer, runs each inversion attack, and scores its guesses against the true examples. The score
+is the peak signal-to-noise ratio (PSNR) in dB. The baseline is the PSNR of the mean example, which needs no attack.
+"""
 
 from __future__ import annotations
 
@@ -259,10 +264,12 @@ def _build_imprinted_model(plan: Plan, data: FederatedData) -> Params:
     Raises:
         ConfigError: the model's first two layers are not dense.
     """
+    # An example's brightness is the mean of its features.
     examples, _ = data.example.base
     brightness = examples.reshape(len(examples), -1).mean(1, dtype=np.float64)
     distribution = NormalDist(float(brightness.mean()), float(brightness.std()) or 1.0)
-    model = imprinted(check(plan, data), data.example.shape, distribution)
+    initial_model = check(plan, data)
+    model = imprinted(initial_model, data.example.shape, distribution)
     if model is None:
         raise ConfigError(
             "audit_leak: the imprint attack (altered=True) needs a model whose first two layers are dense"
@@ -293,17 +300,21 @@ class _Attacker:
         self.has_classes = targets.dtype.kind in "iu"
         self.low = float(features.min())
         self.high = float(features.max())
-        self.mean = features.mean(0, dtype=np.float64)
+        self.mean_example = features.mean(0, dtype=np.float64)
 
+        # `_score_reconstructions` adds one array of PSNRs per party, and updates the best reconstructions.
         self.psnr: dict[str, list[Array]] = {name: [] for name in inversions}
         self.baseline_psnr: list[Array] = []
         self.best: list[Reconstruction] = []
-        self.applicable: set[str] = set()  # the attacks that have returned candidates
+
+        # `_run_inversion` records which attacks have returned candidates, and why others could not run.
+        self.applicable: set[str] = set()
         self.limitations = dict.fromkeys(limitations)  # an ordered set
 
+        # `_score_labels` counts all labels, the recovered ones, and those that a guess of uniform classes matches.
         self.n_labels = 0
         self.n_recovered_labels = 0
-        self.n_baseline_labels = 0  # those that a guess of uniform classes matches
+        self.n_baseline_labels = 0
 
     @property
     def span(self) -> float:
@@ -312,28 +323,28 @@ class _Attacker:
 
     def attack(self, update: ObservedUpdate, shards: Sequence[tuple[str, Examples]], key: Key) -> None:
         """Attack one update, and compare the candidates with the examples that produced it."""
-        labels = _infer_labels(self.learner, update, self.mean.shape) if self.has_classes else None
+        shape = self.mean_example.shape
+        labels = _infer_labels(self.learner, update, shape) if self.has_classes else None
         if labels is not None:
             self._score_labels(update, shards, labels)
 
-        knowledge = Knowledge(self.learner, self.mean.shape, labels)
-        candidates = {name: self._run(name, update, knowledge, key.child(name)) for name in self.inversions}
-        for name, part in shards:
-            if len(part):
-                self._compare(name, part.x, candidates)
+        knowledge = Knowledge(self.learner, shape, labels)
+        candidates = {name: self._run_inversion(name, update, knowledge, key.child(name)) for name in self.inversions}
+        for party, examples in shards:
+            if len(examples):
+                self._score_reconstructions(party, examples.x, candidates)
 
     def _score_labels(self, update: ObservedUpdate, shards: Sequence[tuple[str, Examples]], labels: Array) -> None:
         """Count the true labels that the recovered ``labels`` match, and those that a guess of uniform classes matches."""
         truth = np.concatenate([part.y for _, part in shards])
-        *_, last_bias_gradient = update.slopes().values()
-        n_classes = len(last_bias_gradient)
+        n_classes = len(_get_last_gradient(update))
         uniform_labels = np.arange(update.examples) % n_classes
 
         self.n_labels += update.examples
         self.n_recovered_labels += _count_common_labels(truth, labels)
         self.n_baseline_labels += _count_common_labels(truth, uniform_labels)
 
-    def _run(self, name: str, update: ObservedUpdate, knowledge: Knowledge, key: Key) -> Array:
+    def _run_inversion(self, name: str, update: ObservedUpdate, knowledge: Knowledge, key: Key) -> Array:
         """Return an attack's candidates, or the mean example if it has none."""
         try:
             candidates = self.inversions[name](update, knowledge, key)
@@ -342,14 +353,14 @@ class _Attacker:
             candidates = np.zeros(0)
 
         if not len(candidates):
-            return self.mean[None]
+            return self.mean_example[None]
 
         self.applicable.add(name)
         return np.nan_to_num(candidates).clip(self.low, self.high)
 
-    def _compare(self, party: str, originals: Array, candidates: Mapping[str, Array]) -> None:
+    def _score_reconstructions(self, party: str, originals: Array, candidates: Mapping[str, Array]) -> None:
         """Record each attack's PSNR on each of a party's examples, and keep the best reconstructions so far."""
-        baseline = psnr(originals, np.broadcast_to(self.mean, originals.shape), self.span)
+        baseline = psnr(originals, np.broadcast_to(self.mean_example, originals.shape), self.span)
         nearest = {name: pool[nearest_to(originals, pool)] for name, pool in candidates.items()}
         psnr_by_attack = {name: psnr(originals, closest, self.span) for name, closest in nearest.items()}
         for name, ratios in psnr_by_attack.items():
@@ -379,10 +390,15 @@ class _Attacker:
         )
 
 
+def _get_last_gradient(update: ObservedUpdate) -> Array:
+    """Return the gradient of the model's last tensor. In a classifier, that is a bias with one element per class."""
+    *_, last = update.slopes().values()
+    return last
+
+
 def _infer_labels(learner: Learner, update: ObservedUpdate, shape: tuple[int, ...]) -> Array | None:
     """Return the labels recovered from the last layer, or None if it is not a classification layer."""
-    # In a classifier, the last tensor is the output layer's bias, which has one element per class.
-    *_, last = update.slopes().values()
+    last = _get_last_gradient(update)
     if not isinstance(learner, SupportsPredict) or last.ndim != 1 or len(last) < 2:
         return None
 
@@ -411,7 +427,8 @@ def infer_image_shape(shape: tuple[int, ...]) -> tuple[int, ...] | None:
     >>> infer_image_shape((64,)), infer_image_shape((3, 32, 32)), infer_image_shape((13,))
     ((8, 8), (3, 32, 32), None)
     """
-    if len(shape) == 2 or (len(shape) == 3 and shape[0] in (1, 3)):
+    is_channels_first = len(shape) == 3 and shape[0] in (1, 3)
+    if len(shape) == 2 or is_channels_first:
         return shape
     if len(shape) != 1:
         return None

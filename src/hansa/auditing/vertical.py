@@ -127,6 +127,37 @@ class _Findings:
     unseen: list[str] = field(default_factory=list)
 
 
+@dataclass(frozen=True)
+class _Training:
+    """A simulated training, and the truth against which attacks on it are scored.
+
+    Args:
+        plan, data: the arguments of :func:`audit_vertical`.
+        run: the finished run, with the views of the guest and of every host.
+        guest, hosts: the parties' tables, in their own order of rows.
+        aligned: the rows of the guest's table in the order that all parties share.
+        n_train: how many of those are training rows.
+    """
+
+    plan: Plan
+    data: Mapping[str, Any]
+    run: Any
+    guest: Examples
+    hosts: Mapping[str, Examples]
+    aligned: Array
+    n_train: int
+
+    @property
+    def y_train(self) -> Array:
+        """The true labels of the training rows, in the aligned order."""
+        return self.guest.y[self.aligned[: self.n_train]]
+
+    @property
+    def test_rows(self) -> Array:
+        """The test rows of the guest's table."""
+        return self.aligned[self.n_train :]
+
+
 def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
     """Simulate a vertical plan, and run the attacks that apply to its protocol.
 
@@ -148,31 +179,18 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
             "the vertical audit needs tables that hold only the selected columns; remove [inputs] columns"
         )
 
-    by_role = assign_for_plan(plan, data)
-    guest = by_role["guest"].shard(0).train
-    hosts = {name: by_role["host"].shard(index).train for index, name in enumerate(by_role["host"].names)}
-    run: Any = simulate(plan, data, record=("guest", *hosts), progress=False).raise_if_failed()
-
-    # The guest's rows in the aligned order: the training rows first, and then the test rows.
-    guest_part = run.results["guest"].own if isinstance(protocol, SecureBoost) else run.results["guest"]
-    aligned = guest_part.alignment.rows.array
-    n_rows = len(aligned)
-    n_train = count_train_rows(n_rows, protocol.test)
-    y_train = guest.y[aligned[:n_train]]
-
+    training = _simulate_training(plan, protocol, data)
     if isinstance(protocol, SecureBoost):
-        findings = _attack_secureboost(protocol, run, hosts, n_train)
+        findings = _attack_secureboost(protocol, training)
     elif isinstance(protocol, SplitLearning):
-        findings = _attack_split_learning(protocol, run, hosts, y_train)
+        findings = _attack_split_learning(protocol, training)
     else:
-        findings = _attack_regression(plan, protocol, data, hosts, guest, y_train=y_train, n_rows=n_rows)
+        findings = _attack_regression(protocol, training)
 
-    test_rows = aligned[n_train:]
-    exact_metrics = None
-    if len(test_rows):
-        test_weights = None if guest.weights is None else guest.weights[test_rows]
-        exact_metrics = _has_exact_metrics(run, data, test_rows, guest.y[test_rows], test_weights)
-    if exact_metrics and _must_flip(protocol.label_epsilon, len(test_rows)):
+    # Metrics of the true labels refute label DP only if randomized response should have changed a test label.
+    n_test = len(training.test_rows)
+    exact_metrics = _has_exact_metrics(training) if n_test else None
+    if exact_metrics and _must_flip(protocol.label_epsilon, n_test):
         findings.refuted.append("label_epsilon covers the metrics")
 
     if protocol.label_epsilon is not None:
@@ -188,43 +206,50 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
     )
 
 
-def _attack_secureboost(protocol: SecureBoost, run: Any, hosts: Mapping[str, Examples], n_train: int) -> _Findings:
+def _simulate_training(
+    plan: Plan, protocol: SecureBoost | VerticalRegression | MPCRegression | SplitLearning, data: Mapping[str, Any]
+) -> _Training:
+    """Run the plan, and record the views of the guest and the hosts."""
+    by_role = assign_for_plan(plan, data)
+    guest = by_role["guest"].shard(0).train
+    hosts = {name: by_role["host"].shard(index).train for index, name in enumerate(by_role["host"].names)}
+    run: Any = simulate(plan, data, record=("guest", *hosts), progress=False).raise_if_failed()
+
+    guest_part = run.results["guest"].own if isinstance(protocol, SecureBoost) else run.results["guest"]
+    aligned = guest_part.alignment.rows.array
+    n_train = count_train_rows(len(aligned), protocol.test)
+    return _Training(plan=plan, data=data, run=run, guest=guest, hosts=hosts, aligned=aligned, n_train=n_train)
+
+
+def _attack_secureboost(protocol: SecureBoost, training: _Training) -> _Findings:
     """Let the guest reconstruct each host's binned table."""
     return _Findings(
         defence=f"bin_noise = {protocol.bin_noise:g}",
-        attacks=list(_reconstruct_bins(run, hosts, n_train)),
+        attacks=list(_reconstruct_bins(training.run, training.hosts, training.n_train)),
         unseen=["the true split directions of test rows and predictions; labels inferred from shared leaves"],
     )
 
 
-def _attack_split_learning(
-    protocol: SplitLearning, run: Any, hosts: Mapping[str, Examples], y_train: Array
-) -> _Findings:
+def _attack_split_learning(protocol: SplitLearning, training: _Training) -> _Findings:
     """Let each host infer the labels from the gradients that it received."""
     findings = _Findings(defence=f"label_defense = {protocol.label_defense}")
     findings.unseen.append("model completion, and the guest's inversion of the embeddings")
 
+    run = training.run
+    y_train = training.y_train
     if _allows_gradient_attacks(y_train):
-        for host in hosts:
+        for host in training.hosts:
             findings.attacks += attack_gradients(run.view(host), run.results[host], y_train)
     else:
         findings.unseen.append("gradient attacks, which need binary labels, with both classes among the known rows")
     return findings
 
 
-def _attack_regression(
-    plan: Plan,
-    protocol: VerticalRegression | MPCRegression,
-    data: Mapping[str, Any],
-    hosts: Mapping[str, Examples],
-    guest: Examples,
-    *,
-    y_train: Array,
-    n_rows: int,
-) -> _Findings:
+def _attack_regression(protocol: VerticalRegression | MPCRegression, training: _Training) -> _Findings:
     """Let the hosts solve their first gradient for the labels of the first batch."""
     findings = _Findings(defence="target noise")
 
+    y_train = training.y_train
     n_batches = 1 if protocol.batch_size is None else max(1, len(y_train) // protocol.batch_size)
     batch_size = len(y_train) // n_batches
     obstacle = _explain_no_lattice(protocol, y_train[:batch_size])
@@ -232,8 +257,8 @@ def _attack_regression(
         findings.unseen.append(f"the lattice attack: {obstacle}")
         return findings
 
-    assert isinstance(protocol, VerticalRegression)
-    attack = _attack_first_gradient(plan, protocol, data, hosts, guest, batch_size=batch_size, n_rows=n_rows)
+    assert isinstance(protocol, VerticalRegression)  # mpc_regression always has an obstacle
+    attack = _attack_first_gradient(protocol, training, batch_size)
     findings.attacks.append(attack)
     if attack.score == 1:
         findings.refuted.append("hosts cannot solve their gradients for all labels")
@@ -311,6 +336,7 @@ def _score_gradients(gradients: Array, known_labels: Array) -> Array:
 
 
 def _count_known(rows: int) -> int:
+    """Return how many of the first training rows have labels that an attacking host knows."""
     return min(_KNOWN_LABELS, rows // 4)
 
 
@@ -357,25 +383,23 @@ def _explain_no_lattice(protocol: VerticalRegression | MPCRegression, batch_labe
     return "" if find_spec("fpylll") else "it needs 'pip install fpylll cysignals'"
 
 
-def _attack_first_gradient(
-    plan: Plan,
-    protocol: VerticalRegression,
-    data: Mapping[str, Any],
-    hosts: Mapping[str, Examples],
-    guest: Examples,
-    batch_size: int,
-    n_rows: int,
-) -> VerticalAttack:
-    """Train one SGD step of size 1 on one batch, so that the hosts' weights are their negated first gradient."""
-    test_fraction = 1 - batch_size / n_rows  # leaves exactly one batch to train on
+def _attack_first_gradient(protocol: VerticalRegression, training: _Training, batch_size: int) -> VerticalAttack:
+    """Run the lattice attack on the hosts' first gradient.
+
+    To obtain that gradient, a second run takes one SGD step of size 1 on one batch. The hosts' weights are then its
+    negation.
+    """
+    test_fraction = 1 - batch_size / len(training.aligned)  # leaves exactly one batch to train on
     one_step = replace(protocol, epochs=1, batch_size=None, test=test_fraction, optimizer=SGD(1.0), l1=0.0, l2=0.0)
-    results: Any = simulate(replace(plan, protocol=one_step, data=None), data, progress=False).raise_if_failed().results
+    one_step_plan = replace(training.plan, protocol=one_step, data=None)
+    results: Any = simulate(one_step_plan, training.data, progress=False).raise_if_failed().results
 
     def get_batch_rows(party: str) -> Array:
         rows: Array = results[party].alignment.rows.array[:batch_size]
         return rows
 
-    y = guest.y[get_batch_rows("guest")]
+    hosts = training.hosts
+    y = training.guest.y[get_batch_rows("guest")]
     columns = [encode_features(results[host], table.x[get_batch_rows(host)]) for host, table in hosts.items()]
 
     # The weights are X^T (2y - 1) / (2 * batch_size), plus any noise. The attack needs X^T (2y - 1) in fixed point.
@@ -395,17 +419,26 @@ def _attack_first_gradient(
     )
 
 
-def _has_exact_metrics(
-    run: Any, data: Mapping[str, Any], test_rows: Array, y: Array, weights: Array | None
-) -> bool | None:
-    """Return whether the run's metrics are those of the true test labels; None if they cannot be recomputed."""
+def _predict_test_rows(training: _Training) -> Array:
+    """Return the trained model's predictions for the test rows, from a run of ``joint_prediction``."""
     scoring = Plan(JointPrediction(), inputs={"model": "run:training"})
-    predictions: Any = simulate(scoring, data, inputs={"model": run}, progress=False).raise_if_failed().results["guest"]
+    run = simulate(scoring, training.data, inputs={"model": training.run}, progress=False).raise_if_failed()
+    predictions: Any = run.results["guest"]
 
     # The predictions cover all rows in another order, so look up the position of each test row.
     order = np.argsort(predictions.rows.array)
-    positions = order[np.searchsorted(predictions.rows.array, test_rows, sorter=order)]
-    predicted = predictions.values.array[positions]
+    positions = order[np.searchsorted(predictions.rows.array, training.test_rows, sorter=order)]
+    predicted: Array = predictions.values.array[positions]
+    return predicted
+
+
+def _has_exact_metrics(training: _Training) -> bool | None:
+    """Return whether the run's metrics are those of the true test labels; None if they cannot be recomputed."""
+    run = training.run
+    guest = training.guest
+    y = guest.y[training.test_rows]
+    weights = None if guest.weights is None else guest.weights[training.test_rows]
+    predicted = _predict_test_rows(training)
 
     part = run.results["guest"]
     is_network = isinstance(part, NetworkPart)

@@ -138,6 +138,7 @@ def select_published(component: Any) -> Any:
 
 
 def _has_default_or_paillier_scheme(protocol: Any) -> bool:
+    """Return whether a protocol has the setting ``scheme``, and it is at its default or ``"paillier"``."""
     for field in fields(protocol):
         if field.name == "scheme":
             return protocol.scheme in (field.default, "paillier")
@@ -190,7 +191,7 @@ def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Const
     elif not name and "aggregation" not in protocol.uses:  # a plugin that exchanges data in its own way
         yield from _list_undeclared(protocol)
 
-    if not name:
+    if not name:  # The rest concerns built-in protocols and their subclasses.
         return
 
     if name == "psi":
@@ -205,26 +206,33 @@ def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Const
         yield c.RANDOMIZED_RESPONSE
     if getattr(protocol, "record_level_dp", None) is not None:
         yield c.ADDITIVE_NOISE
+
     if name == "vertical_regression" and protocol.family in ("exponential", "poisson"):
         yield c.HE_REGRESSION_FAMILIES
+    elif name == "mpc_regression":
+        yield from _list_for_mpc_regression(protocol)
+    elif name == "split_learning":
+        yield from _list_for_split_learning(protocol)
 
-    if name == "mpc_regression":
-        if protocol.encryption is not None:
-            yield structs.replace(
-                c.OKAMOTO_UCHIYAMA, alternative="remove encryption, so that a dealer makes the triples"
-            )
-        if protocol.l1:
-            yield c.SECURE_COMPARISON
-        if protocol.family == "poisson":
-            yield c.SECURE_EXPONENTIAL
 
-    if name == "split_learning":
-        if protocol.label_defense != "none":
-            yield c.GRADIENT_PERTURBATION
-        if protocol.noise_multiplier:
-            yield c.ADDITIVE_NOISE
-        if protocol.secure_sum:
-            yield c.PAIRWISE_MASKS
+def _list_for_mpc_regression(protocol: Any) -> Iterator[Construction]:
+    """Yield the constructions that the settings of ``mpc_regression`` add."""
+    if protocol.encryption is not None:
+        yield structs.replace(c.OKAMOTO_UCHIYAMA, alternative="remove encryption, so that a dealer makes the triples")
+    if protocol.l1:
+        yield c.SECURE_COMPARISON
+    if protocol.family == "poisson":
+        yield c.SECURE_EXPONENTIAL
+
+
+def _list_for_split_learning(protocol: Any) -> Iterator[Construction]:
+    """Yield the constructions that the settings of ``split_learning`` add."""
+    if protocol.label_defense != "none":
+        yield c.GRADIENT_PERTURBATION
+    if protocol.noise_multiplier:
+        yield c.ADDITIVE_NOISE
+    if protocol.secure_sum:
+        yield c.PAIRWISE_MASKS
 
 
 def _list_for_psi(psi: Any, inputs: Collection[str]) -> Iterator[Construction]:

@@ -3,6 +3,9 @@
 The reader reports each validation error with its path and continues, so that the user sees all errors at once. Every
 reading function therefore takes the value's dotted path and a callback ``note``, and instead of raising it calls
 ``note`` and returns :data:`MISSING`. A container with such an item is :data:`MISSING` too, without a second error.
+
+A renamed setting has two spellings. Users see the *standard* one. The dataclass's field keeps the *former* one, which
+digests use and which is therefore also called *canonical*; see :mod:`hansa.config.spellings`.
 """
 
 from __future__ import annotations
@@ -115,6 +118,7 @@ def write(value: Any, defaults: bool = False, *, spelling: spellings.Spelling = 
 
 
 def _write_dataclass(value: Any, defaults: bool, spelling: spellings.Spelling) -> dict[str, Any]:
+    """Return a dataclass as a table of its settings, with its ``name`` if plans select it by one."""
     kind = type(value)
     table: dict[str, Any] = {}
     name = type_name(kind)
@@ -158,6 +162,7 @@ def display_name(kind: type) -> str:
 
 @lru_cache(maxsize=1024)
 def _type_name(kind: Hashable) -> str | None:
+    """Implement :func:`type_name` with a cache, because the search may import registry entries."""
     assert isinstance(kind, type)
     for group in registry.GROUPS:
         name = registry.name_of(group, kind)
@@ -174,7 +179,6 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
     """Construct the dataclass ``kind`` from ``table``, whose keys may use standard or former spellings."""
     hints = _hints(kind)
     renames = spellings.renames_of(kind)
-
     fields = {field.name: field for field in list_setting_fields(kind)}
 
     # Read every setting that the table has, and then check that it has all the required ones.
@@ -263,6 +267,7 @@ def _read_annotated(arguments: tuple[Any, ...], data: Any, path: str, note: Note
 
 
 def _read_dataclass(kind: Any, data: Any, path: str, note: Note) -> Any:
+    """Read a table as the dataclass ``kind``. Its ``name`` is ignored, since there is no choice of class."""
     if not isinstance(data, Mapping):
         note(path, f"expected a table, got {_describe_type(data)}")
         return MISSING
@@ -328,6 +333,7 @@ def _read_first_fit(choices: list[Any], data: Any, path: str, note: Note) -> Any
 
 
 def _read_tuple(arguments: tuple[Any, ...], data: Any, path: str, note: Note) -> Any:
+    """Read a list as a tuple. ``arguments`` are those of ``tuple[A, B]`` or ``tuple[A, ...]``."""
     if not isinstance(data, list | tuple):
         note(path, f"expected a list, got {_describe_type(data)}")
         return MISSING
@@ -345,6 +351,7 @@ def _read_tuple(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
 
 
 def _is_default(field: dataclasses.Field[Any], value: Any, renames: spellings.Renames) -> bool:
+    """Return whether ``value``, in its former spelling, is the field's default. A plain default must match in type too."""
     if field.default is not dataclasses.MISSING:
         default = renames.former_value(field.name, field.default)
         return bool(type(default) is type(value) and default == value)
@@ -361,6 +368,7 @@ def _describe_target(kind: Any, path: str) -> str:
 
 
 def _describe_type(data: Any) -> str:
+    """Return the type of parsed data in the words of a TOML file, for an error message."""
     words = {
         dict: "a table",
         list: "a list",

@@ -1,14 +1,14 @@
 """Introspect and coerce a component's settings: types come from annotations, descriptions from docstrings.
 
-A component is a frozen dataclass, or a function whose keyword arguments are its settings.
+A component is a frozen dataclass, or a function whose keyword arguments are its settings. :func:`settings` lists them
+for help and reference pages. :func:`coerce_fields` checks and normalizes their values when a component is constructed,
+with one ``_coerce_*`` function for each kind of type hint.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import inspect
-import re
-import sys
 import types
 import typing
 from collections.abc import Hashable, Mapping
@@ -18,6 +18,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, Self, Union, fina
 
 import numpy as np
 
+from hansa.config.docstrings import parse_descriptions
 from hansa.config.schema import list_setting_fields
 from hansa.config.spellings import renames_of
 from hansa.core.capabilities import TrainingSetting
@@ -90,7 +91,7 @@ def settings(part: Any) -> list[Setting]:
         part: a dataclass, or a function whose first parameter is not a setting.
     """
     defaults = _read_defaults(part)
-    descriptions = _parse_descriptions(part)
+    descriptions = parse_descriptions(part)
     renames = renames_of(part)
 
     entries = []
@@ -138,7 +139,7 @@ def coerce_fields(part: Any, *names: str) -> None:
         try:
             value = _coerce(hint, original)
         except _TypeMismatch as mismatch:
-            description = _parse_descriptions(kind).get(name, "").removesuffix(".")
+            description = parse_descriptions(kind).get(name, "").removesuffix(".")
             meaning = f" ({description})" if description else ""
             raise ConfigError(
                 f"{kind.__name__}.{name} must be {mismatch.expected}, not {shown(original)}{meaning}"
@@ -287,49 +288,12 @@ def _hints(kind: Hashable) -> tuple[tuple[str, Any], ...]:
 
 
 def _get_default(field: dataclasses.Field[Any]) -> Any:
+    """Return a field's default as a plain value, or :data:`REQUIRED` if it has none."""
     if isinstance(field.default, LearnerDefault):
         return int(field.default)
     if field.default_factory is dataclasses.MISSING:
         return field.default
     return field.default_factory()
-
-
-@lru_cache(maxsize=256)
-def _parse_descriptions(part: Hashable) -> Mapping[str, str]:
-    """Parse each setting's description from the ``Args:`` sections of a component and its base classes."""
-    descriptions: dict[str, str] = {}
-    owners = part.__mro__ if isinstance(part, type) else (part,)
-    for owner in reversed(owners):
-        docstring = inspect.cleandoc(owner.__doc__ or "")
-
-        # A docstring may leave the descriptions to a function of its module: "options as for :func:`csv`".
-        for name in re.findall(r":func:`(\w+)`", docstring):
-            function = vars(sys.modules[owner.__module__]).get(name)
-            if callable(function):
-                descriptions |= _parse_descriptions(function)
-
-        descriptions |= _parse_args_section(docstring)
-
-    return descriptions
-
-
-def _parse_args_section(docstring: str) -> dict[str, str]:
-    """Return the description of each argument as one line, without Sphinx markup. One entry may name several."""
-    # The section consists of the indented and the blank lines after its heading.
-    section = re.search(r"^Args:\n((?:[ ]{4}.*\n?|\n)+)", docstring, re.MULTILINE)
-    if section is None:
-        return {}
-
-    # An entry is "name, name: text" at an indentation of four, and continues on lines at an indentation of eight.
-    entries = re.findall(r"^ {4}(\w[\w, ]*): (.*(?:\n {8}.*)*)", section[1], re.MULTILINE)
-
-    descriptions = {}
-    for names, markup in entries:
-        without_roles = re.sub(r":\w+:`~?([^`]*)`", r"\1", markup)
-        text = without_roles.replace("``", "")
-        for name in names.split(","):
-            descriptions[name.strip()] = " ".join(text.split())
-    return descriptions
 
 
 def plain_value(place: str, value: Any) -> Any:

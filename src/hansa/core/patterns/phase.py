@@ -36,7 +36,7 @@ class Arrived:
 
 @final
 @dataclass(frozen=True, slots=True)
-class _Replies:
+class _BatchedReplies:
     """The :class:`~hansa.core.party.BatchReceiver` through which a simulator hands many replies to :func:`gather` at once.
 
     It holds the very ``pending``, ``parties`` and ``offline`` objects of :func:`gather`, so :meth:`take_many` changes
@@ -138,6 +138,7 @@ async def gather(
     refused: dict[str, str] = {}
     offline = set[str]()
 
+    # ``enough`` is either a predicate or a number of valid replies.
     is_done = None
     limit = math.inf
     if callable(enough):
@@ -149,7 +150,7 @@ async def gather(
     # and ``parties`` during ``recv_batched``, which returns the first message that was not part of a batch.
     receiver = None
     if take_all is not None and is_done is None and late is None:
-        receiver = _Replies(kind, pending, parties, offline, limit, take_all)
+        receiver = _BatchedReplies(kind, pending, parties, offline, limit, take_all)
 
     kinds = (kind, Withdraw)
     while pending and len(parties) < limit:
@@ -195,13 +196,19 @@ async def gather(
         if after is not None:
             after(sender, not error)
 
-    # With a quorum, the parties that are still offline count as refused, not as silent.
     if offline and has_quorum is not None and has_quorum(parties):
-        still_offline = [party for party in pending if party in offline]
-        for party in still_offline:
-            del pending[party]
-            refused[party] = OFFLINE
-            if after is not None:
-                after(party, False)
+        _refuse_offline(pending, offline, refused, after)
 
     return Arrived(parties=tuple(parties), refused=refused, silent=tuple(pending))
+
+
+def _refuse_offline(
+    pending: dict[str, int], offline: set[str], refused: dict[str, str], after: Callable[[str, bool], None] | None
+) -> None:
+    """Move the parties that are still offline from ``pending`` to ``refused``, so that they do not count as silent."""
+    still_offline = [party for party in pending if party in offline]
+    for party in still_offline:
+        del pending[party]
+        refused[party] = OFFLINE
+        if after is not None:
+            after(party, False)

@@ -111,7 +111,7 @@ class MerkleTree:
 
     def root(self, size: int | None = None) -> bytes:
         """Return the root hash of the first ``size`` entries (default: all); for none, the empty string's hash."""
-        return compute_root(self._size(size), self._subtrees())
+        return compute_root(self._resolve_size(size), self._subtrees())
 
     def inclusion(self, index: int, size: int | None = None) -> tuple[bytes, ...]:
         """Return the inclusion proof of entry ``index`` (zero-based) in the tree of the first ``size`` entries.
@@ -119,7 +119,7 @@ class MerkleTree:
         Raises:
             AuditError: that tree has no such entry.
         """
-        return prove_inclusion(index, self._size(size), self._subtrees())
+        return prove_inclusion(index, self._resolve_size(size), self._subtrees())
 
     def consistency(self, old: int, size: int | None = None) -> tuple[bytes, ...]:
         """Return the consistency proof from the first ``old`` entries to the first ``size``.
@@ -129,7 +129,7 @@ class MerkleTree:
         Raises:
             AuditError: ``old`` exceeds ``size``.
         """
-        return prove_consistency(old, self._size(size), self._subtrees())
+        return prove_consistency(old, self._resolve_size(size), self._subtrees())
 
     def tile(self, level: int, index: int, width: int = 1 << TILE_HEIGHT) -> bytes:
         """Return the ``width`` hashes of a tile, in the format of C2SP ``tlog-tiles``.
@@ -148,7 +148,7 @@ class MerkleTree:
 
         return hashes
 
-    def _size(self, size: int | None) -> int:
+    def _resolve_size(self, size: int | None) -> int:
         """Return the size of the prefix that a caller asks for; None stands for the whole tree."""
         if size is None:
             return len(self)
@@ -216,7 +216,10 @@ def prove_consistency(old: int, size: int, subtree: Subtree) -> tuple[bytes, ...
 
 
 def _range_hash(start: int, end: int, subtree: Subtree) -> bytes:
-    """Return MTH(D[start:end]), for a range that is a subtree in the RFC's recursive split."""
+    """Return the hash of the entries from ``start`` to before ``end``, which must be a node of the tree.
+
+    In the RFC's notation, this is MTH(D[start:end]).
+    """
     size = end - start
     if _is_power_of_two(size):
         level = size.bit_length() - 1
@@ -239,7 +242,11 @@ def _path(index: int, size: int, subtree: Subtree) -> Iterator[bytes]:
 
 
 def _subproof(old: int, end: int, subtree: Subtree) -> Iterator[bytes]:
-    """Yield SUBPROOF of RFC 9162, 2.1.4.1, from the root down."""
+    """Yield the consistency proof from ``old`` to ``end`` entries, from the root down: SUBPROOF of RFC 9162, 2.1.4.1.
+
+    The range from ``start`` to ``end`` narrows to the subtree that ends where the old tree does. Each step yields the
+    hash of the half that it leaves out.
+    """
     start = 0
     is_old_root = True  # This is the RFC's flag b: the verifier already knows this subtree's root.
     while old != end:
@@ -262,33 +269,35 @@ def verify_inclusion(entry: bytes, index: int, size: int, proof: Sequence[bytes]
     Raises:
         AuditError: the proof is invalid.
 
-    Reference: RFC 9162, section 2.1.3.2, whose variable names are used.
+    Reference: RFC 9162, section 2.1.3.2, where ``node``, ``last_node`` and ``digest`` are fn, sn and r.
     """
     if not 0 <= index < size or len(proof) > MAX_PROOF:
         raise AuditError(f"invalid inclusion proof for index {index} in a tree of size {size}")
 
-    # The loop walks up from the leaf. On the current level, fn is the index of the entry's ancestor, sn that of the
-    # last node, and r the ancestor's hash. The proof's hash p is its sibling, on the left if fn is odd.
-    fn = index
-    sn = size - 1
-    r = leaf_hash(entry)
-    for p in _check_hashes(proof):
-        if sn == 0:
+    # The loop walks up from the leaf. On the current level, `node` is the index of the entry's ancestor, `last_node`
+    # the highest index, and `digest` the ancestor's hash. A node with an odd index is a right child.
+    node = index
+    last_node = size - 1
+    digest = leaf_hash(entry)
+    for sibling in _check_hashes(proof):
+        if last_node == 0:
             raise AuditError("invalid inclusion proof: too many hashes")
 
-        if fn & 1 or fn == sn:
-            r = node_hash(p, r)
+        is_sibling_left = node % 2 == 1 or node == last_node
+        if is_sibling_left:
+            digest = node_hash(sibling, digest)
             # A last node without a sibling is carried up unchanged, until it is a right child.
-            while not fn & 1 and fn:
-                fn >>= 1
-                sn >>= 1
+            while node % 2 == 0 and node != 0:
+                node >>= 1
+                last_node >>= 1
         else:
-            r = node_hash(r, p)
+            digest = node_hash(digest, sibling)
 
-        fn >>= 1
-        sn >>= 1
+        node >>= 1
+        last_node >>= 1
 
-    if sn or r != root:
+    has_reached_root = last_node == 0
+    if not has_reached_root or digest != root:
         raise AuditError(f"inclusion proof failed: entry {index} is not in the log of {size} entries with this root")
 
 
@@ -303,7 +312,8 @@ def verify_consistency(old: int, old_root: bytes, size: int, root: bytes, proof:
     Raises:
         AuditError: the proof is invalid.
 
-    Reference: RFC 9162, section 2.1.4.2, whose variable names are used.
+    Reference: RFC 9162, section 2.1.4.2, where ``old_last``, ``new_last``, ``old_digest`` and ``new_digest`` are fn,
+    sn, fr and sr.
     """
     error = AuditError(
         f"consistency proof failed: the log of {size} entries does not extend the one of {old}; "
@@ -325,35 +335,37 @@ def verify_consistency(old: int, old_root: bytes, size: int, root: bytes, proof:
     if _is_power_of_two(old):
         path.insert(0, old_root)
 
-    # On the current level, fn is the index of the old tree's last node, and sn that of the new tree's. The path starts
-    # at the largest complete subtree that ends the old tree, so the levels below it are skipped.
-    fn = old - 1
-    sn = size - 1
-    while fn & 1:
-        fn >>= 1
-        sn >>= 1
+    # On the current level, `old_last` and `new_last` are the indices of the two trees' last nodes. The path starts at
+    # the largest complete subtree that ends the old tree, so the levels on which that node is a right child are skipped.
+    old_last = old - 1
+    new_last = size - 1
+    while old_last % 2 == 1:
+        old_last >>= 1
+        new_last >>= 1
 
-    # fr and sr become the roots of the first (old) and the second (new) tree.
-    fr = path[0]
-    sr = path[0]
-    for c in path[1:]:
-        if sn == 0:
+    # The two digests become the roots of the old and the new tree.
+    old_digest = path[0]
+    new_digest = path[0]
+    for sibling in path[1:]:
+        if new_last == 0:
             raise error
 
         # A sibling on the left belongs to both trees, and one on the right only to the new tree.
-        if fn & 1 or fn == sn:
-            fr = node_hash(c, fr)
-            sr = node_hash(c, sr)
-            while not fn & 1 and fn:
-                fn >>= 1
-                sn >>= 1
+        is_sibling_left = old_last % 2 == 1 or old_last == new_last
+        if is_sibling_left:
+            old_digest = node_hash(sibling, old_digest)
+            new_digest = node_hash(sibling, new_digest)
+            while old_last % 2 == 0 and old_last != 0:
+                old_last >>= 1
+                new_last >>= 1
         else:
-            sr = node_hash(sr, c)
+            new_digest = node_hash(new_digest, sibling)
 
-        fn >>= 1
-        sn >>= 1
+        old_last >>= 1
+        new_last >>= 1
 
-    if sn or fr != old_root or sr != root:
+    has_reached_root = new_last == 0
+    if not has_reached_root or old_digest != old_root or new_digest != root:
         raise error
 
 
