@@ -21,7 +21,6 @@ from msgspec import structs
 from hansa import plan as plans
 from hansa._compat import run_folder
 from hansa.artifacts import formats, model_file, part_file, personal_models, pretrained_folder
-from hansa.artifacts.metric_series import is_quality_metric as is_quality_metric  # noqa: PLC0414
 from hansa.artifacts.metrics_log import read_lines
 from hansa.artifacts.model_artifact import ModelArtifact, require_example_inputs
 from hansa.artifacts.prediction import Prediction, read_schema

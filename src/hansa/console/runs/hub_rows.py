@@ -10,7 +10,7 @@ from typing import Any, Final, final
 
 import msgspec
 
-from hansa.artifacts.saved_run import is_quality_metric
+from hansa.artifacts.metric_series import is_quality_metric
 from hansa.artifacts.strict_json import finite
 from hansa.console.run_rows import RunRow, flatten_settings, select_primary
 from hansa.deployment import client
