@@ -93,26 +93,7 @@ def convert_features(
     Raises:
         DataError: a value is non-numeric, missing or infinite.
     """
-    array = _to_numpy(x, name, "x")
-    if array.ndim == 0:
-        if isinstance(x, Mapping):
-            hint = "; concatenate multiple inputs into one array and split it in the model"
-        else:
-            hint = ""
-        raise DataError(f"{name}: x must be a numeric array with one row per example, not {type(x).__name__}{hint}")
-
-    if array.dtype.kind == "O":
-        array = _to_numeric(array, names, name)
-
-    if array.dtype.kind not in "fiub":
-        raise DataError(f"{name}: x must be a numeric array with one row per example, not {array.dtype}")
-
-    if array.ndim == 1:
-        array = array[:, None]
-
-    if names and (array.ndim != 2 or array.shape[1] != len(names)):
-        raise DataError(f"{name}: {len(names)} feature names for rows of shape {array.shape[1:]}")
-
+    array = _to_feature_array(x, names, name)
     if get_column_names(x) and scale is None:
         scale = 1.0  # integers in a data frame are quantities, not pixels or tokens
 
@@ -133,6 +114,27 @@ def convert_features(
     return converted if scale is None else converted / np.float32(scale)
 
 
+def _to_feature_array(x: npt.ArrayLike, names: Sequence[str], name: str) -> Array:
+    """Return the features as a numeric array of shape (n, ...), with at least two dimensions and in their own dtype."""
+    array = _to_numpy(x, name, "x")
+    if array.ndim == 0:
+        hint = ""
+        if isinstance(x, Mapping):
+            hint = "; concatenate multiple inputs into one array and split it in the model"
+        raise DataError(f"{name}: x must be a numeric array with one row per example, not {type(x).__name__}{hint}")
+
+    if array.dtype.kind == "O":
+        array = _to_numeric(array, names, name)
+    if array.dtype.kind not in "fiub":
+        raise DataError(f"{name}: x must be a numeric array with one row per example, not {array.dtype}")
+
+    if array.ndim == 1:
+        array = array[:, None]
+    if names and (array.ndim != 2 or array.shape[1] != len(names)):
+        raise DataError(f"{name}: {len(names)} feature names for rows of shape {array.shape[1:]}")
+    return array
+
+
 def _require_finite(x: Array, names: Sequence[str], name: str, allow_nan: bool) -> None:
     is_valid = ~np.isinf(x) if allow_nan else np.isfinite(x)
     if not is_valid.all():
@@ -149,7 +151,7 @@ def convert_targets(y: npt.ArrayLike, name: str) -> Array:
     """
     array = _to_numpy(y, name, "y")
     if array.dtype.kind == "U" and not isinstance(y, np.ndarray):
-        array = to_column(y)
+        array = to_column(y)  # NumPy may have made strings of the numbers and NaNs in a mixed list
 
     if array.ndim == 0:
         raise DataError(f"{name}: y must have one target per row, but is a scalar")

@@ -343,37 +343,36 @@ def arrays(
         raise DataError(f"{name} has no rows")
 
     row_ids = None if ids is None else validate_ids(ids, len(inputs), name)
-    if y is None:
-        if row_ids is None:
-            raise DataError(f"{name}: rows without targets need ids= to align them with the label holder's rows")
-        target = np.zeros((len(inputs), 0), np.float32)
-        class_names = tuple(classes)
-    else:
-        target, class_names = conversion.encode_labels(conversion.convert_targets(y, name), tuple(classes), name)
+    if y is None and row_ids is None:
+        raise DataError(f"{name}: rows without targets need ids= to align them with the label holder's rows")
 
-    if len(inputs) != len(target):
-        raise DataError(f"{name}: x has {len(inputs)} rows and y has {len(target)}; they must be equal")
+    target, class_names = _encode_targets(y, tuple(classes), len(inputs), name)
 
     extra_columns = _convert_columns(columns or {}, len(inputs), split_by, name)
     test_set = None
     if test is not None:
         where = f"{name} (test)"
-        require_same_columns(features, test[0], where)
-        test_x = conversion.convert_features(test[0], features, where, scale, saturate=saturate)
+        raw_test_x = test[0]
+        raw_test_y = test[1]
+        require_same_columns(features, raw_test_x, where)
+        test_x = conversion.convert_features(raw_test_x, features, where, scale, saturate=saturate)
         test_x = _reshape_examples(test_x, shape, name)
-        test_set, class_names = _encode_test_set(test_x, test[1], x=inputs, y=target, classes=class_names, where=where)
+        test_set, class_names = _encode_test_set(
+            test_x, raw_test_y, x=inputs, y=target, classes=class_names, where=where
+        )
 
     feature_names: tuple[str, ...] = ()
     if inputs.ndim == 2:
         feature_names = tuple(features) or tuple(str(i) for i in range(inputs.shape[1]))
 
-    divisor = scale or (255.0 if np.asarray(x).dtype == np.uint8 else 1.0)
+    divisor = scale or _get_default_scale(x)
     sample_weights = None if weights is None else validate_weights(weights, len(inputs), name)
 
     # Keep the user's own values beside the converted ones, for queries and for components that read float64.
     rows = (x, y, Examples(inputs, target, weights=sample_weights))
     raw = keep_source(rows, test, test_set, features=feature_names, classes=class_names, scale=scale, divisor=divisor)
 
+    has_kept_gaps = missing == "keep" and np.isnan(inputs).any()
     return Dataset(
         x=inputs,
         y=target,
@@ -390,8 +389,26 @@ def arrays(
         recipe={"columns": feature_names, "scale": divisor} if feature_names else {},
         inferred_classes="" if len(classes) else _describe_inferred_classes(class_names),
         raw=raw,
-        options=("missing",) if missing == "keep" and np.isnan(inputs).any() else (),
+        options=("missing",) if has_kept_gaps else (),
     )
+
+
+def _encode_targets(
+    y: npt.ArrayLike | None, classes: tuple[str, ...], rows: int, name: str
+) -> tuple[Array, tuple[str, ...]]:
+    """Return the encoded targets of ``rows`` rows, and the class names. Without ``y``, the targets have shape (rows, 0)."""
+    if y is None:
+        return np.zeros((rows, 0), np.float32), classes
+
+    targets, class_names = conversion.encode_labels(conversion.convert_targets(y, name), classes, name)
+    if len(targets) != rows:
+        raise DataError(f"{name}: x has {rows} rows and y has {len(targets)}; they must be equal")
+    return targets, class_names
+
+
+def _get_default_scale(x: npt.ArrayLike) -> float:
+    """Return the divisor of features for which no scale is set: ``uint8`` values are pixels."""
+    return 255.0 if np.asarray(x).dtype == np.uint8 else 1.0
 
 
 def _describe_inferred_classes(classes: tuple[str, ...]) -> str:

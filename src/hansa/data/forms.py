@@ -110,7 +110,7 @@ def _check_model_handles_nan(learner: Learner, example: Examples) -> None:
     x, _ = example.base
     has_gap = np.isnan(x).reshape(len(x), -1).any(axis=1)
     row = x[has_gap][:1]
-    if not len(row):
+    if not len(row):  # the example has no missing value to try
         return
 
     params = learner.init(Key.root(0), example)
@@ -122,7 +122,7 @@ def _check_model_handles_nan(learner: Learner, example: Examples) -> None:
 
 
 def _list_options(data: FederatedData) -> set[str]:
-    """Return the keys of :data:`~hansa.config.support.OPTIONS` that the data uses."""
+    """Return the keys of :data:`~hansa.core.capabilities.OPTIONS` that the data uses."""
     if isinstance(data, Columns):
         tables = [data.table(party) for party in range(len(data))]
         options = {option for table in tables for option in table.options}
@@ -174,26 +174,33 @@ def convert_form(data: FederatedData, form: Form) -> FederatedData:
 def require_form(data: FederatedData, form: Form) -> None:
     """Raise the error that was recorded when a table was loaded, if it concerns this form."""
     is_vertical = isinstance(data, Columns)
-    if isinstance(data, Columns):
-        sources = [data.table(party).raw for party in range(len(data))]
-    else:
-        sources = [data.origin.raw]
-
-    # A query needs only a table with columns, and a vertical protocol that reads the source needs only that source.
-    for raw in sources:
-        if form == "table":
-            is_usable = raw.source is None or bool(raw.get_table().names)
-        else:
-            is_usable = form == "source" and is_vertical and raw.source is not None
-        if raw.error and not is_usable:
+    for raw in _list_raw_data(data):
+        can_do_without_features = _can_do_without_features(raw, form, is_vertical)
+        if raw.error and not can_do_without_features:
             raise DataError(raw.error)
+
+
+def _list_raw_data(data: FederatedData) -> list[RawData]:
+    """Return the source data: one for each party of vertical data, and otherwise one for all parties."""
+    if isinstance(data, Columns):
+        return [data.table(party).raw for party in range(len(data))]
+    return [data.origin.raw]
+
+
+def _can_do_without_features(raw: RawData, form: Form, is_vertical: bool) -> bool:
+    """Return whether a plan that reads ``form`` can use a source even if it yields no features."""
+    has_ids = raw.source is not None  # only a table with ids keeps its source
+    if form == "table":
+        # If its options were invalid, a table with ids has been left without columns.
+        return not has_ids or bool(raw.get_table().names)
+    return form == "source" and is_vertical and has_ids
 
 
 def _attach_tables(data: FederatedData) -> FederatedData:
     """Return ``data`` with each party's typed table in its shard. Data without tables is queried through its features."""
     tables = data.origin.tables
     if isinstance(data, Columns) and all(data.table(party).has_table for party in range(len(data))):
-        tables = SeparateTables([data.table(party).raw for party in range(len(data))])
+        tables = SeparateTables(_list_raw_data(data))
 
     if tables is None:
         _require_source_values(data)
@@ -220,22 +227,28 @@ def detach_tables(data: FederatedData) -> FederatedData:
 
 def _require_source_values(data: FederatedData) -> None:
     """Reject features that a source option has altered, since a query on them would differ from one on the source."""
-    reading = data.recipe.get("reading", {})
-    codebook_entries = reading.get("codebook", {}).values()
-    missing = reading.get("missing")
-    if data.standardize != "none":
-        option = f"standardize={data.standardize}"
-    elif missing in ("drop", "mean"):
-        option = f"missing={missing}"
-    elif any(entry.get("mean", 0) or entry.get("deviation", 1) != 1 for entry in codebook_entries):
-        option = "a codebook's mean or deviation"
-    else:
-        return
+    option = _find_altering_option(data)
+    if option:
+        raise DataError(
+            f"a query needs the source's own values, but these data keep only the features prepared with {option}; query "
+            "the source itself, or write a stored population again with hansa partition"
+        )
 
-    raise DataError(
-        f"a query needs the source's own values, but these data keep only the features prepared with {option}; query "
-        "the source itself, or write a stored population again with hansa partition"
-    )
+
+def _find_altering_option(data: FederatedData) -> str:
+    """Return the first source option that has changed the features' values or rows, or an empty string."""
+    if data.standardize != "none":
+        return f"standardize={data.standardize}"
+
+    source_options = data.recipe.get("reading", {})
+    missing = source_options.get("missing")
+    if missing in ("drop", "mean"):
+        return f"missing={missing}"
+
+    for entry in source_options.get("codebook", {}).values():
+        if entry.get("mean", 0) or entry.get("deviation", 1) != 1:
+            return "a codebook's mean or deviation"
+    return ""
 
 
 def read_for_query(
@@ -245,7 +258,7 @@ def read_for_query(
     if add_scheme(source).partition(":")[0] not in TABLE_SCHEMES:
         return read()
 
-    needs_rows_only = partitioner is None or isinstance(partitioner, IID)
+    needs_rows_only = partitioner is None or isinstance(partitioner, IID)  # any other partitioner reads values
     if prefers_features or not needs_rows_only:
         # A table that yields no features can still be queried, so it is read again below, without them.
         with suppress(DataError):
@@ -256,10 +269,10 @@ def read_for_query(
 
     if needs_rows_only or not isinstance(dataset, Dataset):
         return dataset
-    return _add_keys(dataset, partitioner)  # type: ignore[return-value]
+    return _add_partition_keys(dataset, partitioner)  # type: ignore[return-value]
 
 
-def _add_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
+def _add_partition_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
     """Give a dataset without features the column or the labels by which a partitioner assigns its rows."""
     table = dataset.raw.get_table()
     if isinstance(partitioner, ByColumn):
@@ -273,7 +286,7 @@ def _add_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
 
     target = table[table.target]
     labels, y = np.unique(target.to_float64(), return_inverse=True)
-    raw = replace(dataset.raw, derived=None)
+    raw = replace(dataset.raw, derived=None)  # the new dataset records its own arrays, so its table stays valid
     return replace(dataset, y=y, classes=tuple(map(str, range(len(labels)))), inferred_classes="distinct", raw=raw)
 
 
@@ -340,7 +353,7 @@ class Tables(FederatedData):
         if has_declared_classes and table.target not in table.ordinal:
             table = table.with_classes(self.classes)
 
-        # If the table yielded no features, the shard's classes were only made up for a partitioner; see _add_keys.
+        # If the table yielded no features, the shard's classes were only made up by _add_partition_keys.
         classes = () if self.origin.raw.error else shard.classes
 
         # No preprocessing has touched the table, so no row of it depends on another.

@@ -45,19 +45,19 @@ class IID:
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Split a random permutation of the rows evenly, or sample ``examples`` rows per party."""
-        n = len(dataset)
+        n_rows = len(dataset)
         generator = rng.generator()
-        count = _require_parties(parties, "IID")
+        n_parties = _require_parties(parties, "IID")
         if self.examples is None:
-            _require_enough_rows(dataset, count, 1, "IID")
-            return Assignment(generator.permutation(n), split_evenly(n, count))
+            _require_enough_rows(dataset, n_parties, 1, "IID")
+            return Assignment(generator.permutation(n_rows), split_evenly(n_rows, n_parties))
 
-        offsets = np.arange(count + 1, dtype=np.int64) * self.examples
-        if count * self.examples <= n:
-            return Assignment(generator.permutation(n)[: count * self.examples], offsets)
+        offsets = np.arange(n_parties + 1, dtype=np.int64) * self.examples
+        if n_parties * self.examples <= n_rows:
+            return Assignment(generator.permutation(n_rows)[: n_parties * self.examples], offsets)
 
-        dtype = np.int32 if n < 2**31 else np.int64
-        return Assignment(generator.integers(0, n, count * self.examples, dtype=dtype), offsets, drawn=True)
+        dtype = np.int32 if n_rows < 2**31 else np.int64
+        return Assignment(generator.integers(0, n_rows, n_parties * self.examples, dtype=dtype), offsets, drawn=True)
 
 
 @final
@@ -86,24 +86,24 @@ class Dirichlet:
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Sample each class's proportions, then top up parties that are too small."""
-        count = _require_parties(parties, "Dirichlet")
+        n_parties = _require_parties(parties, "Dirichlet")
         labels = dataset.labels
-        _require_enough_rows(dataset, count, self.min_partition_size, "Dirichlet")
+        _require_enough_rows(dataset, n_parties, self.min_partition_size, "Dirichlet")
 
         generator = rng.generator()
         owner = np.empty(len(labels), np.int64)
         for rows in rows_by_class(labels, len(dataset.classes), generator):
-            proportions = generator.dirichlet(np.full(count, self.alpha))
+            proportions = generator.dirichlet(np.full(n_parties, self.alpha))
             if not math.isclose(proportions.sum(), 1.0, rel_tol=1e-6):  # a degenerate draw goes to one party
-                proportions = np.zeros(count)
-                proportions[generator.integers(count)] = 1.0
+                proportions = np.zeros(n_parties)
+                proportions[generator.integers(n_parties)] = 1.0
 
             # Party p gets the rows up to cuts[p]. If rounding leaves some over, the last party gets them.
             cuts = np.floor(np.cumsum(proportions) * len(rows) + 0.5).astype(np.int64)
             party_by_position = np.searchsorted(cuts, np.arange(len(rows)), side="right")
-            owner[rows] = np.minimum(party_by_position, count - 1)
+            owner[rows] = np.minimum(party_by_position, n_parties - 1)
 
-        return Assignment.by_owner(top_up_parties(owner, count, self.min_partition_size, generator), count)
+        return Assignment.by_owner(top_up_parties(owner, n_parties, self.min_partition_size, generator), n_parties)
 
 
 @final
@@ -126,23 +126,23 @@ class Shards:
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Sort the rows, split them into shards and assign the shards at random."""
-        count = _require_parties(parties, "Shards")
-        _require_enough_rows(dataset, count, self.per_party, "Shards")
+        n_parties = _require_parties(parties, "Shards")
+        _require_enough_rows(dataset, n_parties, self.per_party, "Shards")
         if dataset.y.ndim != 1:
             raise DataError(
                 f"Shards needs one target per row to sort by, but {dataset.name} has targets of shape {dataset.y.shape[1:]}"
             )
 
-        shards = count * self.per_party
-        shard_sizes = np.diff(split_evenly(len(dataset), shards))
-        party_of_shard = np.empty(shards, np.int64)
-        party_of_shard[rng.permutation(shards)] = np.repeat(np.arange(count), self.per_party)
+        n_shards = n_parties * self.per_party
+        shard_sizes = np.diff(split_evenly(len(dataset), n_shards))
+        party_of_shard = np.empty(n_shards, np.int64)
+        party_of_shard[rng.permutation(n_shards)] = np.repeat(np.arange(n_parties), self.per_party)
 
         rows_by_label = np.argsort(dataset.y, kind="stable")
         owner = np.empty(len(dataset), np.int64)
         owner[rows_by_label] = np.repeat(party_of_shard, shard_sizes)
 
-        return Assignment.by_owner(owner, count)
+        return Assignment.by_owner(owner, n_parties)
 
 
 @final
@@ -167,30 +167,30 @@ class LabelLimited:
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Choose each party's labels, then divide each class among the parties that hold it."""
-        count = _require_parties(parties, "LabelLimited")
+        n_parties = _require_parties(parties, "LabelLimited")
         labels = dataset.labels
         generator = rng.generator()
-        present = np.unique(labels)
-        n_classes = len(present)
+        present_classes = np.unique(labels)
+        n_classes = len(present_classes)
         if self.classes > n_classes:
             raise DataError(f"LabelLimited.classes is {self.classes} but {dataset.name} has only {n_classes} classes")
-        if count * self.classes < n_classes:
+        if n_parties * self.classes < n_classes:
             raise DataError(
-                f"LabelLimited cannot cover {n_classes} classes with {count} parties of {self.classes} classes each; use more parties"
+                f"LabelLimited cannot cover {n_classes} classes with {n_parties} parties of {self.classes} classes each; use more parties"
             )
 
-        _require_enough_rows(dataset, count, 1, "LabelLimited")
+        _require_enough_rows(dataset, n_parties, 1, "LabelLimited")
 
-        party_classes = self._choose_classes(count, n_classes, generator)
+        party_classes = self._choose_classes(n_parties, n_classes, generator)
         owner = np.empty(len(labels), np.int64)
-        class_indices = np.searchsorted(present, labels)
+        class_indices = np.searchsorted(present_classes, labels)
         for label, rows in enumerate(rows_by_class(class_indices, n_classes, generator)):
             holds_class = (party_classes == label).any(axis=1)
             holders = generator.permutation(np.flatnonzero(holds_class))
             shares = np.diff(split_evenly(len(rows), len(holders)))
             owner[rows] = np.repeat(holders, shares)
 
-        return Assignment.by_owner(owner, count)
+        return Assignment.by_owner(owner, n_parties)
 
     def _choose_classes(self, parties: int, n_classes: int, generator: np.random.Generator) -> IntArray:
         """Return each party's classes, shape (parties, self.classes), such that every class has a holder."""
@@ -239,19 +239,19 @@ class QuantitySkew:
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Give each party ``min_partition_size`` rows and apportion the rest by sampled weights (largest remainder method)."""
-        count = _require_parties(parties, "QuantitySkew")
-        _require_enough_rows(dataset, count, self.min_partition_size, "QuantitySkew")
+        n_parties = _require_parties(parties, "QuantitySkew")
+        _require_enough_rows(dataset, n_parties, self.min_partition_size, "QuantitySkew")
 
         generator = rng.generator()
         if self.distribution == "lognormal":
-            log_weights = self.sigma * generator.standard_normal(count)
+            log_weights = self.sigma * generator.standard_normal(n_parties)
         else:
-            log_weights = -self.exponent * np.log(generator.permutation(count) + 1.0)
+            log_weights = -self.exponent * np.log(generator.permutation(n_parties) + 1.0)
 
         weights = np.exp(log_weights - log_weights.max())  # the shift prevents an overflow
 
         # Round each quota down, and give the rows that remain to the parties that lost most by that.
-        spare_rows = len(dataset) - count * self.min_partition_size
+        spare_rows = len(dataset) - n_parties * self.min_partition_size
         quotas = weights / weights.sum() * spare_rows
         sizes = np.floor(quotas).astype(np.int64)
         remainder = spare_rows - int(sizes.sum())
@@ -289,17 +289,17 @@ class FeatureSkew:
 
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Sort the rows by their perturbed ranks and split them evenly."""
-        n = len(dataset)
+        n_rows = len(dataset)
         generator = rng.generator()
-        count = _require_parties(parties, "FeatureSkew")
-        _require_enough_rows(dataset, count, 1, "FeatureSkew")
+        n_parties = _require_parties(parties, "FeatureSkew")
+        _require_enough_rows(dataset, n_parties, 1, "FeatureSkew")
 
         values = self._sort_keys(dataset, generator)
-        ranks = np.empty(n)
-        ranks[np.argsort(values, kind="stable")] = np.arange(n) / n
-        mixed = self.strength * ranks + (1 - self.strength) * generator.random(n)
+        ranks = np.empty(n_rows)
+        ranks[np.argsort(values, kind="stable")] = np.arange(n_rows) / n_rows
+        noisy_ranks = self.strength * ranks + (1 - self.strength) * generator.random(n_rows)
 
-        return Assignment(np.argsort(mixed, kind="stable"), split_evenly(n, count))
+        return Assignment(np.argsort(noisy_ranks, kind="stable"), split_evenly(n_rows, n_parties))
 
     def _sort_keys(self, dataset: Dataset, generator: np.random.Generator) -> npt.NDArray[Any]:
         """Return the value by which each row is sorted: its chosen feature, or its first principal component."""
@@ -407,12 +407,13 @@ def top_up_parties(owner: IntArray, parties: int, min_rows: int, generator: np.r
     Donors are reduced to a common size, so only the largest parties lose rows.
     """
     sizes = np.bincount(owner, minlength=parties)
-    missing = np.maximum(min_rows - sizes, 0)
-    deficit = int(missing.sum())
+    shortfalls = np.maximum(min_rows - sizes, 0)
+    deficit = int(shortfalls.sum())
     if not deficit:
         return owner
 
-    # Cutting all parties to the cap frees `surplus` rows more than are needed, so that number of donors keep one each.
+    # Cutting all parties to the cap frees `surplus` more rows than are needed, so the first `surplus` donors each give
+    # one row fewer.
     donated = np.maximum(sizes - _find_size_cap(sizes, deficit), 0)
     surplus = int(donated.sum()) - deficit
     donated[np.flatnonzero(donated > 0)[:surplus]] -= 1
@@ -425,7 +426,7 @@ def top_up_parties(owner: IntArray, parties: int, min_rows: int, generator: np.r
     moved = order[position_in_party < np.repeat(donated, sizes)]
 
     new_owner = owner.copy()
-    new_owner[generator.permutation(moved)] = np.repeat(np.arange(parties), missing)
+    new_owner[generator.permutation(moved)] = np.repeat(np.arange(parties), shortfalls)
     return new_owner
 
 

@@ -7,7 +7,8 @@
 - Otherwise each party is converted and split, and all are pooled into shared arrays (:func:`_read_parties`).
 
 In this module, a party's ``value`` is what the caller passed for it, in any of the accepted forms. Its *parts* are its
-examples as [all], or as [train, test] if its split is not random. ``splits`` maps each party's name to its parts.
+examples as [all], or as [train, test] if its split is not random. ``splits`` maps each party's name to its parts. A part's
+``base`` is the (x, y) arrays from which it selects its rows.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
 import numpy.typing as npt
@@ -49,6 +50,22 @@ from hansa.data.train_test_split import count_test_rows, split_party_rows
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]
+
+
+class _RowLayout(NamedTuple):
+    """Where each party's training and test rows are in the pooled dataset.
+
+    Args:
+        assignment: each party's contiguous range of rows.
+        rows: the same rows, with each party's training rows first.
+        train: each party's number of training rows.
+        has_test: for each party, whether it came with test rows, so that it was not split at random.
+    """
+
+    assignment: Assignment
+    rows: Array
+    train: Array
+    has_test: list[bool]
 
 
 @accepts_spellings_of(TABLE_SOURCE)
@@ -149,16 +166,27 @@ def _list_tables(
                 return None
             sources.append(value.raw)
         elif isinstance(value, tuple | list) and pooled.features:
-            # A party that was split by time or group has one pair but two parts, which share their arrays.
-            pairs = zip(_list_pairs(value), splits[name], strict=False)
-            parts = [(x, y, Examples(*part.base)) for (x, y), part in pairs]
-            has_integer_labels = splits[name][0].base[1].dtype.kind in "iu"
-            classes = pooled.classes if has_integer_labels else ()
-            sources.append(RawData(arrays=describe_arrays(parts, pooled.features, classes, scale=None)))
+            sources.append(_describe_pairs(value, splits[name], pooled))
         else:
             return None
 
     return SeparateTables(sources)
+
+
+def _describe_pairs(value: Sequence[Any], parts: Sequence[Examples], pooled: Dataset) -> RawData:
+    """Return the source from which a table can be built for a party that was given as arrays."""
+    # A party that was split by time or group has one pair but two parts, which share their arrays.
+    pairs_and_parts = zip(_list_pairs(value), parts, strict=False)
+    sources = [(x, y, Examples(*part.base)) for (x, y), part in pairs_and_parts]
+
+    _, labels = parts[0].base
+    classes = pooled.classes if labels.dtype.kind in "iu" else ()
+    return RawData(arrays=describe_arrays(sources, pooled.features, classes, scale=None))
+
+
+def _is_pairs(value: object) -> TypeGuard[Sequence[Any]]:
+    """Return whether a party was given as (x, y) or (x, y, x_test, y_test)."""
+    return isinstance(value, tuple | list) and len(value) in (2, 4)
 
 
 def _list_pairs(value: Sequence[Any]) -> list[tuple[Any, Any]]:
@@ -196,7 +224,7 @@ def _open_party(value: Any, name: str) -> LocalDataset | None:
         return value.open()
     if is_lazy(value) or holds_tensors(value):
         return open_lazily(value, name)
-    if not (isinstance(value, tuple | list) and len(value) in (2, 4)):
+    if not _is_pairs(value):
         return None
 
     from hansa.data.lazy.samples import to_tensor_dataset
@@ -233,17 +261,7 @@ def _read_parties(
         parties, splits, classes=classes, features=features, standardize=standardize, missing=missing
     )
 
-    # A party that already has test rows keeps its order and its split. The others are shuffled and split at random.
-    has_test = [len(parts) == 2 for parts in splits.values()]
-    sizes = np.array([sum(len(part) for part in parts) for parts in splits.values()], dtype=np.int64)
-    offsets = np.concatenate([[0], np.cumsum(sizes)])
-    assignment = Assignment(np.arange(len(dataset)), offsets, tuple(splits))
-
-    first_part_sizes = [len(parts[0]) for parts in splits.values()]
-    train = np.where(has_test, first_part_sizes, sizes - count_test_rows(sizes, test))
-    shuffled_rows = shuffle_within_parties(assignment, key.child("order"))
-    rows = np.where(np.repeat(has_test, sizes), assignment.rows, shuffled_rows)
-
+    assignment, rows, train, has_test = _lay_out_rows(splits, test, key)
     x, _ = standardize_features(dataset, rows, assignment, train)
     origin = _describe_origin(
         parties, pooled=dataset, has_test=has_test, split_by=split_by, has_classes=bool(classes), seed=seed, test=test
@@ -253,7 +271,7 @@ def _read_parties(
         x=x,
         y=dataset.y,
         rows=rows.astype(np.int32 if len(dataset) < 2**31 else np.int64),
-        offsets=offsets,
+        offsets=assignment.offsets,
         train=train.astype(np.int32),
         names=tuple(splits),
         classes=dataset.classes,
@@ -265,6 +283,20 @@ def _read_parties(
         weights=dataset.weights,
         origin=replace(origin, tables=_list_tables(parties, splits, dataset)),
     )
+
+
+def _lay_out_rows(splits: Mapping[str, Sequence[Examples]], test: float, key: Key) -> _RowLayout:
+    """Order the pooled rows. A party with test rows keeps its order and split; the others are split at random."""
+    has_test = [len(parts) == 2 for parts in splits.values()]
+    sizes = np.array([sum(len(part) for part in parts) for parts in splits.values()], dtype=np.int64)
+    offsets = np.concatenate([[0], np.cumsum(sizes)])
+    assignment = Assignment(np.arange(int(offsets[-1])), offsets, tuple(splits))
+
+    first_part_sizes = [len(parts[0]) for parts in splits.values()]
+    train = np.where(has_test, first_part_sizes, sizes - count_test_rows(sizes, test))
+    shuffled_rows = shuffle_within_parties(assignment, key.child("order"))
+    rows = np.where(np.repeat(has_test, sizes), assignment.rows, shuffled_rows)
+    return _RowLayout(assignment=assignment, rows=rows, train=train, has_test=has_test)
 
 
 def _pool_parties(
@@ -385,23 +417,31 @@ def _describe_origin(
         has_classes: whether the caller declared the classes.
     """
     datasets = [value for value in parties.values() if isinstance(value, Dataset)]
-    inferred = next(
-        (dataset.inferred_classes for dataset in datasets if dataset.inferred_classes), pooled.inferred_classes
-    )
-    unstable = _find_unstable_split(parties.values(), split_by)
+    inferred_classes = "" if has_classes else _find_inferred_classes([*datasets, pooled])
+    all_categories = (entry for dataset in datasets for entry in dataset.inferred_categories)
+    options = {option for dataset in (pooled, *datasets) for option in dataset.options}
+
+    unstable_split = _find_unstable_split(parties.values(), split_by)
+    has_random_split = not all(has_test)
+    uses_test_fraction = unstable_split or has_random_split
 
     return Origin(
-        test=test if unstable or not all(has_test) else 0.0,
+        test=test if uses_test_fraction else 0.0,
         seed=seed,
         fixed=np.flatnonzero(has_test).tolist(),
-        unstable_split=f"split_by={unstable} in from_parties" if unstable else "",
-        natural=not all(has_test),
-        inferred_categories=tuple(dict.fromkeys(entry for ds in datasets for entry in ds.inferred_categories)),
-        inferred_classes="" if has_classes else inferred,
+        unstable_split=f"split_by={unstable_split} in from_parties" if unstable_split else "",
+        natural=has_random_split,
+        inferred_categories=tuple(dict.fromkeys(all_categories)),
+        inferred_classes=inferred_classes,
         unscaled=pooled if pooled.standardize == "party" else None,
         raw=pooled.raw,
-        options=tuple(sorted({option for dataset in (pooled, *datasets) for option in dataset.options})),
+        options=tuple(sorted(options)),
     )
+
+
+def _find_inferred_classes(datasets: Sequence[Dataset]) -> str:
+    """Return how the first dataset that inferred its classes did so, or an empty string if none did."""
+    return next((dataset.inferred_classes for dataset in datasets if dataset.inferred_classes), "")
 
 
 def _find_unstable_split(parties: Iterable[object], split_by: str) -> str:
@@ -456,7 +496,7 @@ def _read_party(name: str, value: object, missing: bool) -> list[Examples]:
             Examples(conversion.convert_features(part.x, (), where, None, missing), part.y, weights=part.weights)
             for part in (value.train, value.test)
         ]
-    elif isinstance(value, tuple | list) and len(value) in (2, 4):
+    elif _is_pairs(value):
         parts = [
             Examples(conversion.convert_features(x, (), where, None, missing), conversion.convert_targets(y, where))
             for x, y in _list_pairs(value)

@@ -87,6 +87,14 @@ _SCALAR_BYTES: Final = 32
 """The size of a scalar in bytes."""
 _SUM_BYTES: Final = _MASK_BITS // 8
 """The size of a masked subset sum in bytes."""
+_N_POINTS: Final = 5
+"""The number of points in a proof: A, D, D', T_0 and T_1."""
+_N_EQUATIONS: Final = 3
+"""The number of commitment equations that the verifier checks; a proof has a blinding factor for each."""
+_LIMB_BITS: Final = 16
+"""In limbs of this size, the product of gamma with R fits int64."""
+_UNIFORM_BYTES: Final = 64
+"""The random bytes from which a scalar is reduced; twice its size makes the bias negligible."""
 _BLOCK: Final = 8192
 """The number of witness entries for which the matrix R is unpacked at a time."""
 
@@ -221,8 +229,8 @@ class NormProof:
         seed = hmac.digest(coins, self._hash_transcript(party, point, b""), "sha512")
         aux_blind, nonce_blind, aux_nonce_blind, constant_blind, linear_blind = _sample_scalars(seed + b"blinds", 5)
         masks = self._sample_masks(seed, len(witness))
-        extended = [*witness, *masks]
-        nonces = _sample_scalars(seed + b"numbers", len(extended))
+        extended = [*witness, *masks]  # (w, mu)
+        nonces = _sample_scalars(seed + b"numbers", len(extended))  # d
 
         # A = Com(y, mu). The roots are much shorter than the masks, so separate multi-scalar multiplications are faster.
         roots_commitment = commitment(self._aux_bases[:-_N_PROJECTIONS], witness[size:], aux_blind)
@@ -235,11 +243,11 @@ class NormProof:
 
         # The first message of the sigma protocol: D, D', T_0, T_1 and v.
         weights, _ = self._merge_equations(transcript)
-        weighted_nonces = _hadamard(weights, nonces)
+        weighted_nonces = _hadamard(weights, nonces)  # W d; the masks have no weight, so this is as long as w
         nonce = commitment(self._bases, nonces[:size], nonce_blind)
         aux_nonce = commitment(self._aux_bases, nonces[size:], aux_nonce_blind)
-        constant = commitment(generators("square", 1), [_dot(weighted_nonces, nonces)], constant_blind)
-        linear = commitment(generators("square", 1), [2 * _dot(weighted_nonces, witness)], linear_blind)
+        constant = commitment(_get_square_base(), [_dot(weighted_nonces, nonces)], constant_blind)
+        linear = commitment(_get_square_base(), [2 * _dot(weighted_nonces, witness)], linear_blind)
         form_value = _dot(_linear_form(transcript, sums, len(witness)), nonces)
 
         # z = d + e (w, mu), and likewise the blinding factor of each of the verifier's three equations.
@@ -346,9 +354,10 @@ class NormProof:
 
         Each weight is a hash of the proofs up to its own, so only one proof is in memory at a time.
         """
-        bases = (self._bases, self._aux_bases, generators("square", 1))
+        bases = (self._bases, self._aux_bases, _get_square_base())
 
-        # The running sums of the three equations: Com(scalars; blind) on the left, factors times points on the right.
+        # For each of the three equations, these are the running sums of its left side, Com(scalars; blind), and the
+        # points of its right side. All three share the factors by which those points are multiplied.
         scalars = [[0] * len(basis) for basis in bases]
         blinds = [0] * len(bases)
         points = [list[bytes]() for _ in bases]
@@ -436,6 +445,11 @@ def max_proof_size(*, each: bool) -> int:
     return _MAX_SIZE // _LINF_SLOWDOWN if each else _MAX_SIZE
 
 
+def _get_square_base() -> Points:
+    """Return the single generator of T_0 and T_1, the commitments to scalars."""
+    return generators("square", 1)
+
+
 def _target(bound: int) -> int:
     """Return 4 B^2 + 1, the right-hand side of the equation for a bound B."""
     return 4 * bound**2 + 1
@@ -461,11 +475,12 @@ def _project(transcript: bytes, witness: Sequence[int]) -> list[int]:
 
 def _linear_form(transcript: bytes, sums: Sequence[int], count: int) -> list[int]:
     """Return the coefficients of f: R^T gamma for the ``count`` entries of the witness, then gamma for the masks."""
-    stream = shake_256(b"combination" + transcript + _encode_ints(sums, _SUM_BYTES)).digest(16 * _N_PROJECTIONS)
+    seed = b"combination" + transcript + _encode_ints(sums, _SUM_BYTES)
+    gamma_bytes = shake_256(seed).digest(_WEIGHT_BYTES * _N_PROJECTIONS)
 
-    # Each entry of gamma has 128 bits. In limbs of 16 bits, its product with R fits int64.
-    limbs = np.frombuffer(stream, "<u2").reshape(_N_PROJECTIONS, -1).astype(np.int64)
-    powers = [1 << (16 * limb) for limb in range(limbs.shape[1])]
+    # Row j of `limbs` holds the digits of gamma_j, least significant first, and `powers` recombines them.
+    limbs = np.frombuffer(gamma_bytes, "<u2").reshape(_N_PROJECTIONS, -1).astype(np.int64)
+    powers = [1 << (_LIMB_BITS * limb) for limb in range(limbs.shape[1])]
 
     coefficients: list[int] = []
     for _, r in _projection_blocks(transcript, count):
@@ -488,9 +503,9 @@ def _derive_challenge(transcript: bytes, sums: Sequence[int], announcement: Sequ
 
 
 def _sample_scalars(seed: bytes, count: int) -> list[int]:
-    """Derive scalars from a seed. Each is reduced from 64 bytes, which makes its bias negligible."""
-    stream = shake_256(seed).digest(64 * count)
-    return [number % ORDER for number in _decode_ints(stream, 64)]
+    """Derive uniform scalars from a seed."""
+    stream = shake_256(seed).digest(_UNIFORM_BYTES * count)
+    return [number % ORDER for number in _decode_ints(stream, _UNIFORM_BYTES)]
 
 
 def _hadamard(weights: Sequence[int], scalars: Sequence[int]) -> list[int]:
@@ -522,9 +537,10 @@ def _serialize(proof: _Proof) -> bytes:
 
 def _parse(raw: bytes, count: int) -> _Proof | None:
     """Parse a proof for a witness of ``count`` entries; return None for a wrong length, scalar or point."""
-    sums_start = 5 * POINT_BYTES
+    sums_start = _N_POINTS * POINT_BYTES
     scalars_start = sums_start + _N_PROJECTIONS * _SUM_BYTES
-    n_scalars = 1 + 3 + count + _N_PROJECTIONS  # These are v, the blinding factors and z.
+    response_size = count + _N_PROJECTIONS
+    n_scalars = 1 + _N_EQUATIONS + response_size  # These are v, the blinding factors and z.
     if len(raw) != scalars_start + _SCALAR_BYTES * n_scalars:
         return None
 
@@ -543,6 +559,6 @@ def _parse(raw: bytes, count: int) -> _Proof | None:
         linear=linear,
         sums=sums,
         form=form,
-        blinds=scalars[:3],
-        numbers=scalars[3:],
+        blinds=scalars[:_N_EQUATIONS],
+        numbers=scalars[_N_EQUATIONS:],
     )

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from unicodedata import normalize as normalize_unicode
 
 from hansa.core.examples import LocalData
@@ -20,7 +20,9 @@ from hansa.errors import DataError, MissingExtra, nearest
 
 Transform = str | Callable[[Any], Any] | None
 Files = dict[str, list[str]]
-"""The image files by class name; the name is empty for images without labels."""
+"""The image files by class name; the name is ``_UNLABELLED`` for images without labels."""
+_UNLABELLED: Final = ""
+_DEFAULT_SIZE: Final = 224
 
 _SUFFIXES: Final = (".jpg", ".jpeg", ".jfif", ".png", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".ppm", ".pgm", ".avif")
 _TRAIN: Final = ("train", "training")
@@ -30,10 +32,17 @@ _NORMALIZATIONS: Final = {"none": ((0.0,), (1.0,)), "imagenet": ((0.485, 0.456, 
 """The mean and the standard deviation of each preset: one value for all channels, or one per channel."""
 
 
+class _Folders(NamedTuple):
+    """The folder of the training images, and that of the test images if there is one."""
+
+    train: Path
+    test: Path | None
+
+
 def read_folder(
     rest: str,
     *,
-    size: str | int | Sequence[int] = 224,
+    size: str | int | Sequence[int] = _DEFAULT_SIZE,
     channels: str | int = 3,
     normalize: str = "none",
     mean: str | Sequence[float] = (),
@@ -76,7 +85,7 @@ def read_folder(
     name = f"folder:{rest}"
     strict = corrupt == "refuse"
     _require_choice("corrupt", corrupt, ("skip", "refuse"))
-    has_preprocessing_options = normalize != "none" or mean or std or augment or size != 224
+    has_preprocessing_options = normalize != "none" or mean or std or augment or size != _DEFAULT_SIZE
     if transform is not None and has_preprocessing_options:
         raise DataError(f"{name}: transform replaces size, normalize, mean, std and augment; remove those")
 
@@ -94,14 +103,15 @@ def read_folder(
     for_training = user_transform or replace(preprocessing, augment=augmentations)
     for_testing = user_test_transform or user_transform or preprocessing
 
-    sets = [_list_images(folder, images.is_readable, strict) for folder in _find_sets(Path(rest), test)]
-    train_files = sets[0]
-    test_files = sets[1] if len(sets) > 1 else None
-    declared = parse_list(classes) or get_categories(codebook, "label")
-    inferred = _list_classes(sets, bool(declared), name)
+    folders = _find_sets(Path(rest), test)
+    train_files = _list_images(folders.train, images.is_readable, strict)
+    test_files = None if folders.test is None else _list_images(folders.test, images.is_readable, strict)
+
+    declared_classes = parse_list(classes) or get_categories(codebook, "label")
+    folder_classes = _list_classes(train_files, test_files, name, allow_case_variants=bool(declared_classes))
 
     # The shape is only stated for labelled images, and is unknown after a user's transform.
-    has_labels = bool(inferred)
+    has_labels = bool(folder_classes)
     shape = (num_channels, *image_size) if user_transform is None and has_labels else ()
 
     # The dataset is built by a function of the classes, so that it can be rebuilt with the union of all parties' classes.
@@ -121,8 +131,8 @@ def read_folder(
             identity=_hash_names(train_files),
         )
 
-    dataset = with_classes(declared or inferred)
-    if declared or not has_labels:
+    dataset = with_classes(declared_classes or folder_classes)
+    if declared_classes or not has_labels:
         return dataset
     return replace(dataset, inferred_classes="distinct")
 
@@ -133,18 +143,20 @@ def _resolve_transform(transform: Transform) -> Callable[[Any], Any] | None:
 
 def _require_known_classes(files: Files, classes: Sequence[str], name: str) -> None:
     for label, paths in files.items():
-        if paths and label and label not in classes:
+        if paths and label != _UNLABELLED and label not in classes:
             raise DataError(f"{name} has the class '{label}', which is not in classes; {nearest(label, classes)}")
 
 
-def _list_classes(sets: Sequence[Files], is_declared: bool, name: str) -> tuple[str, ...]:
+def _list_classes(train: Files, test: Files | None, name: str, *, allow_case_variants: bool) -> tuple[str, ...]:
     """Return the sorted class subfolders of the training and test sets."""
-    are_unlabelled = ["" in files for files in sets]
-    if any(are_unlabelled) and not all(are_unlabelled):
-        raise DataError(f"{name}: only one of the training and test folders has class subfolders")
+    labels = set(train)
+    if test is not None:
+        if (_UNLABELLED in train) != (_UNLABELLED in test):
+            raise DataError(f"{name}: only one of the training and test folders has class subfolders")
+        labels.update(test)
 
-    classes = tuple(sorted({label for files in sets for label in files} - {""}))
-    collision = None if is_declared else conversion.find_case_collision(classes)
+    classes = tuple(sorted(labels - {_UNLABELLED}))
+    collision = None if allow_case_variants else conversion.find_case_collision(classes)
     if collision:
         raise conversion.case_collision_error(collision, name)
     return classes
@@ -191,8 +203,8 @@ def _list_subfolders(folder: Path) -> list[Path]:
     return sorted(path for path in folder.iterdir() if not _is_hidden(path.name) and path.is_dir())
 
 
-def _find_sets(root: Path, test: str) -> list[Path]:
-    """Return the folder of the training images, followed by that of the test images if there is one."""
+def _find_sets(root: Path, test: str) -> _Folders:
+    """Return the folders of the two sets. ``test`` names a test folder elsewhere, and may be empty."""
     subfolders = {path.name.lower(): path for path in _list_subfolders(root)}
     train = _find_first(subfolders, _TRAIN)
 
@@ -204,8 +216,7 @@ def _find_sets(root: Path, test: str) -> list[Path]:
         train = root
         default_test = None
 
-    held_out = Path(test) if test else default_test
-    return [train] if held_out is None else [train, held_out]
+    return _Folders(train=train, test=Path(test) if test else default_test)
 
 
 def _find_first(subfolders: Mapping[str, Path], names: Sequence[str]) -> Path | None:
@@ -230,7 +241,7 @@ def _list_images(folder: Path, is_readable: Callable[[str], bool], strict: bool)
 
     loose = list(_iter_files(folder, recursive=False))
     if not any(files.values()):
-        files = {"": loose}
+        files = {_UNLABELLED: loose}
     elif loose:
         warnings.warn(f"{folder}: ignoring {len(loose)} images outside the class subfolders", stacklevel=2)
 

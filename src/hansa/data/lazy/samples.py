@@ -80,6 +80,13 @@ def _convert_pair(x: Any, y: Any, batched: bool) -> tuple[Any, Any]:
     return x, y
 
 
+def _convert_pair_like(item: Any, *, batched: bool) -> Any:
+    """Apply :func:`_convert_pair` to a pair. A named tuple keeps its class, and any other pair becomes a tuple."""
+    x, y = item
+    make_pair = getattr(item, "_make", tuple)
+    return make_pair(_convert_pair(x, y, batched=batched))
+
+
 def _is_pair(item: Any) -> bool:
     """Return whether a sample or batch is a (features, target) pair of numbers."""
     return isinstance(item, tuple | list) and len(item) == 2 and all(map(_is_numeric, item))
@@ -97,8 +104,7 @@ def _is_pair_dict(item: Any, is_table: bool) -> bool:
 def _convert_sample(item: Any) -> Any:
     """Convert a pair, or a dict of one feature and a label, to tensors. Return ``item`` itself if it needs no change."""
     if _is_pair(item):
-        pair = _convert_pair(*item, batched=False)  # type: ignore[misc]
-        return getattr(item, "_make", tuple)(pair)  # a named tuple keeps its names
+        return _convert_pair_like(item, batched=False)
 
     if not _is_pair_dict(item, is_table=False):
         return item
@@ -138,7 +144,7 @@ class _Converted:
         return len(self.wrapped)
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_") or name == "wrapped":
+        if name.startswith("_") or name == "wrapped":  # before __init__ has run, as in unpickling, this would recurse
             raise AttributeError(name)
         return getattr(self.wrapped, name)
 
@@ -190,10 +196,7 @@ class _ConvertingCollate:
 
 
 def _convert_batch(batch: Any) -> Any:
-    if not _is_pair(batch):
-        return batch
-    pair = _convert_pair(*batch, batched=True)  # type: ignore[misc]
-    return getattr(batch, "_make", tuple)(pair)  # a named tuple keeps its names
+    return _convert_pair_like(batch, batched=True) if _is_pair(batch) else batch
 
 
 @final
@@ -234,20 +237,35 @@ def adapt(source: Any) -> Adapted:
     has_dicts = _is_pair_dict(converted, is_table)
     pair = dict_to_pair(converted) if has_dicts else converted
 
-    shape: tuple[int, ...] = ()
-    if _is_pair(pair):
-        batch_axes = 1 if has_own_collate else 0
-        shape = tuple(pair[0].shape[batch_axes:])
+    return Adapted(
+        shape=_get_feature_shape(pair, batched=has_own_collate),
+        source=_wrap(source, needs_conversion=not _is_equivalent(item, converted)),
+        has_string_labels=not has_own_collate and _has_string_label(item),
+        has_dicts=has_dicts,
+    )
 
-    if is_loader:
-        if not _is_equivalent(item, converted):
-            source = replace_loader(source, collate_fn=_ConvertingCollate(source.collate_fn))
-    elif not isinstance(source, Dataset) or not _is_equivalent(item, converted):
-        # The wrapper also makes a PyTorch Dataset of any other indexed object, such as a list.
-        source = map_samples(source, _convert_sample)
 
-    has_string_labels = not has_own_collate and _has_string_label(item)
-    return Adapted(source, shape, has_string_labels=has_string_labels, has_dicts=has_dicts)
+def _get_feature_shape(item: Any, *, batched: bool) -> tuple[int, ...]:
+    """Return the shape of one example's features in a converted sample or batch; empty unless it is a pair."""
+    if not _is_pair(item):
+        return ()
+
+    features, _ = item
+    batch_axes = 1 if batched else 0
+    return tuple(features.shape[batch_axes:])
+
+
+def _wrap(source: Any, *, needs_conversion: bool) -> Any:
+    """Return a loader or a PyTorch ``Dataset`` that yields converted samples; ``source`` itself if it already does."""
+    if isinstance(source, DataLoader):
+        if needs_conversion:
+            return replace_loader(source, collate_fn=_ConvertingCollate(source.collate_fn))
+        return source
+
+    # The wrapper also makes a PyTorch Dataset of any other indexed object, such as a list.
+    if needs_conversion or not isinstance(source, Dataset):
+        return map_samples(source, _convert_sample)
+    return source
 
 
 def _read_first_batch(loader: DataLoader[Any]) -> Any:
@@ -298,8 +316,8 @@ def _has_string_label(item: Any) -> bool:
     if not isinstance(item, Mapping | tuple | list) or not isinstance(get_label(item), str):
         return False
     values = item.values() if isinstance(item, Mapping) else item
-    other_values = [value for value in values if not _is_numeric(value)]
-    return len(item) > 1 and len(other_values) == 1
+    non_numeric = [value for value in values if not _is_numeric(value)]  # the label is one of them
+    return len(item) > 1 and len(non_numeric) == 1
 
 
 def get_label(item: Any) -> Any:
@@ -362,10 +380,16 @@ def _find_labels(dataset: Any) -> np.ndarray[Any, Any] | None:
     else:
         columns = (getattr(dataset, name, None) for name in ("targets", "labels"))
 
-    # Take the first candidate that has one scalar for each example.
     for column in columns:
-        is_column = isinstance(column, list | np.ndarray | torch.Tensor) and len(column) == len(dataset) > 0
-        if is_column and not isinstance(column[0], Mapping | list) and np.ndim(column[0]) == 0:
+        if _has_scalar_per_example(column, dataset):
             return np.asarray(column)
-
     return None
+
+
+def _has_scalar_per_example(column: Any, dataset: Any) -> bool:
+    """Return whether ``column`` is a list or array with one scalar for each example, judging by its first element."""
+    if not isinstance(column, list | np.ndarray | torch.Tensor):
+        return False
+    if len(column) != len(dataset) or len(column) == 0:
+        return False
+    return not isinstance(column[0], Mapping | list) and np.ndim(column[0]) == 0
