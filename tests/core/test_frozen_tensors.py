@@ -12,6 +12,7 @@ from msgspec import structs
 import hansa as hs
 from hansa.algorithms import Algorithm, Capabilities, Layout, Params, Synchronous
 from hansa.core.rng import Key
+from hansa.testing import laws
 from tests.horizontal import pipelines
 
 X = np.random.default_rng(0).normal(size=(84, 4)).astype(np.float32)
@@ -103,6 +104,17 @@ def test_clients_receive_frozen_tensors_exactly() -> None:
     outcome = train(hs.FedAvg(**ROUNDS, broadcast=ONE_BIT))
     assert outcome.states["server"].broadcast.changes, "the clients received compressed changes"
     assert_only_the_body_is_unchanged(outcome.states[DATA.names[0]].model)
+
+
+@pytest.mark.slow
+def test_clients_receive_an_algorithms_frozen_head_over_a_network() -> None:
+    data = hs.data.arrays(X, (X[:, 0] > 0).astype(int)).partition(hs.data.IID(), parties=2, seed=0)
+    plan = hs.Plan(hs.FedBABU(rounds=3, cohort=2, quorum=1.0, broadcast=ONE_BIT), MLP)
+
+    outcome = laws.runs_over_a_network(plan, data)
+
+    head = INITIAL.layout.names[-1]
+    np.testing.assert_array_equal(outcome.states[data.names[0]].model[head], outcome.params[head])
 
 
 def test_server_and_client_state_collect_no_noise_for_frozen_tensors() -> None:

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from hansa.attacks.poisoning import SignFlip
 from hansa.config import registry
 from hansa.core.capabilities import compare_components
 from hansa.core.pipeline import stages
@@ -96,6 +97,18 @@ def test_client_state_ignores_its_own_noise() -> None:
     clipped = run(feddyn(1), DATA, LEARNER, hs.clip(0.2) | hs.mean())
     for state, expected in zip(list_client_states(noisy), list_client_states(clipped), strict=True):
         np.testing.assert_array_equal(state.slots["h"].array, expected.slots["h"].array)
+
+
+def test_attacker_keeps_the_state_of_its_honest_update() -> None:
+    """State that followed a forged update would diverge, and the simulated attack would end by itself."""
+    attack = SignFlip(parties=("client-0",))
+    attacked = run(feddyn(1), DATA, LEARNER, hs.clip(0.2) | hs.mean(), attacks=[attack])
+    unclipped = run(feddyn(1), DATA, LEARNER)
+
+    np.testing.assert_array_equal(
+        attacked.states["client-0"].slots["h"].array, unclipped.states["client-0"].slots["h"].array
+    )
+    assert np.linalg.norm(attacked.states["client-1"].slots["h"].array) == pytest.approx(0.3 * 0.2)
 
 
 def test_adabests_drift_estimate_follows_the_clipped_update() -> None:

@@ -104,16 +104,18 @@ def compare_update_handling(required: Sequence[Requirements]) -> Iterator[Confli
         return
 
     algorithm = required[0].name
+    is_tracked = True  # up to the first stage whose effect is unknown
     for stage in required:
         handling = stage.update_handling
         if handling.effect == "unknown":
+            is_tracked = False
             message = (
                 f"{algorithm} derives each client's state from its update, but {stage.name} {handling.reason}, which"
                 " that state cannot follow. The model may settle far from the optimum, or diverge; use an algorithm"
                 f" without client state, such as FedAvg or FedProx, or remove {stage.name}"
             )
             yield Conflict("warning", "state.inconsistent", "aggregation", message)
-        elif handling.effect == "delayed" and tracking.replaces_error_feedback:
+        elif handling.effect == "delayed" and tracking.replaces_error_feedback and is_tracked:
             message = (
                 f"{stage.name} runs without error feedback, because {algorithm}'s client state already makes up for"
                 " what was not sent"

@@ -22,7 +22,8 @@ class UpdateHandling:
             - ``"delayed"``: the client also keeps what was left out, and sends it later. This is error feedback; the
               residual is the entry ``"left"`` of the stage's state.
             - ``"unknown"``: the client cannot tell, as with noise or a robust rule.
-            - ``"forged"``: a simulated attacker or an audit replaces the update. The client's state ignores that.
+            - ``"forged"``: a simulated attacker or an audit replaces the update. If it does, the client's state follows
+              the update before this stage.
         reason: for an unknown effect, what the stage does, as a predicate such as "adds noise".
     """
 

@@ -85,6 +85,9 @@ class UpdateTracker:
         result, new_state = stage.on_client(value, context, state)
         if not isinstance(result, Update | Bounded | Encoded):  # the update is only marked for a robust rule
             return result, new_state
+        if effect == "forged":
+            self._has_ended = result is not value  # an attacker keeps the state of its honest update
+            return result, new_state
 
         is_followed = effect == "known" or drops_residual
         step = _make_step(stage, context, value, result, is_followed)
