@@ -186,6 +186,8 @@ def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
 def _name_feature(plan: Described, required: int) -> tuple[str, str]:
     """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
     feature, release = FEATURES.get(required, ("its aggregation", "a newer release"))
+    if required == 3 and plan.summary.protocol in LEARNER_RUN_PROTOCOLS & REWEIGHTED_PROTOCOLS:
+        return f'this learner, or else {plan.summary.protocol} without mean("uniform")', "0.4.0"
     if required == 3 and plan.summary.protocol in (*LEARNER_RUN_PROTOCOLS, *_PROTOCOLS_WITH_CORRECTED_SETTINGS):
         return f"{plan.summary.protocol} with these settings", "0.4.0"
     if required == 3 and plan.summary.protocol in REWEIGHTED_PROTOCOLS:
