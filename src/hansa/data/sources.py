@@ -57,10 +57,10 @@ def load(source: object, **options: Any) -> Dataset:
 
     Args:
         source: a string ``"scheme:rest"`` or the path of a table, optionally followed by ``?name=value&name=value``;
-            a pandas, polars or
-            PyArrow data frame, or a mapping from party names to frames; a PyTorch ``Dataset``, ``TensorDataset`` or
-            ``DataLoader``, a Hugging Face dataset, or a (train, test) pair of these, which without options stay lazy for
-            a learner that reads local data; or a callable that returns a value that :func:`python` accepts.
+            a pandas, polars or PyArrow data frame, or a mapping from party names to frames; a PyTorch ``Dataset``,
+            ``TensorDataset`` or ``DataLoader``, a Hugging Face dataset, or a (train, test) pair of these, which without
+            options stay lazy for a learner that reads local data; or a callable that returns a value that :func:`python`
+            accepts.
         options: the same options as Python values. Data frames take the options of :func:`parquet`; PyTorch and Hugging
             Face datasets take the options of :func:`arrays`.
 
@@ -137,7 +137,7 @@ def _parse_sql_options(location: str, query: str) -> tuple[str, list[tuple[str, 
 
 
 def _require_options(source_name: str, function: Source, names: Collection[str]) -> None:
-    """Raise a :class:`DataError` unless a reader accepts every option. Its first parameter, the location, is none."""
+    """Raise a :class:`DataError` unless a reader accepts every option. Its first parameter is the location, not an option."""
     parameters = list(inspect.signature(function).parameters.values())[1:]
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
         return
@@ -184,7 +184,7 @@ def sklearn(
     if rest not in BUNDLED:
         raise DataError(f"unknown scikit-learn dataset '{rest}': {nearest(rest, BUNDLED)}")
 
-    bunch: Any = sklearn_datasets.read(rest) or _from_library(rest)
+    bunch: Any = sklearn_datasets.read(rest) or _from_library(rest)  # the first avoids importing scikit-learn
     return arrays(
         bunch.data,
         bunch.target,
@@ -405,9 +405,12 @@ def _read_dataset(value: Any, name: str) -> Dataset:
     value = convert_foreign(value, name)
     if isinstance(value, Dataset | LocalDataset):
         return value  # type: ignore[return-value]
-    if isinstance(value, tuple) and len(value) in (2, 4):
-        test = (value[2], value[3]) if len(value) == 4 else None
-        return arrays(value[0], value[1], test=test, name=name)
+    if isinstance(value, tuple) and len(value) == 2:
+        x, y = value
+        return arrays(x, y, name=name)
+    if isinstance(value, tuple) and len(value) == 4:
+        x, y, x_test, y_test = value
+        return arrays(x, y, test=(x_test, y_test), name=name)
     raise DataError(f"{name} must return (x, y), (x, y, x_test, y_test) or a Dataset, not {type(value).__name__}")
 
 

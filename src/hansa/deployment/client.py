@@ -170,9 +170,7 @@ def find_run(credentials: Credentials, prefix: str) -> api.RunView:
     # A search by name lists all runs, which is not worth it for what looks like a mistyped ID.
     looks_like_id = set(prefix) <= set("0123456789abcdef")
     if not matches.runs and not looks_like_id:
-        views, _ = list_runs(credentials)
-        named = [view for view in views if view.name == prefix]
-        matches = api.RunList(runs=tuple(named[:_MAX_MATCHES]), more=len(named[_MAX_MATCHES:]))
+        matches = _find_runs_by_name(credentials, prefix)
 
     if not matches.runs:
         raise ConfigError(
@@ -183,6 +181,13 @@ def find_run(credentials: Credentials, prefix: str) -> api.RunView:
         run_ids = ", ".join(view.run for view in matches.runs)
         raise ConfigError(f"ambiguous run ID: {prefix!r} matches {len(matches.runs) + matches.more} runs: {run_ids}")
     return matches.runs[0]
+
+
+def _find_runs_by_name(credentials: Credentials, name: str) -> api.RunList:
+    """Return the newest few runs with a name, and the number of the others."""
+    views, _ = list_runs(credentials)
+    named = [view for view in views if view.name == name]
+    return api.RunList(runs=tuple(named[:_MAX_MATCHES]), more=len(named[_MAX_MATCHES:]))
 
 
 def list_runs(credentials: Credentials, most: int | None = None) -> tuple[list[api.RunView], int]:

@@ -137,7 +137,9 @@ def load_foreign(value: Any, name: str, **options: Any) -> Dataset:
         splits = dict(value) if isinstance(value, Mapping) else {"train": value}
         options.setdefault("test", "test" if "test" in splits else "")
         return from_splits(splits, name, **options)
-    return arrays(*_read_torch(value, name), name=name, **options)
+
+    x, y = _read_torch(value, name)
+    return arrays(x, y, name=name, **options)
 
 
 def from_splits(
@@ -173,9 +175,7 @@ def from_splits(
         table = _open_split(splits, split_name, name)
         target = y or _find_label_key(table.column_names) or LABELS[0]
         inputs = tuple(x) or tuple(key for key in table.column_names if key not in (target, *extra_columns))
-        for key in [*inputs, target, *extra_columns]:
-            if key not in table.column_names:
-                raise DataError(f"{name} has no column '{key}': {nearest(key, table.column_names)}")
+        _require_columns(table, [*inputs, target, *extra_columns], name)
 
         features = _combine_columns(table, inputs, explicit=bool(x), name=name)
         targets = np.asarray(_read_column(table, target))
@@ -186,8 +186,9 @@ def from_splits(
             class_names = list(getattr(table.features[target], "names", None) or [])
             columns = {key: np.asarray(_read_column(table, key)) for key in extra_columns}
 
+    train_x, train_y = parts[0]
     test_set = parts[1] if test else None
-    return arrays(*parts[0], test=test_set, classes=class_names, columns=columns, name=name, **options)
+    return arrays(train_x, train_y, test=test_set, classes=class_names, columns=columns, name=name, **options)
 
 
 def _open_split(splits: Mapping[str, Any], split_name: str, name: str) -> Any:
@@ -200,13 +201,20 @@ def _open_split(splits: Mapping[str, Any], split_name: str, name: str) -> Any:
         raise DataError(f"{name}: the split '{split_name}' is a streaming dataset; load it without streaming=True")
 
     table = split.with_format("numpy")
-    if split.format["type"] != "custom":
+    has_transform = split.format["type"] == "custom"
+    if not has_transform:
         return table
 
     # with_format drops the transform, so the table is rebuilt from the transformed examples.
     examples = _read_examples(split, None, name)
     rows = [{key: _to_numpy(value).tolist() for key, value in example.items()} for example in examples]
     return type(table).from_list(rows).with_format("numpy")
+
+
+def _require_columns(table: Any, keys: Sequence[str], name: str) -> None:
+    for key in keys:
+        if key not in table.column_names:
+            raise DataError(f"{name} has no column '{key}': {nearest(key, table.column_names)}")
 
 
 def _find_label_key(keys: Container[str]) -> str:
@@ -337,8 +345,8 @@ def _read_examples(dataset: Any, rows: Sequence[int] | None, name: str) -> list[
     if not items:
         raise DataError(f"{name} has no examples")
 
-    drew = hash_generators(dataset) != generators_before
-    if find_change(is_unchanged, drew) is not None:
+    has_drawn_random_numbers = hash_generators(dataset) != generators_before
+    if find_change(is_unchanged, has_drawn_random_numbers) is not None:
         raise DataError(f"{name}: an example changes between reads, as with random transforms{_RANDOMNESS_HINT}")
     return items
 
@@ -381,10 +389,10 @@ def _collate(collate: Callable[[list[Any]], Any], items: list[Any], name: str) -
         batch = deepcopy(items[:_PROBE_BATCH])  # the collate function may modify its examples
         return hash_sample(collate(batch))
 
-    before = hash_generators(collate)
+    generators_before = hash_generators(collate)
     first_digest = hash_probe_batch()
-    drew = hash_generators(collate) != before
-    if find_change(lambda _: hash_probe_batch() == first_digest, drew) is not None:
+    has_drawn_random_numbers = hash_generators(collate) != generators_before
+    if find_change(lambda _: hash_probe_batch() == first_digest, has_drawn_random_numbers) is not None:
         raise DataError(f"{name}: a batch changes between reads, as with a random collate function{_RANDOMNESS_HINT}")
 
     return collate(items)

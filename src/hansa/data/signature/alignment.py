@@ -1,8 +1,7 @@
 """Alignment of new data to the signature of an earlier model, by name, for a warm start or a resumed run.
 
 A *recipe* is a dict that describes how a table's columns became features; :mod:`hansa.data.readers.inference_rows`
-lists its keys. Three of them decide the cases below: ``reading`` is present if the data was read from a table rather
-than given as arrays, ``mean`` if the features were standardized, and ``parties`` if each party standardized its own.
+lists its keys.
 
 The new data has already been encoded by a recipe of its own. To align it, that recipe is undone, which gives back the
 table's numbers and categories, and the model's recipe is applied. In this module, ``earlier`` is the model's signature,
@@ -28,6 +27,8 @@ from hansa.data.signature.signature import Signature
 from hansa.errors import DataError
 
 _MAX_LISTED: Final = 5
+_MIN_STD: Final = 1e-12
+"""A feature whose standard deviation is at most this counts as constant, and is not scaled."""
 
 
 def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> FederatedData:
@@ -52,12 +53,7 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
 
     packed = data.as_arrays()
     if not isinstance(packed, Packed):
-        # Data that is not held in memory cannot be changed, so it must already be in the model's order.
-        if not same_features:
-            _require_same("features", data.features, earlier.features)
-            raise _cannot_reorder("features", earlier.features)
-        if classes != data.classes:
-            raise _cannot_reorder("classes", earlier.classes)
+        _require_model_order(data, earlier, classes, same_features=same_features)
         return data
 
     if not same_features or _has_other_recipe(packed, earlier):
@@ -69,12 +65,38 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
     return packed
 
 
+def _require_model_order(
+    data: FederatedData, earlier: Signature, classes: tuple[str, ...], *, same_features: bool
+) -> None:
+    """Check that data that is not held in memory, and so cannot be changed, is already in the model's order."""
+    if not same_features:
+        _require_same("features", data.features, earlier.features)  # other names have a better error than another order
+        raise _cannot_reorder("features", earlier.features)
+    if classes != data.classes:
+        raise _cannot_reorder("classes", earlier.classes)
+
+
+def _is_from_table(recipe: Mapping[str, Any]) -> bool:
+    """Return whether a recipe describes data that was read from a table, rather than given as arrays."""
+    return "reading" in recipe
+
+
+def _is_standardized(recipe: Mapping[str, Any]) -> bool:
+    """Return whether a recipe standardizes all rows with the same moments."""
+    return "mean" in recipe
+
+
+def _is_per_party(recipe: Mapping[str, Any]) -> bool:
+    """Return whether a recipe standardizes each party's rows with that party's moments."""
+    return "parties" in recipe
+
+
 def _mark_standardization(aligned: Packed, is_own: bool) -> None:
     """Record in ``aligned`` whether its features now depend on statistics of the party's rows, which DP must know."""
-    if "parties" in aligned.recipe or (is_own and "mean" in aligned.recipe):
+    if _is_per_party(aligned.recipe) or (is_own and _is_standardized(aligned.recipe)):
         aligned.standardize = "party"
         aligned.mixed_by = "standardize=party"
-    elif "mean" not in aligned.recipe:
+    elif not _is_standardized(aligned.recipe):
         aligned.standardize = "none"
 
 
@@ -96,7 +118,7 @@ def _adopt_case(earlier: Signature, data: FederatedData) -> Signature:
         return structs.replace(earlier, features=features)
 
     recipe = _respell_recipe(earlier.recipe, data.recipe)
-    if "reading" in recipe:
+    if _is_from_table(recipe):
         features = list_features(recipe)
     if "features" in recipe:
         recipe["features"] = features
@@ -127,7 +149,7 @@ def _respell_recipe(target: dict[str, Any], source: Mapping[str, Any]) -> dict[s
             codebook[name] = {**column.code, "categories": categories}
 
     recipe = target | {"columns": list(new_names.values())}
-    if "reading" in recipe:
+    if _is_from_table(recipe):
         recipe["reading"] = recipe["reading"] | {"codebook": codebook}
     return recipe
 
@@ -161,7 +183,8 @@ def _merge_classes(classes: tuple[str, ...], earlier: Sequence[str]) -> tuple[st
         return classes
 
     added = [name for name in classes if name not in earlier]
-    if added and not set(earlier) <= set(classes):
+    lacks_model_classes = not set(earlier) <= set(classes)
+    if added and lacks_model_classes:  # either alone is allowed, but together they suggest other classes altogether
         _require_same("classes", classes, earlier)
 
     return (*earlier, *added)
@@ -198,13 +221,10 @@ def _align_features(data: Packed, earlier: Signature, by_name: bool) -> Packed:
         test_x = central.x
 
     if not (data.recipe and earlier.recipe):
-        _require_same("features", data.features, earlier.features)
-        order = _find_positions(earlier.features, data.features)
-        aligned = data.with_features(data.x[:, order], None if test_x is None else test_x[:, order])
-        return _adopt_names(aligned, data, earlier, _reorder_recipe(data.recipe, earlier.features, order))
+        return _reorder_features(data, test_x, earlier)
 
     # If only one side was read from a table, the user encoded the other, so only their features can be compared.
-    if ("reading" in data.recipe) != ("reading" in earlier.recipe):
+    if _is_from_table(data.recipe) != _is_from_table(earlier.recipe):
         _require_same("features", data.features, earlier.features)
     elif by_name:
         _require_same("columns", data.recipe["columns"], earlier.recipe["columns"])
@@ -217,11 +237,19 @@ def _align_features(data: Packed, earlier: Signature, by_name: bool) -> Packed:
     return _adopt_names(data.with_features(x, test_x), data, earlier, recipe)
 
 
+def _reorder_features(data: Packed, test_x: Array | None, earlier: Signature) -> Packed:
+    """Return the data with the same features in the model's order. ``test_x`` is that of a separate test set."""
+    _require_same("features", data.features, earlier.features)
+    order = _find_positions(earlier.features, data.features)
+    aligned = data.with_features(data.x[:, order], None if test_x is None else test_x[:, order])
+    return _adopt_names(aligned, data, earlier, _reorder_recipe(data.recipe, earlier.features, order))
+
+
 def _recode_rows(data: Packed, earlier: Signature) -> tuple[Array, dict[str, Any]]:
     """Return ``data.x`` under the model's recipe, and by party the moments that :func:`_recode_party` returns."""
     x = np.zeros((len(data.x), len(earlier.features)), np.result_type(data.x.dtype, np.float32))
     moments: dict[str, Any] = {}
-    if "parties" not in data.recipe and "parties" not in earlier.recipe:
+    if not _is_per_party(data.recipe) and not _is_per_party(earlier.recipe):
         x[:] = _recode(data.x, data.recipe, earlier.recipe)
         return x, moments
 
@@ -270,7 +298,7 @@ def _reorder_recipe(recipe: Mapping[str, Any], features: Sequence[str], order: S
         return {key: [entries[key][i] for i in order] for key in ("mean", "deviation", "fill") if key in entries}
 
     reordered = {**recipe, **reorder(recipe), "columns": [column.name for column in columns]}
-    if "parties" in recipe:
+    if _is_per_party(recipe):
         reordered["features"] = list(features)
         reordered["parties"] = {party: reorder(scales) for party, scales in recipe["parties"].items()}
 
@@ -344,35 +372,36 @@ def _recode_party(
     x: Array, train_size: int, party: str, source: Mapping[str, Any], target: Mapping[str, Any]
 ) -> tuple[Array, dict[str, Any]]:
     """Convert one party's rows; return them, and the party's moments if the model is standardized per party."""
-    if "parties" in source and party not in source["parties"]:
+    if _is_per_party(source) and party not in source["parties"]:
         raise DataError("it has too many parties with standardize=party to be encoded again; use a codebook")
 
     # The party's own moments take the place of the recipe's global ones.
     party_moments = source.get("parties", {}).get(party, {})
     source = {**source, **party_moments}
-    if "parties" not in target:
-        return _recode(x, source, target), {}
+    recoded = _recode(x, source, target)
+    if not _is_per_party(target):
+        return recoded, {}
 
-    unscaled = _recode(x, source, target)
+    # A recipe with moments per party has no global ones, so the rows are not standardized yet.
     scales = target["parties"].get(party)
     if scales is None:  # a party that is new to the model standardizes with its own moments
-        std = unscaled[:train_size].std(axis=0)
+        std = recoded[:train_size].std(axis=0)
         scales = {
-            "mean": unscaled[:train_size].mean(axis=0).tolist(),
-            "deviation": np.where(std > 1e-12, std, 1.0).tolist(),
+            "mean": recoded[:train_size].mean(axis=0).tolist(),
+            "deviation": np.where(std > _MIN_STD, std, 1.0).tolist(),
         }
 
-    scales = {**scales, "fill": unscaled.mean(axis=0).tolist()}
-    return (unscaled - np.array(scales["mean"])) / np.array(scales["deviation"]), scales
+    scales = {**scales, "fill": recoded.mean(axis=0).tolist()}
+    return (recoded - np.array(scales["mean"])) / np.array(scales["deviation"]), scales
 
 
 def _recode_test_set(x: Array, source: Mapping[str, Any], target: Mapping[str, Any]) -> Array:
     """Convert the features of a predefined test set, which belongs to no party."""
-    if "parties" not in source and "parties" not in target:
+    if not _is_per_party(source) and not _is_per_party(target):
         return _recode(x, source, target)
 
     # Under standardize=party, the test set keeps the parties' pooled moments, so it can only be reordered.
-    if "parties" in source and "parties" in target:
+    if _is_per_party(source) and _is_per_party(target):
         source_features = list_features(source)
         target_features = list_features(target)
         if sorted(source_features) == sorted(target_features):
@@ -386,13 +415,13 @@ def _adopt_recipe(source: Mapping[str, Any], target: Mapping[str, Any], moments:
     encoding_keys = ("columns", "scale", "mean", "deviation", "features")
     recipe = {key: value for key, value in source.items() if key not in (*encoding_keys, "parties")}
     recipe |= {key: target[key] for key in encoding_keys if key in target}
-    if "parties" in target:
+    if _is_per_party(target):
         recipe["parties"] = {**target["parties"], **moments}
 
-    if "reading" not in target:
+    if not _is_from_table(target):
         recipe.pop("reading", None)
         return recipe
-    if "reading" not in source:
+    if not _is_from_table(source):
         recipe["reading"] = target["reading"]
         return recipe
 

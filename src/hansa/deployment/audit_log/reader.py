@@ -46,6 +46,7 @@ MAX_LINE: Final = 1 << 16
 FORMAT: Final = "hansa.audit/2"
 """The format that a log names in its first record."""
 LOG_FILE = "audit.log"
+"""The log's name in a home."""
 HEAD_FILE = "audit.head"
 """The log's signed checkpoint."""
 COSIGNED = "cosigned"
@@ -202,9 +203,9 @@ def find_unsigned(path: Path, signer: Ed25519PublicKey) -> list[tuple[int, int]]
     size = 0
     for record, _ in read(path):
         size = record.n
-        first = record.fields.get("unsigned_from")
-        if record.kind in ("unsigned", "torn") and isinstance(first, int):
-            ranges.append((first, record.n - 1))  # The range ends just before the record that names it.
+        first_unsigned = record.fields.get("unsigned_from")
+        if record.kind in ("unsigned", "torn") and isinstance(first_unsigned, int):
+            ranges.append((first_unsigned, record.n - 1))  # The range ends just before the record that names it.
 
     signed_size = read_signed(path, signer).size  # read last, so that a running writer has caught up
     if size > signed_size:
@@ -226,6 +227,7 @@ def verify_cosignatures(path: Path, authority_pem: bytes) -> tuple[MemberCosigna
     """
     # Read the checkpoints first, so that the log is at least as long as each of them.
     folder = path.with_name(COSIGNED)
+    # A member has two files: its cosigned checkpoint, under its name, and its certificate, with the suffix .pem.
     files = sorted(file for file in folder.glob("[a-z0-9]*") if file.suffix != ".pem")
     notes = {file.name: _read_note(file) for file in files}
     tree = MerkleTree(line for _, line in read(path))
@@ -364,7 +366,7 @@ def require_unsigned(path: Path) -> None:
     A head of one record is that of an interrupted upgrade, or of a failed start of 0.2.0, and signs no event.
 
     Raises:
-        AuditError: it has.
+        AuditError: the signed head of a later log is beside it.
     """
     file = path.with_name(HEAD_FILE)
     note = _read_note(file) if file.exists() else ""
@@ -459,11 +461,13 @@ def read(path: Path, end: int | None = None) -> Iterator[tuple[Record, bytes]]:
         current_hash = line_hash(content)
 
         if record.n != n:
-            if record.previous == earlier_hash and n > 1:
+            skips_previous_line = n > 1 and record.previous == earlier_hash
+            if skips_previous_line:
                 raise AuditError(f"{path}: line {n - 1} was inserted: line {n} continues the one before it")
             raise AuditError(f"{path}: line {n} holds record {record.n}: a line was removed, inserted or moved here")
         if record.previous != previous_hash:
-            raise AuditError(f"{path}: {_blame(n, current_hash, next_line)} not what was written")
+            modified = _name_modified_line(n, current_hash, next_line)
+            raise AuditError(f"{path}: {modified} is not what was written")
         if not line.endswith(b"\n"):
             raise AuditError(f"{path}: line {n} is unterminated: it was torn in a crash, or altered")
 
@@ -472,7 +476,7 @@ def read(path: Path, end: int | None = None) -> Iterator[tuple[Record, bytes]]:
         previous_hash = current_hash
         line = next_line
 
-    if n == 0 and end is None:
+    if n == 0 and end is None:  # a writer passes `end`, and may be opening a new log
         raise AuditError(f"{path}: line 1 is missing: an audit log begins with a record of its opening")
 
 
@@ -590,22 +594,22 @@ def _read_note(file: Path) -> str:
         raise store_error(file, error) from error
 
 
-def _blame(n: int, current_hash: str, next_line: bytes | None) -> str:
+def _name_modified_line(n: int, current_hash: str, next_line: bytes | None) -> str:
     """Say whether line n-1 or line n was modified, given that the hash chain breaks between them.
 
     If line n+1 has the correct hash of line n, then line n-1 was modified.
     """
     if n == 1:
-        return "line 1 is"
+        return "line 1"
     if next_line is None:
-        return f"line {n - 1} or line {n} is"
+        return f"line {n - 1} or line {n}"
 
     try:
         linked_hash = _parse_record(next_line, "").previous
     except AuditError:
         linked_hash = ""
 
-    return f"line {n - 1} is" if linked_hash == current_hash else f"line {n} is"
+    return f"line {n - 1}" if linked_hash == current_hash else f"line {n}"
 
 
 def _lines(path: Path, end: int | None) -> Iterator[bytes]:

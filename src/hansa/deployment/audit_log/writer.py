@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Protocol, cast, final
+from typing import Final, NamedTuple, Protocol, cast, final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -85,6 +85,13 @@ class LogFile(Protocol):
         ...
 
 
+class _TornLine(NamedTuple):
+    """A last line that a crash cut short, and the file to which it was moved."""
+
+    path: Path
+    content: bytes
+
+
 def _open(path: Path) -> LogFile:
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     return cast(LogFile, os.fdopen(descriptor, "a+b", buffering=0))
@@ -130,7 +137,7 @@ class AuditLog:
         self.path = path
         self._clock = clock
         self._durable = durable
-        self._broken = ""  # why no more records can be written; empty while the log is usable
+        self._unusable_reason = ""  # why no more records can be written; empty while the log is usable
         self._lock = threading.RLock()
 
         # `_recover` derives these from the existing records, and `_write` keeps them current.
@@ -230,20 +237,20 @@ class AuditLog:
                 fsync(self._file.fileno())
             except OSError as error:
                 # After a failed sync the content of the disk is unknown until it is read again.
-                self._broken = "it could not be synced"
+                self._unusable_reason = "it could not be synced"
                 raise store_error(self.path, error) from error
 
     def close(self) -> None:
         """Close the log; a second call does nothing."""
         with self._lock:
-            if self._broken == _CLOSED:
+            if self._unusable_reason == _CLOSED:
                 return
             try:
-                if not self._broken:
+                if not self._unusable_reason:
                     self.sync()
             finally:
                 self._close_files()
-                self._broken = _CLOSED
+                self._unusable_reason = _CLOSED
 
     def __enter__(self) -> AuditLog:
         return self
@@ -270,17 +277,15 @@ class AuditLog:
     def _recover(self, is_new: bool, opening: Mapping[str, object]) -> None:
         """Verify the log, move a torn last line away, and record what a crash has left."""
         try:
-            self._end, torn_line = _find_tail(self._file.fileno(), self.path)
+            self._end, tail = _find_tail(self._file.fileno(), self.path)
             try:
                 unsigned_from = self._load_records()
             except AuditError as error:
                 raise AuditError(f"{error}; {_REMEDY}") from None
 
-            # The file for a torn line is named after the record that will note it, which is never the first.
-            torn_record = max(len(self._tree), 1) + 1
-            torn_path = self.path.with_name(f"{self.path.name}.torn-{torn_record}")
-            if torn_line:
-                _set_aside(torn_path, torn_line)
+            torn_path = self._get_torn_path()
+            if tail:
+                _set_aside(torn_path, tail)
                 os.ftruncate(self._file.fileno(), self._end)
                 fsync(self._file.fileno())
 
@@ -288,36 +293,41 @@ class AuditLog:
                 sync(self.path.parent)
 
             # The file also exists without its record if the previous open crashed between the two steps.
-            torn_bytes = torn_path.read_bytes() if torn_path.exists() else None
+            torn = _TornLine(torn_path, torn_path.read_bytes()) if torn_path.exists() else None
         except OSError as error:
             raise store_error(self.path, error) from error
 
-        self._record_recovery(opening, unsigned_from, torn_path, torn_bytes)
+        self._record_recovery(opening, unsigned_from, torn)
+
+    def _get_torn_path(self) -> Path:
+        """Return the file for a torn line. It is named after the record that will note it, which is never the first."""
+        record_number = max(len(self._tree), 1) + 1
+        return self.path.with_name(f"{self.path.name}.torn-{record_number}")
 
     def _record_recovery(
-        self, opening: Mapping[str, object], unsigned_from: int | None, torn_path: Path, torn_bytes: bytes | None
+        self, opening: Mapping[str, object], unsigned_from: int | None, torn: _TornLine | None
     ) -> None:
         """Write the records that opening the log calls for, or else sign its current head.
 
         Args:
             opening: extra fields for the first record, if the log is empty.
             unsigned_from: the number of the first record beyond the last checkpoint, if there is one.
-            torn_path, torn_bytes: the file for a torn line, and its content; None if there is no such file.
+            torn: the torn line that no record notes yet, if there is one.
         """
         # Writing any record signs all earlier ones, so the first new record must name those that were unsigned.
         if len(self._tree) == 0:
             self._write("opened", {"format": FORMAT, "log": secrets.token_hex(16), **opening})
         elif unsigned_from is not None:
-            if torn_bytes is None:  # otherwise the "torn" record names them, since its number is fixed
+            if torn is None:  # otherwise the "torn" record must come next, to match its file's name, and names them
                 self._write("unsigned", {"unsigned_from": unsigned_from})
         elif self._checkpoint_file is not None:
-            self._checkpoint_file.put(Checkpoint(self._origin, len(self._tree), self._tree.root()))
+            self._checkpoint_file.sign(Checkpoint(self._origin, len(self._tree), self._tree.root()))
 
-        if torn_bytes is not None:
+        if torn is not None:
             fields = {
-                "bytes": len(torn_bytes),
-                "sha256": hashlib.sha256(torn_bytes).hexdigest(),
-                "kept": torn_path.name,
+                "bytes": len(torn.content),
+                "sha256": hashlib.sha256(torn.content).hexdigest(),
+                "kept": torn.path.name,
                 "unsigned_from": unsigned_from,
             }
             self._write("torn", fields)
@@ -328,7 +338,7 @@ class AuditLog:
         Returns:
             The number of the first record beyond that checkpoint, or None if there is none.
         """
-        checkpoint = None if self._checkpoint_file is None else self._checkpoint_file.last(self.path)
+        checkpoint = None if self._checkpoint_file is None else self._checkpoint_file.read_last(self.path)
         signed_head = get_tree_head(checkpoint)
 
         for record, line in read(self.path, self._end):
@@ -375,9 +385,9 @@ class AuditLog:
             root = self._tree.root()
             if self._checkpoint_file is not None:
                 try:
-                    self._checkpoint_file.put(Checkpoint(self._origin, len(self._tree), root))
+                    self._checkpoint_file.sign(Checkpoint(self._origin, len(self._tree), root))
                 except StoreError:
-                    self._broken = "its checkpoint could not be signed"
+                    self._unusable_reason = "its checkpoint could not be signed"
                     raise
 
             return Head(len(self._tree), root.hex())
@@ -411,11 +421,11 @@ class AuditLog:
             os.ftruncate(self._file.fileno(), end)
             self._end = end
         except OSError:
-            self._broken = "a failed record could not be rolled back"
+            self._unusable_reason = "a failed record could not be rolled back"
 
     def _require_usable(self) -> None:
-        if self._broken:
-            raise StoreError(f"{self.path}: cannot append to the audit log: {self._broken}; reopen it")
+        if self._unusable_reason:
+            raise StoreError(f"{self.path}: cannot append to the audit log: {self._unusable_reason}; reopen it")
 
 
 def detach(path: Path, confirm: Callable[[], None]) -> None:
@@ -465,7 +475,7 @@ class _CheckpointFile:
         except OSError as error:
             raise store_error(path, error) from error
 
-    def last(self, log: Path) -> Checkpoint | None:
+    def read_last(self, log: Path) -> Checkpoint | None:
         """Return the last signed checkpoint, or None if there is none.
 
         Raises:
@@ -475,7 +485,7 @@ class _CheckpointFile:
             return read_signed(log, self._key.public_key())
         return None
 
-    def put(self, head: Checkpoint) -> None:
+    def sign(self, head: Checkpoint) -> None:
         """Sign ``head`` and overwrite the previous checkpoint.
 
         Raises:

@@ -87,10 +87,7 @@ class Tokenizer:
         if b"\r" in data and _has_lone_carriage_return(octets, line_ends):
             raise IrregularCsv
 
-        # The previous block's share is known only now, because it grows as the caller reads that block's columns.
-        if isinstance(self._previous, _NumpyBlock) and self._previous.slow_share >= _MAX_SLOW_SHARE:
-            self._uses_arrow = find_spec("pyarrow") is not None
-
+        self._switch_to_arrow_if_slow()
         quotes = np.flatnonzero(octets == ord('"')) if b'"' in data else np.zeros(0, np.intp)
         block: Block | None
         if not _has_regular_quotes(octets, quotes, self._delimiter):
@@ -98,12 +95,20 @@ class Tokenizer:
         elif self._uses_arrow and (numeric or textual) and _fits_field_limit(line_ends):
             block = self._split_with_arrow(data, quotes, lines, numeric, textual)
         else:
-            block = self._split(data, quotes, lines)
+            block = self._split_with_numpy(data, quotes, lines)
 
         self._previous = block
         if block is None:
-            return self._parse(data, lines)
+            return self._split_with_csv(data, lines)
         return Tokenized(block, row_lines=np.arange(lines) + 1, lines=lines)
+
+    def _switch_to_arrow_if_slow(self) -> None:
+        """Use PyArrow from now on, if it is installed and NumPy was slow on the previous block.
+
+        That is known only when the next block arrives, because ``slow_share`` grows as the caller reads the columns.
+        """
+        if isinstance(self._previous, _NumpyBlock) and self._previous.slow_share >= _MAX_SLOW_SHARE:
+            self._uses_arrow = find_spec("pyarrow") is not None
 
     def _split_with_arrow(
         self, data: bytes, quotes: Array, lines: int, numeric: Collection[int], textual: Collection[int]
@@ -111,19 +116,20 @@ class Tokenizer:
         """Convert the fields with PyArrow, or else locate them with NumPy; return None unless each line is one row."""
         table = _read_arrow(data, self._delimiter, self._width, numeric, textual)
         if table is None or table.num_rows != lines:
-            return self._split(data, quotes, lines)
+            return self._split_with_numpy(data, quotes, lines)
         if not _may_have_leading_zero(np.frombuffer(data, np.uint8), self._delimiter):
             return _ArrowBlock(table, text=None)
 
         # PyArrow reads 007 as 7, so the text must show which columns are plain.
-        text = self._split(data, quotes, lines)
+        text = self._split_with_numpy(data, quotes, lines)
         return None if text is None else _ArrowBlock(table, text)
 
-    def _split(self, data: bytes, quotes: Array, lines: int) -> _NumpyBlock | None:
+    def _split_with_numpy(self, data: bytes, quotes: Array, lines: int) -> _NumpyBlock | None:
         """Locate the fields with NumPy; return None unless each line is one row."""
         octets = np.frombuffer(data, np.uint8)
         ends = np.flatnonzero((octets == ord(self._delimiter)) | (octets == ord("\n")))  # where each field ends
-        if len(ends) > lines * self._width and len(quotes):
+        has_extra_separators = len(ends) > lines * self._width
+        if has_extra_separators and len(quotes):
             is_outside_quotes = np.searchsorted(quotes, ends) % 2 == 0  # an even number of quotes precedes it
             ends = ends[is_outside_quotes]
 
@@ -156,7 +162,7 @@ class Tokenizer:
         bounds += PADDING
         return _NumpyBlock(bytes(PADDING) + data + b"\n", bounds)
 
-    def _parse(self, data: bytes, lines: int) -> Tokenized:
+    def _split_with_csv(self, data: bytes, lines: int) -> Tokenized:
         """Tokenize with :mod:`csv`, which handles blank lines and line breaks within quotes."""
         reader = csv.reader(io.StringIO(data.decode(), newline=""), delimiter=self._delimiter, strict=True)
         fields: list[str] = []
@@ -166,7 +172,7 @@ class Tokenizer:
                 if len(row) == self._width:
                     fields += row
                     row_lines.append(reader.line_num)
-                elif "".join(row).strip():
+                elif "".join(row).strip():  # a blank line is skipped
                     raise IrregularCsv
         except csv.Error:
             raise IrregularCsv from None
@@ -220,7 +226,7 @@ def _parse_plain(cells: list[str]) -> Array | None:
     if "_" in text or not text.isascii() or _LEADING_ZERO.search(text):
         return None
 
-    texts = map(_NAN_FOR_MISSING.get, cells, cells)  # each cell is its own default
+    texts = map(_NAN_FOR_MISSING.get, cells, cells)  # "nan" for a missing-value marker, and else the cell itself
     try:
         numbers = np.fromiter(map(float, texts), np.float64, len(cells))
     except ValueError:
@@ -289,7 +295,7 @@ class _NumpyBlock:
         gathered[stops - 1] = 0
         return gathered[:-1].tobytes().decode().replace('""', '"').split("\0")
 
-    def is_padded(self, column: int) -> bool:
+    def has_padded_field(self, column: int) -> bool:
         """Return whether a field starts with white space or a leading zero."""
         starts, ends, first = self._locate(column)
         is_blank = (first <= ord(" ")) & (ends > starts)
@@ -312,13 +318,14 @@ class _NumpyBlock:
                 numbers[rows] = others
 
         is_slow = (~parsed & (lengths > 0)) | (lengths > _MAX_FAST_LENGTH)
-        self.slow_share += np.count_nonzero(is_slow) / self._bounds[1:].size
+        num_fields = self._bounds[1:].size  # of all columns
+        self.slow_share += np.count_nonzero(is_slow) / num_fields
         return numbers
 
     def read_strings(self, column: int) -> tuple[Sequence[str], Array]:
         starts, ends, _ = self._locate(column)
         lengths = ends - starts
-        if lengths.max() <= PADDING:
+        if lengths.max() <= PADDING:  # the padding limits how many bytes before a field's end can be loaded
             groups = self._group_equal_fields(ends, lengths)
             if groups is not None:
                 samples, codes = groups
@@ -390,14 +397,19 @@ def _read_arrow(data: bytes, delimiter: str, width: int, numeric: Collection[int
 
 @final
 class _ArrowBlock:
-    """A block that PyArrow has converted. ``text`` holds its fields too if one may have a leading zero."""
+    """A block that PyArrow has converted.
+
+    Args:
+        table: the converted columns, named by their indices.
+        text: the same block's unconverted fields, if one may have a leading zero, which PyArrow would drop.
+    """
 
     def __init__(self, table: Any, text: _NumpyBlock | None) -> None:
         self._table = table
         self._text = text
 
     def read_numbers(self, column: int) -> Array | None:
-        if self._text is not None and self._text.is_padded(column):
+        if self._text is not None and self._text.has_padded_field(column):
             return self._text.read_numbers(column)
 
         array = self._table[str(column)].chunk(0)
