@@ -25,8 +25,10 @@ Float64Features: TypeAlias = Callable[[], tuple[Array, Array | None]]
 MAX_OFFSET: Final = 64.0
 """Up to this ratio of mean to standard deviation, float32 rounding changes a standardized value by less than 1e-5."""
 _TABLE_ONLY: Final = ContextVar("table only", default=False)
+"""Whether :func:`skip_features` is active."""
 TARGET: Final = "target"
 _WEIGHT: Final = "(weight)"
+"""The name of the column that holds the sample weights of a table built from arrays."""
 _TINY: Final = 1e-30
 """Below this magnitude, a column may have underflowed in float32."""
 _HUGE: Final = 1e38
@@ -90,7 +92,10 @@ class RawData:
 
     def unround_targets(self, y: Array, side: int = 0) -> Array:
         """Return the training (``side`` 0) or test (1) targets in float64, if ``y`` is still their rounding."""
-        exact = None if self.targets is None else self.targets()[side]
+        exact = None
+        if self.targets is not None:
+            train_and_test = self.targets()
+            exact = train_and_test[side]
         if exact is not None and np.array_equal(exact.astype(np.float32), y):
             return exact
         return y
@@ -139,16 +144,16 @@ class PartyTables:
         if kept is None:
             return table.take(rows)
 
-        # A partitioner has assigned only complete rows. A dropped row goes to the party that the source names for it,
-        # and the others are dealt out in turn.
+        # A partitioner has assigned only complete rows, so `rows` are positions in `kept`. A dropped row goes to the
+        # party that the source names for it, and the others are dealt out in turn.
         dropped = np.delete(np.arange(len(table)), kept)
         num_parties = len(self.offsets) - 1
-        is_own = np.arange(len(dropped)) % num_parties == party
+        goes_to_party = np.arange(len(dropped)) % num_parties == party
         if owners is not None and self.names is not None:
             names_a_party = np.isin(owners[dropped], self.names)
-            is_own = np.where(names_a_party, owners[dropped] == self.names[party], is_own)
+            goes_to_party = np.where(names_a_party, owners[dropped] == self.names[party], goes_to_party)
 
-        return table.take(np.concatenate([kept[rows], dropped[is_own]]))
+        return table.take(np.concatenate([kept[rows], dropped[goes_to_party]]))
 
 
 @final
@@ -169,55 +174,67 @@ class SeparateTables:
         return self._tables[party]
 
 
+class _ArrayPart(NamedTuple):
+    """The features, targets and sample weights of some rows. ``x`` is a matrix or a data frame."""
+
+    x: Any
+    y: Any
+    weights: Array | None
+
+
 @final
 @dataclass(frozen=True, eq=False)
 class SourceArrays:
     """A user's feature matrix and targets, before conversion to float32.
 
     Args:
-        parts: the (x, y, weights) of the rows, then of a predefined test set. ``x`` is a matrix or a data frame.
+        parts: the dataset's rows, and then any predefined test set.
         features: the column names.
         classes: the class names if ``y`` holds their indices; otherwise empty.
         scale: the divisor of the features.
     """
 
-    parts: Sequence[tuple[Any, Any, Array | None]]
+    parts: Sequence[_ArrayPart]
     features: Sequence[str]
     classes: tuple[str, ...] = ()
     scale: float = 1.0
 
     @cached_property
     def table(self) -> Table:
-        """The rows of the first part, selected from those of all parts."""
+        """The dataset's rows. They are a selection from a table that also holds the predefined test set."""
         # A column is a function until a query reads it.
         columns: dict[str, Column | Callable[[], Column]] = {
             name: partial(self._read_feature, index) for index, name in enumerate(self.features)
         }
-        sizes = [len(x) for x, _, _ in self.parts]
-        _, y, weights = self.parts[0]
+        first = self.parts[0]
 
-        has_scalar_target = y is not None and np.size(y) == sizes[0]
-        target = TARGET if has_scalar_target and TARGET not in columns else ""
-        if target:
+        target = ""
+        has_scalar_target = first.y is not None and np.size(first.y) == len(first.x)
+        if has_scalar_target and TARGET not in columns:
+            target = TARGET
             columns[target] = self._read_target
 
-        if weights is not None:
-            padded = [np.ones(len(x)) if part_weights is None else part_weights for x, _, part_weights in self.parts]
-            columns[_WEIGHT] = Column.from_numbers(np.concatenate(padded))
+        weight = ""
+        if first.weights is not None:
+            weight = _WEIGHT
+            weights = [np.ones(len(part.x)) if part.weights is None else part.weights for part in self.parts]
+            columns[weight] = Column.from_numbers(np.concatenate(weights))
 
-        table = Table(columns, sum(sizes), target=target, weight="" if weights is None else _WEIGHT)
-        return table.take(np.arange(sizes[0])) if len(sizes) > 1 else table
+        num_rows = sum(len(part.x) for part in self.parts)
+        table = Table(columns, num_rows, target=target, weight=weight)
+        has_test_set = len(self.parts) > 1
+        return table.take(np.arange(len(first.x))) if has_test_set else table
 
     def _read_feature(self, index: int) -> Column:
         """Return one feature over the rows of all parts."""
-        parts = [_select_column(x, index) for x, _, _ in self.parts]
+        pieces = [_select_column(part.x, index) for part in self.parts]
         if self.scale != 1:
-            parts = [part / self.scale for part in parts]
-        return Column.concatenate([_to_column(part) for part in parts])
+            pieces = [piece / self.scale for piece in pieces]
+        return Column.concatenate([_to_column(piece) for piece in pieces])
 
     def _read_target(self) -> Column:
         """Return the targets of all parts, with class indices replaced by their names."""
-        y = np.concatenate([np.asarray(y).ravel() for _, y, _ in self.parts])
+        y = np.concatenate([np.asarray(part.y).ravel() for part in self.parts])
         if self.classes:
             names = Column.from_strings(self.classes, np.ones(len(self.classes), bool))
             return names.take(y)
@@ -297,7 +314,7 @@ def describe_arrays(
     for x, y, converted in parts:
         source_x = x if keeps_originals else converted.x
         source_y = y if not classes and _is_plain(y) else converted.y
-        sources.append((source_x, source_y, converted.weights))
+        sources.append(_ArrayPart(source_x, source_y, converted.weights))
 
     divisor = scale if scale and keeps_originals else 1.0
     return SourceArrays(sources, features, classes, divisor)
@@ -319,9 +336,11 @@ def keep_float64(x: Any, test_x: Any, features: Array) -> Float64Features | None
         return None
     if isinstance(x, np.ndarray) and (x.dtype != np.float64 or x.size != features.size):
         return None
-    if features.shape[1]:
-        return partial(_to_float64, x, test_x, features.shape[1])
-    return None
+
+    width = features.shape[1]
+    if width == 0:
+        return None
+    return partial(_to_float64, x, test_x, width)
 
 
 def keep_float64_targets(y: Any, test_y: Any, targets: Array) -> Float64Features | None:
@@ -358,7 +377,10 @@ class Part(NamedTuple):
 
 
 def pool_float64(parts: Sequence[Part], pooled: Array) -> tuple[Array, None]:
-    """Return pooled float32 features with the unrounded values of ``parts``."""
+    """Return ``pooled`` in float64, with the unrounded values of ``parts`` in their rows.
+
+    The result has the form of :data:`Float64Features`, without a predefined test set.
+    """
     x = pooled.astype(np.float64)
     for part in parts:
         train_values, test_values = part.source()

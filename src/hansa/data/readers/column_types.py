@@ -9,7 +9,7 @@ rejected, and the error shows the odd cell. Cells that the options do not parse 
 1. Typed or plain numbers are converted directly (:func:`_read_typed`, :func:`_read_plain`).
 2. Otherwise the column is dictionary-encoded, and only each file's distinct cells are parsed. A file's *reading* maps
    those cells to numbers or dates. If every file has one, the column is numeric (:func:`_merge_readings`).
-3. Otherwise each distinct cell gets a *label*, the category that it stands for (:func:`_read_categories`).
+3. Otherwise the column is categorical; see :mod:`hansa.data.readers.categorical_columns`.
 
 A *missing marker* is a cell that is missing in any column, such as ``NA``. A *placeholder*, such as ``-``, is missing in a
 numeric column, but may be a category. A table is *screened* if DP applies to it; rules that let one cell change how the
@@ -20,73 +20,41 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from itertools import chain, repeat
+from itertools import repeat
 from operator import contains
-from typing import Final, final
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from hansa.data.conversion import find_case_collision
-from hansa.data.readers.cells.typed import DateCells, DictionaryCells, NumberCells, match_cells, take_cells
+from hansa.data.readers.categorical_columns import (
+    FEW_CATEGORIES,
+    MAX_CATEGORIES,
+    find_rounded_code,
+    read_categories,
+)
+from hansa.data.readers.cells.typed import DateCells, DictionaryCells, NumberCells
+from hansa.data.readers.column_source import Column, ColumnSource, Floats, IndexedCells, index_cells
 from hansa.data.readers.detection import categories as spellings
+from hansa.data.readers.detection.date_format import detect_dates
 from hansa.data.readers.detection.dates import infer_order
 from hansa.data.readers.detection.evidence import ColumnFormat, split_by_file
+from hansa.data.readers.detection.number_format import detect_numbers
 from hansa.data.readers.detection.numbers import DECIMAL_MARKS, find_period_grouped, split_quantity
 from hansa.data.readers.detection.record import require_same_units
-from hansa.data.readers.detection.values import UNAMBIGUOUS, Cells, Reading, detect_dates, detect_numbers
+from hansa.data.readers.detection.values import UNAMBIGUOUS, Cells, Reading
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.data.readers.value_format import BLANKS, MISSING, NUMERIC_MISSING, ValueFormat
+from hansa.data.readers.value_format import MISSING, ValueFormat
 from hansa.errors import DataError
-
-Floats = npt.NDArray[np.float64]
-
-MAX_CATEGORIES: Final = 1000
-FEW_CATEGORIES: Final = 20
-"""Up to this many distinct values are accepted as categories even if every row has a different one."""
 
 _LEADING_ZERO: Final = re.compile(r"\n0[0-9]{2}")
 """Finds a cell such as 042 in a column that is joined by newlines."""
 _SAMPLE_ROWS: Final = 1000
 _MIN_LONG_CODE: Final = 1e11
 """The smallest number with twelve digits, from which a spreadsheet shows numbers in scientific notation."""
-
-
-@final
-@dataclass(frozen=True, slots=True)
-class Column:
-    """A parsed column.
-
-    Args:
-        name: the column's name.
-        absent: the missing-value mask, shape (n,).
-        numbers: numeric values with NaN for missing ones, shape (n,); None for a categorical column.
-        strings: categorical values, with numbers in canonical form; empty for a numeric column.
-        formats: the detected format in each file; empty for plain numbers and categories.
-    """
-
-    name: str
-    absent: npt.NDArray[np.bool_]
-    numbers: Floats | None = None
-    strings: Sequence[str] = ()
-    formats: tuple[ColumnFormat, ...] = ()
-
-    @property
-    def is_date(self) -> bool:
-        """Whether the numbers are days since 1970-01-01."""
-        return any(column_format.dates for column_format in self.formats)
-
-    def select(self, rows: npt.NDArray[np.intp]) -> Column:
-        """Select rows by their sorted indices."""
-        if len(rows) == len(self.absent):
-            return self
-        numbers = None if self.numbers is None else self.numbers[rows]
-        texts = take_cells(self.strings, rows) if self.strings else ()
-        return Column(name=self.name, absent=self.absent[rows], numbers=numbers, strings=texts, formats=self.formats)
 
 
 def read(
@@ -110,9 +78,11 @@ def read(
     Raises:
         DataError: a value's type differs from the rest; the message shows it.
     """
-    source = _Source(name=name, values=values, origins=origins, format=value_format, option=categorical_option)
+    source = ColumnSource(
+        name=name, values=values, origins=origins, format=value_format, categorical_option=categorical_option
+    )
     if categories and name not in value_format.parse_dates:
-        return _read_categories(source, _index_cells(source), is_declared=True)
+        return read_categories(source, index_cells(source), is_declared=True)
 
     # Most columns hold plain numbers, which need neither a dictionary nor detection.
     column = _read_typed(name, values, value_format) or _read_plain(source)
@@ -120,9 +90,9 @@ def read(
         _warn_of_rounded_codes(source, column)
         return column
 
-    cells = _index_cells(source)
+    cells = index_cells(source)
     if _are_colliding_codes(source, cells):
-        return _read_categories(source, cells, is_declared=True)
+        return read_categories(source, cells, is_declared=True)
 
     # The column is numeric if every file has a reading as numbers or dates.
     distinct = cells.encoded.distinct
@@ -133,80 +103,15 @@ def read(
         return _merge_readings(source, cells, numeric_readings)
 
     _require_categorical(source, cells, numeric_readings)
-    if has_many and len(distinct) <= min(MAX_CATEGORIES, len(values) // 2):
+
+    # With more categories than this, the encoder rejects the column, and a warning would be redundant.
+    max_categories = min(MAX_CATEGORIES, len(values) // 2)
+    if has_many and len(distinct) <= max_categories:
         _warn_of_unparsed_values(source, distinct)
-    return _read_categories(source, cells, is_declared=False)
+    return read_categories(source, cells, is_declared=False)
 
 
-@final
-@dataclass(frozen=True, slots=True)
-class _Source:
-    """The arguments of :func:`read`."""
-
-    name: str
-    values: Sequence[str]
-    origins: RowOrigins
-    format: ValueFormat
-    option: str
-
-    @property
-    def remedy(self) -> str:
-        """The end of an error message, which names the option that makes the column categorical."""
-        return f"; {self.option} treats the column as categorical" if self.option else ""
-
-    @property
-    def is_screened(self) -> bool:
-        """Whether DP applies, so that no rule may depend on a single cell's presence."""
-        return any(layout.is_screened for layout in self.format.evidence.layouts)
-
-    def locate(self, text: str, file: int | None = None) -> str:
-        """Quote a cell with the file and line in which it first occurs, starting the search at ``file`` if given."""
-        start = 0 if file is None else split_by_file(self.origins)[file].start
-        row = start + int(match_cells(self.values, frozenset([text]))[start:].argmax())
-        return f"'{text[:60]}' ({self.origins[row]})"
-
-
-@final
-@dataclass(frozen=True, slots=True)
-class _IndexedCells:
-    """A dictionary-encoded column, indexed by file.
-
-    Args:
-        encoded: the whole column.
-        rows: each file's rows.
-        by_file: each file's distinct cells, without the missing ones.
-        codes_by_file: the dictionary codes of those cells.
-    """
-
-    encoded: DictionaryCells
-    rows: list[slice]
-    by_file: list[list[str]]
-    codes_by_file: list[list[int]]
-
-    def list_texts(self) -> list[str]:
-        """Return the distinct cells of all files, without the missing ones."""
-        return list(dict.fromkeys(chain.from_iterable(self.by_file)))
-
-
-def _index_cells(source: _Source) -> _IndexedCells:
-    """Dictionary-encode a column, and list the distinct cells of each file."""
-    encoded = DictionaryCells.encode(source.values)
-    rows = split_by_file(source.origins)
-    missing = source.format.missing_markers(source.name)
-    distinct = encoded.distinct
-
-    texts_by_file = []
-    codes_by_file = []
-    for file_rows in rows:
-        used_codes = range(len(distinct)) if len(rows) == 1 else np.unique(encoded.codes[file_rows]).tolist()
-        codes = [code for code in used_codes if distinct[code] not in missing]
-        codes_by_file.append(codes)
-        texts_by_file.append([distinct[code] for code in codes])
-
-    return _IndexedCells(encoded=encoded, rows=rows, by_file=texts_by_file, codes_by_file=codes_by_file)
-
-
-def _read_plain(source: _Source) -> Column | None:
+def _read_plain(source: ColumnSource) -> Column | None:
     """Read a column of plain numbers without hashing its cells, or return None."""
     value_format = source.format
     values = source.values
@@ -221,7 +126,7 @@ def _read_plain(source: _Source) -> Column | None:
     return _mask_missing_codes(source, floats)
 
 
-def _mask_missing_codes(source: _Source, floats: Floats, formats: tuple[ColumnFormat, ...] = ()) -> Column:
+def _mask_missing_codes(source: ColumnSource, floats: Floats, formats: tuple[ColumnFormat, ...] = ()) -> Column:
     """Build a numeric column in which the user's missing-value codes are NaN. This modifies ``floats``."""
     absent = np.isnan(floats)
     if not any(column_format.dates for column_format in formats):
@@ -233,7 +138,7 @@ def _mask_missing_codes(source: _Source, floats: Floats, formats: tuple[ColumnFo
     return Column(source.name, absent, floats, formats=formats)
 
 
-def _may_be_grouped(source: _Source, column: Column) -> bool:
+def _may_be_grouped(source: ColumnSource, column: Column) -> bool:
     """Return whether the periods of a column of plain numbers, such as 21.500, may be thousands separators."""
     is_typed = isinstance(source.values, NumberCells) and not source.values.is_text
     if column.numbers is None or column.is_date or is_typed or "," not in source.format.decimal_marks:
@@ -262,7 +167,7 @@ def _may_be_grouped(source: _Source, column: Column) -> bool:
     return False
 
 
-def _warn_of_rounded_codes(source: _Source, column: Column) -> None:
+def _warn_of_rounded_codes(source: ColumnSource, column: Column) -> None:
     """Warn of scientific notation in a column of numbers that all have the same twelve or more digits."""
     if column.numbers is None:
         return
@@ -277,7 +182,7 @@ def _warn_of_rounded_codes(source: _Source, column: Column) -> None:
     if not has_one_length or not (numbers % 1e6 == 0).any():  # rounding leaves at least six trailing zeros
         return
 
-    code = _find_rounded_code(source.values)
+    code = find_rounded_code(source.values)
     if code:
         warnings.warn(
             f"column '{source.name}' holds {source.locate(code)}; if it is a code, a spreadsheet has rounded it, so "
@@ -286,12 +191,7 @@ def _warn_of_rounded_codes(source: _Source, column: Column) -> None:
         )
 
 
-def _find_rounded_code(texts: Iterable[str]) -> str:
-    """Return the first code that a spreadsheet has rounded to scientific notation, or an empty string."""
-    return next(filter(spellings.is_rounded_code, texts), "")
-
-
-def _are_colliding_codes(source: _Source, cells: _IndexedCells) -> bool:
+def _are_colliding_codes(source: ColumnSource, cells: IndexedCells) -> bool:
     """Return whether a column of digits holds codes, such as 042 and 0042, that are equal as numbers.
 
     If a file has zero-padded codes that do not collide, the column stays numeric, and this warns of it.
@@ -308,7 +208,7 @@ def _are_colliding_codes(source: _Source, cells: _IndexedCells) -> bool:
 
         padded_codes = (text for text in codes if text.isdigit() and text[0] == "0" and len(text) > 3)
         example = next(padded_codes, "")
-        if example and source.option:
+        if example and source.categorical_option:
             warnings.warn(
                 f"column '{source.name}' is read as numbers, but {source.locate(example)} looks like a code{source.remedy}",
                 stacklevel=2,
@@ -317,8 +217,11 @@ def _are_colliding_codes(source: _Source, cells: _IndexedCells) -> bool:
     return False
 
 
-def _read_file(source: _Source, texts: Sequence[str], file: int, has_many: bool) -> Reading | None:
-    """Read one file's distinct cells as numbers or dates; return None if they are categories."""
+def _read_file(source: ColumnSource, texts: Sequence[str], file: int, has_many: bool) -> Reading | None:
+    """Read one file's distinct cells as numbers or dates; return None if they are categories.
+
+    ``has_many`` says that the column has too many distinct cells to be presumed categorical.
+    """
     placeholders = source.format.placeholders
     texts = [text for text in texts if text not in placeholders]
     if not texts:
@@ -399,7 +302,7 @@ def _parse_all(parse: Callable[[str], float], texts: Iterable[str]) -> dict[str,
     return values
 
 
-def _merge_readings(source: _Source, cells: _IndexedCells, readings: Sequence[Reading]) -> Column:
+def _merge_readings(source: ColumnSource, cells: IndexedCells, readings: Sequence[Reading]) -> Column:
     """Combine the files' readings into one numeric column, after checking that they measure the same."""
     # The same cell can mean different numbers in two files, so each file overwrites its entries of ``value_by_code``.
     floats = np.empty(len(source.values))
@@ -414,7 +317,7 @@ def _merge_readings(source: _Source, cells: _IndexedCells, readings: Sequence[Re
     return column
 
 
-def _require_same_quantity(source: _Source, readings: Sequence[Reading]) -> None:
+def _require_same_quantity(source: ColumnSource, readings: Sequence[Reading]) -> None:
     """Require that all files hold dates or all hold numbers, as in training, and that they state the same unit."""
     name = source.name
     nonempty = {file: reading for file, reading in enumerate(readings) if reading.values}
@@ -440,7 +343,7 @@ def _require_same_quantity(source: _Source, readings: Sequence[Reading]) -> None
 
 
 def _reject_unknown_among_classes(
-    source: _Source, texts: Sequence[str], floats: Floats, absent: npt.NDArray[np.bool_]
+    source: ColumnSource, texts: Sequence[str], floats: Floats, absent: npt.NDArray[np.bool_]
 ) -> None:
     """Reject the word "unknown" in a target of numbered classes, where it may be a class or a missing label."""
     name = source.name
@@ -460,7 +363,7 @@ def _reject_unknown_among_classes(
         )
 
 
-def _require_categorical(source: _Source, cells: _IndexedCells, numeric_readings: Sequence[Reading]) -> None:
+def _require_categorical(source: ColumnSource, cells: IndexedCells, numeric_readings: Sequence[Reading]) -> None:
     """Reject a column that mixes strings with numbers, unless all are truth values."""
     name = source.name
     placeholders = source.format.placeholders
@@ -489,13 +392,13 @@ def _require_categorical(source: _Source, cells: _IndexedCells, numeric_readings
         )
 
 
-def _warn_of_unparsed_values(source: _Source, texts: Sequence[str]) -> None:
+def _warn_of_unparsed_values(source: ColumnSource, texts: Sequence[str]) -> None:
     """Warn if the categories of a column look like numbers or dates in a format that is not recognized."""
     example = spellings.find_unparsed_value(texts)
     if example:
         warnings.warn(
             f"column '{source.name}' is read as {len(texts)} categories, but {source.locate(example)} looks like a number "
-            f"or date in an unknown format; convert it, or set {source.option} to confirm the categories",
+            f"or date in an unknown format; convert it, or set {source.categorical_option} to confirm the categories",
             stacklevel=2,
         )
 
@@ -509,109 +412,6 @@ def is_numeric_text(text: str, value_format: ValueFormat) -> bool:
     if quantity is None or quantity.unit or text.startswith("("):
         return False
     return any(quantity.parse(mark) is not None for mark in DECIMAL_MARKS)
-
-
-def _read_categories(source: _Source, cells: _IndexedCells, is_declared: bool) -> Column:
-    """Label a column's cells; ``is_declared`` says that it is categorical even where its cells are numbers."""
-    declared = source.format.evidence.declared.get(source.name)
-    if declared:
-        labels_by_file = [_match_declared(source, cells.list_texts(), declared)] * len(cells.by_file)
-    else:
-        labels_by_file = _infer_labels(source, cells, is_declared)
-
-    # The empty label has the code 0, and stands for every missing cell.
-    code_by_label = {"": 0}
-    for labels in labels_by_file:
-        for label in labels.values():
-            code_by_label.setdefault(label, len(code_by_label))
-
-    # The same cell can have different labels in two files, so each file overwrites its entries of ``recode``.
-    codes = np.empty(len(source.values), np.int32)
-    recode = np.zeros(len(cells.encoded.distinct), np.int32)
-    for rows, texts, old_codes, labels in zip(
-        cells.rows, cells.by_file, cells.codes_by_file, labels_by_file, strict=True
-    ):
-        recode[old_codes] = [code_by_label[labels.get(text, "")] for text in texts]
-        codes[rows] = recode[cells.encoded.codes[rows]]
-
-    order = tuple(labels_by_file[0].get(text, text) for text in cells.encoded.order)
-    return Column(source.name, absent=codes == 0, strings=DictionaryCells.of(list(code_by_label), codes, order))
-
-
-def _match_declared(source: _Source, texts: Sequence[str], declared: Sequence[str]) -> dict[str, str]:
-    """Map cells to declared categories. An unmatched cell keeps its text, unless it is a blank in the target."""
-    match = build_matcher(declared, source.format)
-    is_target = source.name == source.format.evidence.target
-    blanks = BLANKS & source.format.placeholders if is_target else frozenset()
-
-    labels = {}
-    for text in texts:
-        fallback = "" if text in blanks else text
-        labels[text] = match(text) or fallback
-    return labels
-
-
-def _infer_labels(source: _Source, cells: _IndexedCells, is_declared: bool) -> list[dict[str, str]]:
-    """Map each file's cells to categories that no codebook lists, with one spelling across the files."""
-    all_texts = cells.list_texts()
-    missing_labels = set() if is_declared else _find_missing_labels(source, all_texts)
-    rounded = "" if source.is_screened else _find_rounded_code(all_texts)
-    if rounded:
-        raise DataError(
-            f"column '{source.name}' holds {source.locate(rounded)}, a code that a spreadsheet has rounded to scientific "
-            "notation; export the column again as text"
-        )
-
-    to_canonical = partial(canonicalize, value_format=source.format)
-    labels_by_file = []
-    for texts in cells.by_file:
-        if source.is_screened:  # under DP, a cell's label must not depend on the file's other cells
-            labels = {text: to_canonical(text) if is_declared else text for text in texts}
-        elif is_declared:
-            labels = spellings.label_cells(texts, to_canonical)
-        else:
-            present = [text for text in texts if text not in missing_labels]
-            labels = spellings.merge_stray_spellings(present, NUMERIC_MISSING)
-        labels_by_file.append(labels)
-
-    vocabularies = [dict.fromkeys(labels.values()) for labels in labels_by_file]
-    aligned = spellings.align_vocabularies(vocabularies)
-    return [{text: aligned[label] for text, label in labels.items()} for labels in labels_by_file]
-
-
-def _find_missing_labels(source: _Source, texts: Collection[str]) -> set[str]:
-    """Return the placeholders in a text target that mean a missing label, and warn of those that may."""
-    placeholders = source.format.placeholders.intersection(texts)
-    if source.name != source.format.evidence.target or not placeholders:
-        return set()
-
-    # Beside classes such as + and **, the placeholders - and * are classes too.
-    others = [text for text in texts if text not in placeholders]
-    has_symbol_classes = any("+" in text or "*" in text for text in others)
-    missing = set() if has_symbol_classes else set(placeholders & BLANKS)
-    if all(spellings.parse_boolean(text) is not None for text in others):
-        missing |= {text for text in placeholders if text.lower() in ("none", "missing")}
-
-    for text in sorted(placeholders - missing - BLANKS):
-        warnings.warn(
-            f"target '{source.name}' holds {source.locate(text)}, which is read as a class; set na_values={text} if it "
-            "means a missing label, or task=classification to confirm it",
-            stacklevel=2,
-        )
-
-    return missing
-
-
-def label_declared(categories: Sequence[str], value_format: ValueFormat) -> tuple[str, ...]:
-    """Return a codebook's categories in canonical form. Those that are equal as numbers stay as written."""
-    labels = tuple(canonicalize(text, value_format) for text in categories)
-    return labels if len(set(labels)) == len(labels) else tuple(categories)
-
-
-def build_matcher(categories: Sequence[str], value_format: ValueFormat) -> Callable[[str], str | None]:
-    """Return a function from a cell to the category of :func:`label_declared` that it means, or None."""
-    declared = spellings.DeclaredCategories(label_declared(categories, value_format))
-    return lambda text: declared.match(text) or declared.match(canonicalize(text, value_format))
 
 
 def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> Column | None:
@@ -665,74 +465,3 @@ def _parse_plain_numbers(values: Sequence[str], missing: frozenset[str]) -> Floa
 def are_numbers(values: Sequence[str], missing: frozenset[str]) -> bool:
     """Return whether all values that are not missing are plain numbers."""
     return isinstance(values, NumberCells) or _parse_plain_numbers(values, missing) is not None
-
-
-def canonicalize(text: str, value_format: ValueFormat) -> str:
-    """Canonicalize a category, so that equal numbers have the same string. Codes such as 042 keep their zeros.
-
-    >>> canonicalize("1.0", ValueFormat()), canonicalize("2.50", ValueFormat()), canonicalize("1a", ValueFormat())
-    ('1', '2.5', '1a')
-    """
-    if spellings.is_verbatim_code(text):
-        return text
-
-    try:
-        if re.fullmatch(r"[-+]?[0-9]{1,400}", text):  # a float would lose the last digits of a long one
-            return str(int(text))
-        number = value_format.parse_number(text)
-    except ValueError:
-        return text
-
-    if text.endswith("%") or not np.isfinite(number):
-        return text
-    return str(int(number)) if number.is_integer() else str(number)
-
-
-def sort_categories(values: Iterable[str], last: str = "") -> tuple[str, ...]:
-    """Sort distinct categories numerically, with ``last`` at the end, if all are numbers; otherwise lexicographically.
-
-    >>> sort_categories(["10", "missing", "9", "9"], "missing"), sort_categories(["b", "a", "10"])
-    (('9', '10', 'missing'), ('10', 'a', 'b'))
-    """
-
-    def numeric_key(text: str) -> tuple[bool, float, str]:
-        if text == last:
-            return True, 0.0, text
-        return False, float(text), text
-
-    distinct = set(values)
-    try:
-        return tuple(sorted(distinct, key=numeric_key))
-    except ValueError:
-        return tuple(sorted(distinct))
-
-
-def require_categories(name: str, categories: Sequence[str], rows: int, hint: str, categorical_option: str) -> None:
-    """Reject implausible categories: case variants of one word, names and free text.
-
-    Args:
-        name: the column's name.
-        categories: its distinct values.
-        rows: the number of rows in the table.
-        hint: the hint to show for a high-cardinality column.
-        categorical_option: the option that accepts all values as categories, for error messages.
-
-    Raises:
-        DataError: two values differ only in case, or the cardinality is too high.
-    """
-    pair = find_case_collision(categories)
-    if pair:
-        raise DataError(
-            f"column '{name}' holds '{pair[0]}' and '{pair[1]}', which differ only in case; "
-            f"use one spelling, or set {categorical_option} if they are distinct categories"
-        )
-
-    are_few = len(categories) <= FEW_CATEGORIES
-    repeat_often = len(categories) <= min(MAX_CATEGORIES, rows // 2)
-    if are_few or repeat_often:
-        return
-
-    raise DataError(
-        f"column '{name}' has {len(categories)} distinct values in {rows} rows, such as '{categories[0][:60]}', too many for "
-        f"a categorical column: {hint}"
-    )

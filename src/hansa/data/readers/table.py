@@ -26,7 +26,7 @@ from hansa.data.dataset import Dataset, arrays
 from hansa.data.raw import RawData, keep_float64_targets, skips_features
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.typed import DateCells, match_cells, to_string_array
-from hansa.data.readers.column_types import Column
+from hansa.data.readers.column_source import Column
 from hansa.data.readers.encoding.columns import (
     EncodedColumn,
     encode_column,

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from hansa.data.readers.column_types import Column
+from hansa.data.readers.column_source import Column
 from hansa.data.readers.detection.dates import infer_order
 from hansa.data.readers.detection.evidence import ColumnFormat, Evidence
 from hansa.data.readers.detection.names import match_columns

@@ -2,7 +2,7 @@
 
 A raw table holds the cells as they were read. The typed table maps each column's name to a function that returns the
 column, so that a column is only parsed, and can only fail, when a query reads it. Two column types occur here:
-``column_types.Column`` is the parser's result, and :class:`~hansa.core.table.Column` is what a query sees.
+``column_source.Column`` is the parser's result, and :class:`~hansa.core.table.Column` is what a query sees.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy as np
 
 from hansa.core.table import Column, Table
 from hansa.data.conversion import find_case_collision
-from hansa.data.readers import column_types
+from hansa.data.readers import categorical_columns, column_source, column_types
 from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
@@ -31,7 +31,7 @@ _SAMPLE_ROWS = 200
 """The number of leading cells from which :func:`parse_formatted` judges a column."""
 
 
-def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[str, column_types.Column]) -> Table:
+def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[str, column_source.Column]) -> Table:
     """Return the typed table. It omits the ids and the columns in ``drop``, so that no query can read them.
 
     Args:
@@ -57,7 +57,7 @@ def build_typed_table(table: RawTable, options: TableOptions, parsed: Mapping[st
 
     is_ordinal = options.categories == "ordinal"
     ordinal = {
-        name: column_types.label_declared(code.categories, options.spelling)
+        name: categorical_columns.label_declared(code.categories, options.spelling)
         for name, code in options.codebook.items()
         if code.categories and (is_ordinal or name == options.target)
     }
@@ -118,17 +118,17 @@ def _is_mostly_words(name: str, cells: Sequence[str], options: TableOptions) -> 
     return 2 * sum(is_word) > len(is_word)
 
 
-def _read(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> column_types.Column:
+def _read(name: str, cells: Sequence[str], origins: RowOrigins, options: TableOptions) -> column_source.Column:
     """Run the column parser with the source's options."""
     return column_types.read(name, cells, origins, options.spelling, options.is_categorical(name), f"encode={name}")
 
 
-def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_types.Column]:
+def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_source.Column]:
     """Parse the columns that begin with formatted numbers or dates, so that their formats can be recorded.
 
     Errors and warnings are left to the query that reads the column.
     """
-    parsed: dict[str, column_types.Column] = {}
+    parsed: dict[str, column_source.Column] = {}
     hidden = {*options.ids, *options.drop}
     for name, cells in table.columns.items():
         if isinstance(cells, NumberCells) or name in hidden:
@@ -143,7 +143,7 @@ def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_
     return parsed
 
 
-def _exceeds_float64(column: column_types.Column) -> bool:
+def _exceeds_float64(column: column_source.Column) -> bool:
     """Return whether a column reaches 2^53, from where float64 cannot represent every integer."""
     if column.numbers is None:
         return False
@@ -151,7 +151,7 @@ def _exceeds_float64(column: column_types.Column) -> bool:
     return bool(largest >= 2**53)
 
 
-def _convert(column: column_types.Column, cells: Sequence[str]) -> Column:
+def _convert(column: column_source.Column, cells: Sequence[str]) -> Column:
     """Convert a parsed column to a query's column. Very large integers are read again from ``cells``, exactly."""
     valid = ~column.absent
     if column.numbers is None:

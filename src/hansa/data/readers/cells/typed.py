@@ -2,6 +2,10 @@
 
 Each class stores NumPy arrays, which the parser and the encoder read directly. It is also a ``Sequence[str]`` of the
 cells' text, for error messages and for options that apply to text, such as ``ids`` and ``encode``.
+
+That text can differ from the printed value, as ``007`` does from 7. A column may therefore hold a function
+``read_text``, which fetches the source's spelling when it is first needed. :func:`take_cells` and
+:func:`concatenate_cells` pass such a function on to their result, so that they read no text themselves.
 """
 
 from __future__ import annotations
@@ -78,8 +82,10 @@ class NumberCells(TypedCells):
         self._absent = absent
         self._read_text = read_text
         self.is_text = is_text
-        self._text: Sequence[str] | None = None
-        self.head: Sequence[str] = ()  # the text of the first rows, so that sampling them does not read the source
+        self._text: Sequence[str] | None = None  # the result of read_text
+
+        # A reader may set this to the text of the first rows, so that sampling them does not read the source.
+        self.head: Sequence[str] = ()
 
     def __len__(self) -> int:
         return len(self.values)
@@ -199,8 +205,9 @@ class DictionaryCells(TypedCells):
 
         # Number the distinct strings in that order, so that duplicate entries share a new code.
         code_by_text: dict[str, int] = {}
-        recode = np.zeros(len(dictionary), np.min_scalar_type(len(used)))
-        recode[used] = [code_by_text.setdefault(dictionary[code], len(code_by_text)) for code in used.tolist()]
+        new_codes = [code_by_text.setdefault(dictionary[code], len(code_by_text)) for code in used.tolist()]
+        recode = np.zeros(len(dictionary), np.min_scalar_type(len(used)))  # maps each old code to its new one
+        recode[used] = new_codes
 
         # A string's first row is that of the first of its entries.
         _, first_entries = np.unique(recode[used], return_index=True)
@@ -250,12 +257,13 @@ def convert_objects(dictionary: Sequence[object], codes: Array, *, ordered: bool
     texts = list(map(format_cell, dictionary))
     order = tuple(dict.fromkeys(texts)) if ordered else ()
     cells = DictionaryCells.of([*texts, ""], codes, order)
-    if not kinds or not all(issubclass(kind, date) for kind in kinds):
+    are_all_dates = bool(kinds) and all(issubclass(kind, date) for kind in kinds)
+    if not are_all_dates:
         return cells
 
-    # All values are dates. Their text stays available as the source spells it.
+    # The dates' text stays available as the source spells it.
     moments = np.array([*map(_to_utc, dictionary), "NaT"], "datetime64[us]")
-    return DateCells(moments[codes], partial(_ConcatenatedCells, [cells]))
+    return DateCells(moments[codes], read_text=partial(_ConcatenatedCells, [cells]))
 
 
 def _to_utc(moment: object) -> object:
@@ -299,7 +307,8 @@ def take_cells(cells: Sequence[str], rows: Array) -> Sequence[str]:
 
 def _take_text(cells: Sequence[str], rows: Array) -> list[str]:
     """Return the text of some rows. The whole column is converted first, which is faster than row by row."""
-    return list(map(list(cells).__getitem__, rows.tolist()))
+    texts = list(cells)
+    return list(map(texts.__getitem__, rows.tolist()))
 
 
 def concatenate_cells(parts: Sequence[Sequence[str]]) -> Sequence[str]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Final, final
 from unicodedata import normalize
@@ -22,10 +22,11 @@ _TRUE: Final = ("true", "yes", "wahr", "vrai", "verdadero", "ja", "oui", "y", "t
 _FALSE: Final = ("false", "no", "falsch", "faux", "falso", "nein", "non", "n", "f", "0")
 _BOOLEANS: Final = {**dict.fromkeys(_TRUE, True), **dict.fromkeys(_FALSE, False)}
 _INVISIBLE: Final = dict.fromkeys(map(ord, "\u200b\u200e\u200f\u2060\ufeff\u00ad"))
+"""A translation table that deletes zero-width characters, direction marks and soft hyphens."""
 _DECIMAL: Final = re.compile(r"[-+]?[0-9]{1,400}([.,][0-9]{1,400})?")
 _ZERO_PADDED: Final = re.compile(r"0[0-9]+(\.[0-9]+)?")
 _EXPONENT_CODE: Final = re.compile(r"[0-9]+[eE][0-9]+")
-_ROUNDED_CODE: Final = re.compile(r"[1-9](?:[.,]([0-9]+))?E\+([1-9][0-9])")
+_ROUNDED_CODE: Final = re.compile(r"[1-9](?:[.,](?P<decimals>[0-9]+))?E\+(?P<exponent>[1-9][0-9])")
 _MIN_TYPO_LETTERS: Final = 5
 _MAX_TYPO_LETTERS: Final = 30
 _TYPO_RATIO: Final = 10
@@ -63,8 +64,9 @@ def is_rounded_code(text: str) -> bool:
     if match is None:
         return False
 
-    decimals = match[1] or ""
-    exponent = int(match[2])
+    # Excel shows numbers of twelve or more digits in this way. Digits are lost if the mantissa is shorter than that.
+    decimals = match["decimals"] or ""
+    exponent = int(match["exponent"])
     return exponent >= 11 and len(decimals) < exponent
 
 
@@ -91,7 +93,7 @@ def find_numeric_collision(texts: Iterable[str]) -> tuple[str, str] | None:
     """Return two different cells that are equal as numbers, or None."""
     first_by_key: dict[object, str] = {}
     for text in texts:
-        first = first_by_key.setdefault(_key(text), text)
+        first = first_by_key.setdefault(_spelling_key(text), text)
         if first != text:
             return first, text
     return None
@@ -115,18 +117,8 @@ def merge_stray_spellings(texts: Collection[str], placeholders: Collection[str])
     """
     is_boolean = all(text in placeholders or parse_boolean(text) is not None for text in texts)
 
-    # The variants of a truth value are grouped under True or False, and any others under their common spelling.
-    groups = defaultdict[object, list[str]](list)
-    for text in texts:
-        if is_boolean and text not in placeholders:
-            groups[parse_boolean(text)].append(text)
-        elif fold(text) in ("yes", "no", "true", "false"):
-            groups[fold(text)].append(text)
-        else:
-            groups[_strip_period(fold_spaces(text))].append(text)
-
     labels = {text: text for text in texts}
-    for key, variants in groups.items():
+    for key, variants in _group_variants(texts, placeholders, is_boolean).items():
         if len(variants) < 2:
             continue
         label = _choose_boolean_label(key, variants) if isinstance(key, bool) else str(key)
@@ -138,6 +130,19 @@ def merge_stray_spellings(texts: Collection[str], placeholders: Collection[str])
         labels = {text: label if text in placeholders else label.casefold() for text, label in labels.items()}
 
     return labels
+
+
+def _group_variants(texts: Collection[str], placeholders: Collection[str], is_boolean: bool) -> dict[object, list[str]]:
+    """Group the cells of a boolean column under True or False, and any others under their common spelling."""
+    groups = defaultdict[object, list[str]](list)
+    for text in texts:
+        if is_boolean and text not in placeholders:
+            groups[parse_boolean(text)].append(text)
+        elif fold(text) in ("yes", "no", "true", "false"):
+            groups[fold(text)].append(text)
+        else:
+            groups[_strip_period(fold_spaces(text))].append(text)
+    return groups
 
 
 def _choose_boolean_label(truth: bool, variants: Sequence[str]) -> str | None:
@@ -164,7 +169,7 @@ def align_vocabularies(vocabularies: Sequence[Collection[str]]) -> dict[str, str
 
     # Spellings are variants if they have the same key. Single letters alone, such as T and F, need not be truth values.
     is_boolean = all(parse_boolean(text) is not None for text in texts) and any(len(text) > 1 for text in texts)
-    key: Callable[[str], object] = parse_boolean if is_boolean else _key
+    key: Callable[[str], object] = parse_boolean if is_boolean else _spelling_key
     is_told_apart = any(len(set(map(key, words))) < len(words) for words in vocabularies)
     if is_told_apart or not _has_one_width(texts):
         return {text: text for text in texts}
@@ -192,7 +197,7 @@ class DeclaredCategories:
 
         self._by_key = defaultdict[object, list[str]](list)
         for category in categories:
-            self._by_key[_key(category)].append(category)
+            self._by_key[_spelling_key(category)].append(category)
 
         # If the categories are distinct truth values, apart from "missing", a cell may spell one in any way.
         truths = {parse_boolean(category): category for category in categories if category != "missing"}
@@ -205,10 +210,12 @@ class DeclaredCategories:
             return text
 
         # Among padded codes, a number only matches if it has lost its padding and the codes have one width.
-        if self._has_padding and _DECIMAL.fullmatch(text) and (is_zero_padded(text) or not self._ignores_padding):
-            return None
+        if self._has_padding and _DECIMAL.fullmatch(text):
+            may_have_lost_padding = self._ignores_padding and not is_zero_padded(text)
+            if not may_have_lost_padding:
+                return None
 
-        candidates = self._by_key.get(_key(text), [])
+        candidates = self._by_key.get(_spelling_key(text), [])
         if len(candidates) == 1:
             return candidates[0]
         return self._by_truth.get(parse_boolean(text))
@@ -221,7 +228,7 @@ def _has_one_width(texts: Iterable[str]) -> bool:
     return all(len(code) == width for code in codes if is_zero_padded(code))
 
 
-def _key(text: str) -> object:
+def _spelling_key(text: str) -> object:
     """Return the key under which cells are equal if they are the same number, or differ only in spelling."""
     if _DECIMAL.fullmatch(text):
         return Decimal(text.replace(",", "."))
@@ -265,19 +272,28 @@ def find_typo(counts: Mapping[str, int]) -> tuple[str, str] | None:
     (('postive', 'positive'), None)
     """
     # Two such words become equal if at most one letter is deleted from each. Frequent names are indexed first.
-    by_deletion: dict[tuple[tuple[str, ...], int, str], str] = {}
+    name_by_key: dict[tuple[tuple[str, ...], int, str], str] = {}
     for name in sorted(counts, key=counts.__getitem__, reverse=True):
-        words = name.split()
-        for position, word in enumerate(words):
-            if not (word.isalpha() and _MIN_TYPO_LETTERS <= len(word) <= _MAX_TYPO_LETTERS):
-                continue
-
-            # The first and last letters stay, because they tell "typical" from "atypical" and "typeA" from "typeB".
-            variants = {word, *(word[:index] + word[index + 1 :] for index in range(1, len(word) - 1))}
-            other_words = (*words[:position], *words[position + 1 :])
-            for variant in sorted(variants):
-                frequent = by_deletion.setdefault((other_words, position, variant), name)
-                if counts[name] * _TYPO_RATIO <= counts[frequent]:
-                    return name, frequent
+        for key in _iter_typo_keys(name):
+            frequent = name_by_key.setdefault(key, name)
+            if counts[name] * _TYPO_RATIO <= counts[frequent]:
+                return name, frequent
 
     return None
+
+
+def _iter_typo_keys(name: str) -> Iterator[tuple[tuple[str, ...], int, str]]:
+    """Yield the keys that a name shares with its misspellings.
+
+    A key holds the name's other words, the position of one word, and that word with at most one letter deleted.
+    """
+    words = name.split()
+    for position, word in enumerate(words):
+        if not (word.isalpha() and _MIN_TYPO_LETTERS <= len(word) <= _MAX_TYPO_LETTERS):
+            continue
+
+        # The first and last letters stay, because they tell "typical" from "atypical" and "typeA" from "typeB".
+        variants = {word, *(word[:index] + word[index + 1 :] for index in range(1, len(word) - 1))}
+        other_words = (*words[:position], *words[position + 1 :])
+        for variant in sorted(variants):
+            yield other_words, position, variant

@@ -34,7 +34,16 @@ _SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?\s*')
 
 
 class _Score(NamedTuple):
-    """How well a delimiter fits a file. Scores are compared field by field, and the higher one wins."""
+    """How well a delimiter fits a file. Scores are compared field by field, and the higher one wins.
+
+    Args:
+        is_plausible: whether any row has the header's width, and a header below the first row holds names.
+        most_rows_match: whether over 80% of the rows have that width.
+        splits_every_row: whether no row is left as a single field.
+        negated_header_index: prefers the delimiter that skips fewer rows.
+        percent_matching: the percentage of rows with the header's width.
+        width: the header's number of fields.
+    """
 
     is_plausible: bool = False
     most_rows_match: bool = False
@@ -140,16 +149,18 @@ def _try_delimiter(sample: Sequence[str], delimiter: str, folded_names: set[str]
 
     header = 0
     if not is_start_fixed:
-        blank_characters = delimiter + " \r\n"
-        after_blank = {
-            index for index, start in enumerate(starts) if start and not sample[start - 1].strip(blank_characters)
-        }
-        header = find_header(rows, after_blank)
+        header = find_header(rows, _find_rows_after_blank(sample, starts, delimiter))
         if folded_names and rows:
             header = _find_row_with_names(rows, folded_names, preferred=header)
 
     lines_above = starts[header] if header else 0
     return _Fit(delimiter, lines_above, _score(rows, header))
+
+
+def _find_rows_after_blank(sample: Sequence[str], starts: Sequence[int], delimiter: str) -> set[int]:
+    """Return the indices of the rows that follow a line without cells. ``starts`` has each row's first line."""
+    blank_characters = delimiter + " \r\n"
+    return {index for index, start in enumerate(starts) if start > 0 and not sample[start - 1].strip(blank_characters)}
 
 
 def _find_row_with_names(rows: Sequence[Sequence[str]], folded_names: set[str], preferred: int) -> int:
@@ -167,7 +178,7 @@ def iter_rows(lines: Iterable[str], delimiter: str, skipped: int) -> Iterator[tu
 
     reader = csv.reader(lines, delimiter=delimiter, strict=True, skipinitialspace=delimiter == " ")
     for row in reader:
-        if row and (row[0].strip() or "".join(row).strip()):
+        if row and (row[0].strip() or "".join(row).strip()):  # testing the first cell usually saves the join
             yield reader.line_num + skipped, row
 
 
@@ -193,11 +204,11 @@ def find_header(rows: Sequence[Sequence[str]], after_blank: Collection[int] = ()
         row = rows[index]
         traits = _describe_row(row, columns)
         resembles_header = traits.is_complete and traits.has_text_for_numbers
-        if resembles_header and (index in after_blank or _is_note(rows[header], columns.width, columns.numeric)):
+        if resembles_header and (index in after_blank or _is_note(rows[header], columns)):
             # The earlier candidate was a note, unless this row is data with missing values.
             if all(_is_column_name(traits.cells[column]) for column in columns.numeric):
                 header = index
-        elif traits.may_be_data and not _is_note(row, columns.width, numeric=()):
+        elif traits.may_be_data and not _is_marked_as_note(row):
             break
 
     return header
@@ -229,6 +240,7 @@ def _describe_columns(rows: Sequence[Sequence[str]]) -> _Columns:
 
 
 def _describe_row(row: Sequence[str], columns: _Columns) -> _RowTraits:
+    """Compare a row with the table's columns."""
     # In a table of three or more columns, the first may be an index without a name.
     width = columns.width
     may_have_index = width >= 3
@@ -257,16 +269,21 @@ def _is_column_name(cell: str) -> bool:
     return bool(_LETTER.search(cell)) and fold(cell) not in _ABSENT
 
 
-def _is_note(row: Sequence[str], width: int, numeric: Sequence[int]) -> bool:
-    """Return whether a row that has about the table's width may be a comment, a title or a key and its value."""
+def _is_marked_as_note(row: Sequence[str]) -> bool:
+    """Return whether a row starts with a comment mark, or with a key such as "Exported:"."""
     is_comment = row[0].startswith("#") and row[0] != "#"
-    if is_comment or row[0].endswith(":"):
+    return is_comment or row[0].endswith(":")
+
+
+def _is_note(row: Sequence[str], columns: _Columns) -> bool:
+    """Return whether a row that has about the table's width may be a comment, a title or a key and its value."""
+    if _is_marked_as_note(row):
         return True
-    if not numeric:
+    if not columns.numeric:
         return False
 
-    is_title = len(row) < width
-    return is_title or (width == 2 and _is_number(row[1]))
+    is_title = len(row) < columns.width
+    return is_title or (columns.width == 2 and _is_number(row[1]))
 
 
 def _is_number(cell: str) -> bool:

@@ -12,9 +12,9 @@ import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
-from hansa.data.readers import column_types
+from hansa.data.readers import categorical_columns, column_types
 from hansa.data.readers.cells.typed import DictionaryCells
-from hansa.data.readers.column_types import Column, Floats
+from hansa.data.readers.column_source import Column, Floats
 from hansa.data.readers.encoding.missing_values import compute_fills
 from hansa.data.readers.encoding.provenance import Provenance
 from hansa.data.readers.raw_table import RawTable
@@ -127,7 +127,7 @@ def _encode_categories(column: Column, origins: RowOrigins, options: TableOption
     encoding = identify_encoding(None, categories, options)
     if options.categories == "ordinal":
         return EncodedColumn(column=name, values=codes, features=[name], categories=categories, code=encoding)
-    if len(categories) > column_types.MAX_CATEGORIES:
+    if len(categories) > categorical_columns.MAX_CATEGORIES:
         raise DataError(
             f"column '{name}' has {len(categories)} distinct values, too many for one-hot encoding; "
             f"exclude it with drop={name}, or use categories=ordinal"
@@ -148,9 +148,11 @@ def _choose_categories(
     if agreed:
         return check_categories(cells, agreed, name, origins, options.spelling)
 
-    categories = column_types.sort_categories(cells.distinct, MISSING_CATEGORY)
+    categories = categorical_columns.sort_categories(cells.distinct, MISSING_CATEGORY)
     if name not in options.encoded:
-        column_types.require_categories(name, categories, len(cells), f"exclude it with drop={name}", f"encode={name}")
+        categorical_columns.require_categories(
+            name, categories, len(cells), f"exclude it with drop={name}", f"encode={name}"
+        )
 
     # Ordinal codes follow the order that the source declares, as an ordered pandas categorical does.
     if cells.order and options.categories == "ordinal":
@@ -171,7 +173,7 @@ def check_categories(
     strings: Sequence[str], categories: Sequence[str], name: str, origins: RowOrigins, value_format: ValueFormat
 ) -> tuple[str, ...]:
     """Return a codebook's categories after checking that the column contains no others."""
-    normalized = column_types.label_declared(categories, value_format)
+    normalized = categorical_columns.label_declared(categories, value_format)
     cells = DictionaryCells.encode(strings)
     known = set(normalized)
     for row, text in zip(cells.first_rows, cells.distinct, strict=True):
@@ -189,7 +191,7 @@ def _reject_id_column(name: str, numbers: Floats, provenance: Provenance) -> Non
 
     If the rows are sorted by target, such a column leaks the label.
     """
-    if not _ID_COLUMN.fullmatch(name) or len(numbers) <= column_types.FEW_CATEGORIES or (numbers % 1).any():
+    if not _ID_COLUMN.fullmatch(name) or len(numbers) <= categorical_columns.FEW_CATEGORIES or (numbers % 1).any():
         return
 
     # After sorting by party and then by value, a duplicate within a party would be next to its twin.

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from hansa.data.codebook import CodebookEntry
-from hansa.data.readers.column_types import Column
+from hansa.data.readers.column_source import Column
 from hansa.data.readers.encoding.columns import EncodedColumn
 from hansa.data.readers.table_options import TableOptions
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.readers.column_types import Column, Floats
+from hansa.data.readers.column_source import Column, Floats
 from hansa.data.readers.encoding.provenance import Provenance, Rows
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError

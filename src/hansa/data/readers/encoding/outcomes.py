@@ -9,7 +9,7 @@ import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.data.readers import column_types
-from hansa.data.readers.column_types import Column
+from hansa.data.readers.column_source import Column
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError

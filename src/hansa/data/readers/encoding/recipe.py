@@ -17,7 +17,7 @@ from hansa.config import schema
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.readers import column_types
-from hansa.data.readers.column_types import Column
+from hansa.data.readers.column_source import Column
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY, EncodedColumn, encode_column, parse_column
 from hansa.data.readers.encoding.fitted_steps import imputes_mean
 from hansa.data.readers.encoding.matrix import build_matrix, require_finite

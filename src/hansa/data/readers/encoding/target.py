@@ -9,9 +9,9 @@ import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
-from hansa.data.readers import column_types
+from hansa.data.readers import categorical_columns
 from hansa.data.readers.cells.typed import DictionaryCells
-from hansa.data.readers.column_types import Column, Floats
+from hansa.data.readers.column_source import Column, Floats
 from hansa.data.readers.detection.categories import find_typo
 from hansa.data.readers.encoding.columns import check_categories, index_categories
 from hansa.data.readers.row_origins import RowOrigins
@@ -54,7 +54,7 @@ def _encode_strings(column: Column, origins: RowOrigins, options: TableOptions) 
     if declared_classes:
         classes = check_categories(column.strings, declared_classes, name, origins, options.spelling)
     else:
-        classes = column_types.sort_categories(DictionaryCells.encode(column.strings).distinct)
+        classes = categorical_columns.sort_categories(DictionaryCells.encode(column.strings).distinct)
         if all(map(_is_number, classes)) and not all(float(text).is_integer() for text in classes):
             raise DataError(
                 f"target '{name}' holds non-integer numbers, which cannot be classes; set task=regression or threshold="
@@ -63,7 +63,7 @@ def _encode_strings(column: Column, origins: RowOrigins, options: TableOptions) 
     # With task=classification the user has confirmed the classes, however implausible they look.
     is_confirmed = options.task == "classification"
     if not is_confirmed:
-        column_types.require_categories(
+        categorical_columns.require_categories(
             name,
             classes,
             rows=len(origins),

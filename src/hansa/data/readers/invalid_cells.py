@@ -1,0 +1,184 @@
+"""Find the cells that row screening treats as invalid; see :mod:`hansa.data.readers.row_screening`.
+
+A cell is invalid if the reader would reject it, or if it would change how its column is encoded. Where the options do
+not declare a column's type or format, the majority of its cells decides it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, final
+
+import numpy as np
+import numpy.typing as npt
+
+from hansa.core.tensor import Array
+from hansa.data.codebook import CodebookEntry
+from hansa.data.raw import skips_features
+from hansa.data.readers import categorical_columns, column_types
+from hansa.data.readers.cells.typed import DateCells
+from hansa.data.readers.detection.majority import read_by_majority
+from hansa.data.readers.encoding.columns import MISSING_CATEGORY
+from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
+from hansa.data.readers.table_options import TableOptions
+
+Mask = npt.NDArray[np.bool_]
+_FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Screen:
+    """The settings of a screen.
+
+    Args:
+        classes: the declared class names, if any.
+        drops_unique: whether an undeclared class or category is invalid if only one row holds it.
+    """
+
+    classes: tuple[str, ...]
+    drops_unique: bool
+
+
+def find_nonfinite_rows(array: Array) -> Mask:
+    """Return the mask of the rows that hold NaN, or a value that is infinite in float32."""
+    is_finite = np.abs(array) <= _FLOAT32_MAX
+    return ~np.asarray(is_finite.all(axis=tuple(range(1, array.ndim))))
+
+
+def find_invalid_labels(targets: Array, screen: Screen) -> Mask:
+    """Return the mask of the labels that are negative or undeclared, or with which one row would add a class."""
+    labels, inverse, counts = np.unique(targets, return_inverse=True, return_counts=True)
+    are_strings = labels.dtype.kind == "U"
+    is_invalid: Mask = np.zeros(len(labels), bool) if are_strings else labels < 0
+    if screen.classes:
+        is_invalid |= ~np.isin(labels.astype(str), screen.classes)
+    elif screen.drops_unique and are_strings:
+        is_invalid |= counts == 1
+    elif screen.drops_unique:  # integer classes are numbered up to the largest label
+        is_invalid |= labels > labels[counts > 1].max(initial=0)
+
+    return is_invalid[inverse]
+
+
+def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, screen: Screen) -> Mask:
+    """Return the mask of the cells that the reader would reject, or that would change the column's encoding."""
+    value_format = options.spelling
+    codebook_entry = options.codebook.get(name, CodebookEntry())
+    is_target = name == options.target
+    has_classes = is_target and options.threshold is None and options.task != "regression"
+    accepts_missing = options.missing == "drop" or (options.missing == "mean" and not is_target)
+    if isinstance(cells, DateCells) and not options.is_categorical(name):
+        return np.zeros(len(cells), bool) if accepts_missing else np.isnat(cells.values)
+
+    declared = codebook_entry.categories
+    if has_classes and not declared:
+        declared = screen.classes
+    is_categorical = bool(declared) or name in options.encode or (has_classes and options.task == "classification")
+
+    # The checks work on the distinct texts. Markers always mean a missing value, and placeholders only among numbers.
+    markers = value_format.missing_markers(name)
+    counts = Counter(cells)
+    texts = counts.keys() - markers
+    candidates = {text: counts[text] for text in texts - value_format.placeholders}
+    numbers = {} if is_categorical else _read_numbers(name, candidates, options, has_classes)
+
+    # Without a declaration the majority decides the type; only a tie can depend on one row.
+    words = {text for text in texts if text not in numbers and not column_types.is_numeric_text(text, value_format)}
+    rows_with_words = sum(count for text, count in candidates.items() if text in words)
+    is_mostly_words = 2 * rows_with_words > sum(candidates.values())
+
+    if is_categorical:
+        valid = _select_valid_categories(name, texts, counts, declared, options, screen)
+    elif is_mostly_words:
+        valid = _select_valid_categories(name, words, counts, declared, options, screen)
+    else:
+        # A number must fit into float32 after the codebook's standardization.
+        valid = {
+            text
+            for text, number in numbers.items()
+            if abs((number - codebook_entry.mean) / codebook_entry.std) <= _FLOAT32_MAX
+        }
+        if has_classes and screen.drops_unique and not skips_features():  # a query reads numbers as they are
+            valid = _drop_unique_classes(valid, counts, options, screen)
+        if accepts_missing:
+            valid |= markers | value_format.placeholders
+
+    return np.fromiter((text not in valid for text in cells), bool, len(cells))
+
+
+def _select_valid_categories(
+    name: str,
+    texts: set[str],
+    counts: Mapping[str, int],
+    declared: Sequence[str],
+    options: TableOptions,
+    screen: Screen,
+) -> set[str]:
+    """Return the valid cells of a categorical column: those of ``texts`` that name a category, and missing values."""
+    value_format = options.spelling
+    markers = value_format.missing_markers(name)
+
+    # The reader matches cells only to a codebook, and not to the classes of the binding.
+    match: Callable[[str], str | None]
+    if options.codebook.get(name, CodebookEntry()).categories:
+        match = categorical_columns.build_matcher(declared, value_format)
+    else:
+        match = partial(categorical_columns.canonicalize, value_format=value_format)
+
+    category_by_text = {text: match(text) or text for text in texts}
+    if options.missing == "mean" and name != options.target:
+        category_by_text |= dict.fromkeys(markers, MISSING_CATEGORY)
+
+    if declared:
+        categories = set(categorical_columns.label_declared(declared, value_format))
+    else:
+        categories = _list_shared_values(category_by_text, counts, screen)
+
+    valid = {text for text, category in category_by_text.items() if category in categories}
+    if options.missing == "drop":
+        valid |= markers
+    return valid
+
+
+def _drop_unique_classes(texts: set[str], counts: Mapping[str, int], options: TableOptions, screen: Screen) -> set[str]:
+    """Remove the values that only one row holds from a numeric target, if the target would be read as classes."""
+    class_by_text = {text: categorical_columns.canonicalize(text, options.spelling) for text in texts}
+    shared = _list_shared_values(class_by_text, counts, screen)
+    are_integers = all(value.removeprefix("-").isdecimal() for value in shared)
+    if shared and are_integers and len(set(class_by_text.values())) <= MAX_INFERRED_CLASSES:
+        return {text for text in texts if class_by_text[text] in shared}
+    return texts
+
+
+def _list_shared_values(values: Mapping[str, str], counts: Mapping[str, int], screen: Screen) -> set[str]:
+    """Return the values that may become classes or categories: all, or with ``drops_unique`` those of several rows.
+
+    ``values`` maps each cell text to its value, since several spellings may name one.
+    """
+    totals = Counter[str]()
+    for text, value in values.items():
+        totals[value] += counts[text]
+
+    min_rows = 2 if screen.drops_unique else 1
+    return {value for value, total in totals.items() if total >= min_rows}
+
+
+def _read_numbers(name: str, counts: Mapping[str, int], options: TableOptions, has_classes: bool) -> dict[str, float]:
+    """Return the value of each cell that is a number or date in the column's format."""
+    value_format = options.spelling
+    is_date = name in value_format.parse_dates
+    plain: dict[str, float] = {}
+    for text in counts:
+        with suppress(ValueError, OverflowError):
+            plain[text] = value_format.parse_date(text) if is_date else value_format.parse_number(text)
+
+    has_declared_format = is_date and value_format.date_format
+    are_all_plain = len(plain) == len(counts) and not any("%" in text for text in plain)
+    if has_declared_format or are_all_plain:
+        return plain
+    return read_by_majority(name, counts, plain, value_format.decimal_marks, is_date=is_date, units=not has_classes)
