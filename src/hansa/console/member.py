@@ -117,7 +117,7 @@ class Member:
             HansaError: the hub refuses, or cannot be reached.
         """
         from hansa.deployment import client
-        from hansa.deployment.wire import api, packets
+        from hansa.deployment.wire import api, packets, versions
 
         try:
             return client.ask(self.credentials, request, answer)
@@ -126,7 +126,8 @@ class Member:
                 raise
 
             # A hub of 0.2.0 refuses a guest's requests other than reads, whatever the guest's permissions.
-            hub = client.ask(self.credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
+            greeting = client.ask(self.credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
+            hub = versions.Peer(greeting.software, greeting.protocol)
             if not hub.predates_0_3 or isinstance(request, api.ListMembers):
                 raise
 

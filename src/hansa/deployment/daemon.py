@@ -73,6 +73,7 @@ SHUTDOWN_TIMEOUT: Final = 20.0
 REELECTION_DELAY: Final = 1.0
 """Seconds before a hub that lost its database tries to become the leader again."""
 HOUR: Final = 3600.0
+"""The longest sleep between two checks whether a certificate is due, in seconds."""
 RETRY_DELAY: Final = 60.0
 """Seconds before retrying a failed certificate renewal or checkpoint publication."""
 _ADDRESS_LINES: Final = {"listen": 'listen = "127.0.0.1:7400"', "address": 'address = ""', "tunnel": 'listen = ""'}
@@ -126,7 +127,7 @@ def hub_settings(home: Path, listen: str = "", address: str = "", *, tunnel: str
         return parse(HubSettings, _hub_text(overrides), file)
 
     settings = load_hub(file)
-    if tunnel:
+    if tunnel:  # in the settings, this address is one field of the [tunnel] table
         overrides["tunnel"] = replace(settings.tunnel, listen=overrides["tunnel"])
 
     return replace(settings, **overrides) if overrides else settings
@@ -155,32 +156,45 @@ def found_federation(home: Path, federation: str, operator: str, settings: HubSe
         ConfigError: there is no federation and none is named, or the existing one has a different operator.
         IdentityError: a name is invalid.
     """
-    if not has_identity(home):
-        if not federation:
-            raise ConfigError(
-                f"{home} has no federation; create one with: hansa hub --federation NAME --operator YOUR-NAME"
-            )
+    if not has_identity(home) and _create_federation(home, federation, operator or "operator", settings):
+        return True
 
-        party_name(federation, "federation")
-        party_name(operator or "operator", "operator's name")
-
-        # Another hub may have created the federation while this one waited for the lock.
-        with lock_bootstrap(home):
-            if not has_identity(home):
-                _write_hub_file(home, settings)
-                create(home, federation, operator or "operator", settings, time.time())
-                return True
-
-    if operator and has_identity(home / "operator"):
-        existing = Credentials.load(home / "operator", time.time(), even_expired=True).identity.name
-        if existing != operator:
-            raise ConfigError(
-                f"the operator in {home} is '{existing}', not '{operator}'; omit --operator, and add another with: "
-                f"hansa invite {operator} --kind operator"
-            )
-
+    if operator:
+        _require_operator(home, operator)
     _write_hub_file(home, settings)
     return False
+
+
+def _create_federation(home: Path, federation: str, operator: str, settings: HubSettings) -> bool:
+    """Create a federation in a home that had none. Return False if another hub has created one meanwhile."""
+    if not federation:
+        raise ConfigError(
+            f"{home} has no federation; create one with: hansa hub --federation NAME --operator YOUR-NAME"
+        )
+
+    # The names are validated before anything is written.
+    party_name(federation, "federation")
+    party_name(operator, "operator's name")
+
+    with lock_bootstrap(home):
+        if has_identity(home):
+            return False
+        _write_hub_file(home, settings)
+        create(home, federation, operator, settings, time.time())
+        return True
+
+
+def _require_operator(home: Path, operator: str) -> None:
+    """Check that the founding operator of an existing federation has this name, if the home holds that identity."""
+    if not has_identity(home / "operator"):
+        return
+
+    existing = Credentials.load(home / "operator", time.time(), even_expired=True).identity.name
+    if existing != operator:
+        raise ConfigError(
+            f"the operator in {home} is '{existing}', not '{operator}'; omit --operator, and add another with: "
+            f"hansa invite {operator} --kind operator"
+        )
 
 
 def _write_hub_file(home: Path, settings: HubSettings) -> None:
@@ -323,7 +337,11 @@ class _HubDaemon:
                 _write_address(self.ready_file, str(address))
             self.on_start(Started(hub.authority.federation, "hub", str(address), health))
 
-            await _run_until_either(self.reloader.watch(hub.reload), _raise_result(hub.disk_failure()), notifier.run())
+            await _run_until_either(
+                self.reloader.watch(hub.reload),  # never returns, so only a failure ends the serving
+                _raise_result(hub.disk_failure()),
+                notifier.run(),
+            )
 
     def _explain_unready(self) -> list[str]:
         """Return the reasons for which the readiness check fails; none if the hub is ready."""
@@ -510,19 +528,25 @@ async def _renew_periodically(hub: Hub) -> None:
     while True:
         seconds_until_due = hub.credentials.renew_at() - hub.clock()
         await asyncio.sleep(min(HOUR, max(1.0, seconds_until_due)))
-        failed = False
-        for renew in (hub.operator_renewal.renew, hub.renew):  # a failure of one does not stop the other
-            try:
-                renew()
-            except HansaError as error:
-                failed = True
-                hub.log.warning("certificate not renewed", reason=str(error))
-            except Exception as error:
-                failed = True
-                hub.log.failed("certificate not renewed", error)
 
-        if failed:
+        # A failure of one renewal does not stop the other.
+        has_renewed_operator = _try_renewal(hub.operator_renewal.renew, hub.log)
+        has_renewed_hub = _try_renewal(hub.renew, hub.log)
+        if not (has_renewed_operator and has_renewed_hub):
             await asyncio.sleep(RETRY_DELAY)
+
+
+def _try_renewal(renew: Callable[[], object], log: Log) -> bool:
+    """Call a function that renews a certificate if it is due. Log any error, and return whether there was none."""
+    try:
+        renew()
+    except HansaError as error:
+        log.warning("certificate not renewed", reason=str(error))
+        return False
+    except Exception as error:
+        log.failed("certificate not renewed", error)
+        return False
+    return True
 
 
 async def _publish_periodically(hub: Hub) -> None:

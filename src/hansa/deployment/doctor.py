@@ -31,7 +31,7 @@ from hansa.deployment.identity.certificates import BACKDATE, date
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.load_checks import try_import, try_load
 from hansa.deployment.machine.gpus import find_missing_gpus, list_installed_gpus, select_gpus
-from hansa.deployment.machine.policy import ANY, describe_unbound, find_empty_allowlists
+from hansa.deployment.machine.policy import ANY, Policy, describe_unbound, find_empty_allowlists
 from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits, NodeSettings, load_hub, load_node
 from hansa.deployment.machine.upgrade import needs_upgrade
 from hansa.deployment.node.privacy_ledger import compute_balance
@@ -60,6 +60,10 @@ MIN_FREE_BYTES: Final = 100 * 10**6
 """Minimum free disk space for any run, in bytes."""
 RECOMMENDED_FREE_BYTES: Final = 2 * 2**30
 """Free disk space that suffices for small runs, in bytes. Used if the owner has set no spool limit."""
+_MAX_LINE_LENGTH: Final = 8000
+"""The number of characters after which a finding is truncated."""
+_GREETING_TIMEOUT: Final = 10.0
+"""Seconds that a hub has to answer a greeting."""
 
 
 @final
@@ -78,7 +82,7 @@ class Diagnostic:
     text: str
 
     def __str__(self) -> str:
-        return printable(f"{self.verdict:<8} {self.about}: {self.text}", 8000)
+        return printable(f"{self.verdict:<8} {self.about}: {self.text}", _MAX_LINE_LENGTH)
 
 
 def diagnose(home: Path) -> Iterator[Diagnostic]:
@@ -230,12 +234,12 @@ def _check_memory_limit(home: Path, memory: int) -> Iterator[Diagnostic]:
 
     limit = f"{memory / 1e9:,.3g} GB per worker"
     reason = cgroups.read_fallback_reason(home)
-    if reason is None:
+    if reason is None:  # no start has been recorded
         yield Diagnostic("ok", "memory", f"{limit}; the next start shows whether cgroups enforce it")
     elif reason:
         text = f"{limit} limited address space (RLIMIT_AS) at the last start, because {reason}. {cgroups.REMEDY}"
         yield Diagnostic("warning", "memory", text)
-    else:
+    else:  # the last start needed no fallback
         yield Diagnostic("ok", "memory", f"{limit}, by cgroups at the last start")
 
 
@@ -294,8 +298,9 @@ def _check_budgets(home: Path, settings: NodeSettings) -> Iterator[Diagnostic]:
 
         level: Verdict = "ok" if balance.epsilon < limit and not balance.unbudgeted else "warning"
         text = f"cumulative epsilon {balance.epsilon:.3g}, budget {limit:g}"
-        if balance.qualify():
-            text += f", {balance.qualify()}"
+        scope = balance.qualify()
+        if scope:
+            text += f", {scope}"
         yield Diagnostic(level, f"privacy.{name}", text)
 
 
@@ -309,21 +314,27 @@ def _check_policy(settings: NodeSettings) -> Iterator[Diagnostic]:
         return
 
     for variant in policy.variants:
-        if variant.approvers:
-            approval_text = f"each run waits for {' and '.join(variant.approvers)}: hansa approve"
-        elif variant.approval == "manual":
-            approval_text = "each run waits for hansa approve"
-        else:
-            approval_text = "allowed runs start without approval"
-
         datasets = f" {', '.join(variant.protocols)} on {', '.join(variant.data)}" if policy.rules else ""
-        yield Diagnostic("ok", "policy", f"{', '.join(variant.submitters)} may submit{datasets}; {approval_text}")
+        text = f"{', '.join(variant.submitters)} may submit{datasets}; {_describe_approval(variant)}"
+        yield Diagnostic("ok", "policy", text)
 
-    learners = dict.fromkeys(name for variant in policy.variants for name in variant.learners)
+    yield from _check_learners_installed(policy)
+
+
+def _describe_approval(policy: Policy) -> str:
+    if policy.approvers:
+        return f"each run waits for {' and '.join(policy.approvers)}: hansa approve"
+    if policy.approval == "manual":
+        return "each run waits for hansa approve"
+    return "allowed runs start without approval"
+
+
+def _check_learners_installed(policy: Policy) -> Iterator[Diagnostic]:
+    """Yield a warning for each learner that the policy allows, but whose library is not installed."""
+    learners = dict.fromkeys(name for variant in policy.variants for name in variant.learners if name != ANY)
     for name in learners:
         try:
-            if name != ANY:
-                registry.find("learners", name)
+            registry.find("learners", name)
         except MissingExtra as error:
             yield Diagnostic("warning", "policy", f"learners allows {name}, which cannot run here: {error}")
 
@@ -429,9 +440,12 @@ def _check_port(home: Path, settings: HubSettings) -> Iterator[Diagnostic]:
 
     if not address.port or is_free(address):
         yield Diagnostic("ok", "port", f"the hub is not running, and {settings.listen} is free")
-        return
+    else:
+        yield from _check_busy_port(home, settings, address)
 
-    # The port is in use. Greeting it as the operator shows whether that is this hub.
+
+def _check_busy_port(home: Path, settings: HubSettings, address: Address) -> Iterator[Diagnostic]:
+    """Find out whether this hub is what listens at ``address``, by greeting it as the operator, and try its tunnels."""
     local_address = address.local
     try:
         credentials = credentials_at(home)
@@ -513,8 +527,8 @@ async def _greet(credentials: Credentials, address: str) -> api.Greeting:
         hello = api.Greet(version("hansa"), packets.PROTOCOL)
         try:
             hub = hub_client.Caller(channel, address)
-            greeting = await hub.ask(hello, api.Greeting, 10.0)
-            if Peer(greeting.software, greeting.protocol).ambiguous:
+            greeting = await hub.ask(hello, api.Greeting, _GREETING_TIMEOUT)
+            if Peer(greeting.software, greeting.protocol).ambiguous:  # it may be release 0.1.0, which a probe shows
                 await hub.reject_first_release()
             return greeting
         except (Unreachable, rpc.DeadlineExceeded):

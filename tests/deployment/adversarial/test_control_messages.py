@@ -82,7 +82,7 @@ def test_answers_per_run_are_limited(tmp_path: Path) -> None:
             assert refusal(fed.hub.runs.receive, "node-0", Answer(run, 1, "perhaps"))
             refusal(fed.hub.runs.receive, "node-3", Answer(run, 1, "refused", "no"))
             fed.hub.runs.stop(run, "the test")
-            assert not fed.hub.runs.joining._answers
+            assert not fed.hub.runs.joining._answer_counts
 
     drive(scenario())
 

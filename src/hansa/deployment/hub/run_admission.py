@@ -112,8 +112,8 @@ class Joining:
         self._end = end
         self._peers = peers
         self._on_wait = on_wait
-        self._answers: dict[tuple[str, str], int] = {}  # the number of answers, by run and node
-        self._closed: set[str] = set()  # the runs whose join window has closed
+        self._answer_counts: dict[tuple[str, str], int] = {}  # by run and node
+        self._closed_windows: set[str] = set()  # the runs whose join window has closed
         self._dry_runs: dict[str, asyncio.Future[Ending | None]] = {}
 
     def require_sendable(
@@ -147,36 +147,58 @@ class Joining:
 
     def end(self, run: str) -> None:
         """Discard the admission state of a run that has ended."""
-        for key in [key for key in self._answers if key[0] == run]:
-            del self._answers[key]
+        self._answer_counts = {
+            (other_run, node): count for (other_run, node), count in self._answer_counts.items() if other_run != run
+        }
+        self._closed_windows.discard(run)
 
-        self._closed.discard(run)
-        rehearsal = self._dry_runs.pop(run, None)
-        if rehearsal is not None:
-            rehearsal.cancel()
+        dry_run = self._dry_runs.pop(run, None)
+        if dry_run is not None:
+            dry_run.cancel()
 
     def close(self) -> None:
         """Cancel all dry runs."""
-        rehearsals = self._dry_runs
+        dry_runs = self._dry_runs
         self._dry_runs = {}
-        for rehearsal in rehearsals.values():
-            rehearsal.cancel()
+        for dry_run in dry_runs.values():
+            dry_run.cancel()
 
     def send_offers(self, record: Record) -> None:
-        """Send an offer to the machines of a run's parties."""
+        """Move a queued run to ``joining``, send an offer to its parties' machines, and open the join window."""
         run = record.run
-        plan = record.described
-        request = request_of(record)
         hosts = {seat.party: seat.host for seat in self._table.seats(run)}
 
         self._table.set(run, status="joining", started=self._run_events.clock())
-        if versions.began_under_old_rules(plan):  # this attempt uses the current rules, so a restart must not end it
-            plan = replace(plan, summary=replace(plan.summary, min_protocol=versions.required_protocol(plan)))
-            self._table.set(run, described=encode(plan))
+        plan = self._adopt_current_rules(record)
         self._journal.rewind(run)
         self._run_events.record(run, events.Inviting())
 
         window = self._window(record)
+        self._offer_to_machines(record, plan, hosts, window)
+
+        machines = dict.fromkeys(hosts.values())
+        offline = tuple(machine for machine in machines if machine != HUB and not self._connected(machine))
+        if offline:
+            self._run_events.record(run, events.AwaitingOffline(offline, window))
+
+        self._run_events.schedule(run, window, self._decide)
+        self._decide_if_ready(run)
+
+    def _adopt_current_rules(self, record: Record) -> Described:
+        """Return a run's plan. If an older release began the run, store that this attempt follows the current rules.
+
+        Otherwise the hub would end the attempt again at its next restart.
+        """
+        plan = record.described
+        if versions.began_under_old_rules(plan):
+            plan = replace(plan, summary=replace(plan.summary, min_protocol=versions.required_protocol(plan)))
+            self._table.set(record.run, described=encode(plan))
+        return plan
+
+    def _offer_to_machines(self, record: Record, plan: Described, hosts: Mapping[str, str], window: float) -> None:
+        """Send each node its own offer. The hub answers at once for itself, and for nodes that are revoked or too old."""
+        run = record.run
+        request = request_of(record)
         offer = _make_common_offer(run, record.attempt, record.name, record.owner, plan, request)
         offer = replace(offer, seconds=window, inputs=plan.earlier)
         rosters = RosterBuilder(plan, hosts)
@@ -184,8 +206,7 @@ class Joining:
         lineage = plan.file_lineage
         bundle = self._run_events.bundles.read(run)
 
-        machines = dict.fromkeys(hosts.values())
-        for machine in machines:
+        for machine in dict.fromkeys(hosts.values()):
             member = self._members.get(machine)
             if machine == HUB:
                 self._table.set_answer(run, HUB, "accepted", "")
@@ -196,13 +217,6 @@ class Joining:
                 peer_certificates = {name: pem for name, pem in certificates.items() if name != machine}
                 machine_offer = _restrict_offer(machine_offer, plan, hosts, rosters.build(machine), peer_certificates)
                 self._run_events.send(machine, self._extend_offer(machine_offer, lineage, bundle, machine))
-
-        offline = tuple(machine for machine in machines if machine != HUB and not self._connected(machine))
-        if offline:
-            self._run_events.record(run, events.AwaitingOffline(offline, window))
-
-        self._run_events.schedule(run, window, self._decide)
-        self._decide_if_ready(run)
 
     def _extend_offer(self, offer: Offer, lineage: dict[str, str], bundle: bytes, node: str) -> Offer:
         """Return the offer with the code bundle, if there is one, and with the lineage of the plan's model files.
@@ -268,8 +282,8 @@ class Joining:
         if answer.verdict not in ("accepted", "refused", "pending"):
             raise MessageRefused(f"invalid verdict {answer.verdict!r}")
 
-        n_answers = self._answers.get((record.run, node), 0) + 1
-        self._answers[record.run, node] = n_answers
+        n_answers = self._answer_counts.get((record.run, node), 0) + 1
+        self._answer_counts[record.run, node] = n_answers
         if n_answers > MAX_ANSWERS:
             raise MessageRefused("too many answers to this offer")
 
@@ -318,11 +332,14 @@ class Joining:
         """Decide again on the joining runs, after a run has ended or ``node`` has connected or disconnected."""
         for run in [record.run for record in self._table.all(("joining",))]:
             # A first answer triggers a decision by itself, and may still be in flight after a restart of the hub.
-            concerned = not node or any(
-                seat.host == node and seat.answer in ("accepted", "pending") for seat in self._table.seats(run)
-            )
-            if concerned and self._run_events.get(run).status == "joining":
+            if node and not self._has_willing_answer(run, node):
+                continue
+            if self._run_events.get(run).status == "joining":  # deciding on an earlier run may have changed this one
                 self._decide_if_ready(run)
+
+    def _has_willing_answer(self, run: str, node: str) -> bool:
+        """Return whether a node has accepted a run, or has answered that its decision is pending."""
+        return any(seat.host == node and seat.answer in ("accepted", "pending") for seat in self._table.seats(run))
 
     def waits_for_person(self, record: Record) -> bool:
         """Return whether a joining run cannot start before an owner approves it, or brings a node back online."""
@@ -330,7 +347,7 @@ class Joining:
         blocked = {seat.party for seat in seats if needs_person(seat, self._connected)}
         if not blocked:
             return False
-        if record.run not in self._closed:
+        if record.run not in self._closed_windows:
             return True  # while its window is open, a run waits for all parties
 
         unblocked = [seat for seat in seats if seat.answer in ("accepted", "pending") and seat.party not in blocked]
@@ -382,7 +399,7 @@ class Joining:
         for node in nodes:
             if node in self._peers and not self._peers[node].predates_0_3:  # a node of 0.2.0 keeps its reservations
                 self._table.set_reason(record.run, node, str(code), code=code)
-                self._answers.pop((record.run, node), None)
+                self._answer_counts.pop((record.run, node), None)
                 self._run_events.send(node, Standby(record.run, record.attempt, waiting))
 
     def _decide_if_ready(self, run: str) -> None:
@@ -393,7 +410,7 @@ class Joining:
         all_decided = all(seat.answer in ("accepted", "refused") for seat in seats)
         awaits_first_answer = any(not seat.answer and self._connected(seat.host) for seat in seats)
 
-        if expired or run in self._closed or all_decided:
+        if expired or run in self._closed_windows or all_decided:
             self._decide(run)
         elif not self._is_infeasible(record, seats):
             self._share_slots(record)
@@ -423,7 +440,7 @@ class Joining:
             return
 
         now = self._run_events.clock()
-        self._closed.add(run)
+        self._closed_windows.add(run)
         if not self._list_called_up(run):  # otherwise a further answer follows, and the comparison is costly
             self._exclude_mismatched_shapes(record)
 
@@ -439,20 +456,20 @@ class Joining:
         self._share_slots(record)
         seats = self._table.seats(run)
         held = [seat for seat in seats if is_held(seat)]
-        remaining = self._measure_approval_time(record, now)
+        seconds_left = self._measure_approval_time(record, now)
 
         if self._suffices(record, held) and not self._list_called_up(run):
             self._start_if_possible(record, held)
-        elif remaining > 0:
-            self._run_events.schedule(run, remaining, self._decide)
+        elif seconds_left > 0:
+            self._run_events.schedule(run, seconds_left, self._decide)
         else:
             unwilling = [seat for seat in seats if not self._is_willing(seat)]
             self._end(run, explain_missing(record, seats, unwilling))
 
     def _measure_approval_time(self, record: Record, now: float) -> float:
-        """Return the seconds for which a run may still wait for pending nodes."""
+        """Return the seconds for which a run may still wait for pending nodes. A clock that was set back restarts the wait."""
         start_time = record.started or now
-        if start_time > now:  # the clock was set back
+        if start_time > now:
             start_time = now
             self._table.set(record.run, started=now)
         return start_time + max(self._limits.approval_timeout, self._window(record)) - now
@@ -463,8 +480,11 @@ class Joining:
         has_slot = len(self._table.all(("running",))) < self._limits.max_concurrent_runs
         if not has_slot:
             return
-        if not record.described.files or self._ensure_dry_run(record, seats):
-            self._start(record, seats)
+
+        has_input_files = bool(record.described.files)
+        if has_input_files and not self._ensure_dry_run(record, seats):
+            return  # `_on_dry_run_done` decides again
+        self._start(record, seats)
 
     def _is_willing(self, seat: Seat) -> bool:
         """Return whether a seat's machine holds a slot for the run, or is on standby and could be called up."""
@@ -528,18 +548,18 @@ class Joining:
         started yet.
         """
         if record.run not in self._dry_runs:
-            rehearsal = asyncio.ensure_future(self._rehearse(record, seats))
-            self._dry_runs[record.run] = rehearsal
-            rehearsal.add_done_callback(lambda done: self._on_dry_run_done(record.run, done))
+            dry_run = asyncio.ensure_future(self._rehearse(record, seats))
+            self._dry_runs[record.run] = dry_run
+            dry_run.add_done_callback(lambda done: self._on_dry_run_done(record.run, done))
         return self._dry_runs[record.run].done()
 
-    def _on_dry_run_done(self, run: str, rehearsal: asyncio.Future[Ending | None]) -> None:
+    def _on_dry_run_done(self, run: str, dry_run: asyncio.Future[Ending | None]) -> None:
         """Fail the run if its dry run failed; otherwise decide again."""
-        if self._dry_runs.get(run) is not rehearsal:
+        if self._dry_runs.get(run) is not dry_run:
             return  # the run was stopped, or the hub is shutting down
 
         # Ignore a local exception here: it recurs in the real run and fails it there.
-        ending = None if rehearsal.exception() else rehearsal.result()
+        ending = None if dry_run.exception() else dry_run.result()
         if ending is None:
             self._decide(run)
         else:

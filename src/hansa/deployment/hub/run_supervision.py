@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, final
@@ -57,6 +58,9 @@ ANY_MACHINE: Final = ""
 """Sentinel machine name for a run that is waiting for any of its machines to reconnect."""
 MAX_METRICS: Final = 1000
 """Maximum number of distinct metrics per run; each becomes a column in its tables."""
+_UNBOUNDED_ROUNDS_FOR_BYTES: Final = 10_000
+_UNBOUNDED_ROUNDS_FOR_MESSAGES: Final = 100_000
+"""The number of rounds that each of the two quotas assumes for a plan that sets no limit."""
 
 
 def budget(rounds: int | None, parties: int) -> int:
@@ -72,7 +76,15 @@ def budget(rounds: int | None, parties: int) -> int:
     4235264
     """
     bytes_per_round = min(MAX_PROGRESS, 2048 + 512 * parties)
-    return 4 * MAX_PROGRESS + (rounds or 10_000) * bytes_per_round
+    return 4 * MAX_PROGRESS + (rounds or _UNBOUNDED_ROUNDS_FOR_BYTES) * bytes_per_round
+
+
+@dataclass(slots=True)
+class _Exchange:
+    """The numbers of messages that the hub's programs have sent to a party, and have received from it."""
+
+    requests: int = 0
+    replies: int = 0
 
 
 @dataclass
@@ -137,9 +149,9 @@ class Running:
         self._end = end
         self._peers = peers
         self._states: dict[str, _RunState] = {}
-        # By run and party: its control messages and their bytes; the messages that it has received and sent.
+        # By run and party: the number of its control messages and their bytes.
         self._quota_used: dict[tuple[str, str], tuple[int, int]] = {}
-        self._message_counts: dict[tuple[str, str], tuple[int, int]] = {}
+        self._exchanges: defaultdict[tuple[str, str], _Exchange] = defaultdict(_Exchange)  # by run and party
         # By run and the awaited machine.
         self._reconnect_timers: dict[tuple[str, str], asyncio.TimerHandle] = {}
         self.absentees = Absentees(
@@ -242,12 +254,12 @@ class Running:
         self._states.pop(run, None)
         self._failures.forget(run)
         self.absentees.forget(run)
-        for key in [key for key in self._reconnect_timers if key[0] == run]:
+        for key in _list_keys(self._reconnect_timers, run):
             self._reconnect_timers.pop(key).cancel()
-
-        for counts in (self._quota_used, self._message_counts):
-            for key in [key for key in counts if key[0] == run]:
-                del counts[key]
+        for key in _list_keys(self._quota_used, run):
+            del self._quota_used[key]
+        for key in _list_keys(self._exchanges, run):
+            del self._exchanges[key]
 
     def close(self) -> None:
         """Cancel all reconnection timeouts."""
@@ -344,7 +356,7 @@ class Running:
     def node_lost_state(self, record: Record, node: str, cause: str) -> None:
         """Continue without a node that has lost its state for a run, or fail the run."""
         remedy = f"restart it with: hansa resume {record.run}"
-        self._continue_without(record.run, node, "state-lost", cause, remedy, all_programs=True)
+        self._continue_without(record.run, node, "state-lost", cause, remedy, permanent=True)
 
     def revoked(self, record: Record, node: str) -> None:
         """Continue without a revoked node, or fail the run."""
@@ -354,17 +366,17 @@ class Running:
         else:
             remedy = f"continue without it: hansa resume {record.run}"
 
-        self._continue_without(record.run, node, "revoked", f"{node} was revoked", remedy, all_programs=True)
+        self._continue_without(record.run, node, "revoked", f"{node} was revoked", remedy, permanent=True)
 
     def _continue_without(
-        self, run: str, node: str, kind: str, cause: str, remedy: str, all_programs: bool = False
+        self, run: str, node: str, kind: str, cause: str, remedy: str, permanent: bool = False
     ) -> None:
         """Continue without a node's self-starting programs, or fail the run if one of its parties is indispensable.
 
         Args:
             run, node: the run, and the node that it has lost.
             kind, cause, remedy: describe the loss, as in :class:`Ending`.
-            all_programs: whether all of the node's parties leave the run for good, as after a revocation. Otherwise the node is
+            permanent: whether all of the node's parties leave the run for good, as after a revocation. Otherwise the node is
                 only offline, and its other parties may return.
         """
         seats = [seat for seat in self._list_accepted(run) if seat.host == node and not seat.finished]
@@ -378,20 +390,20 @@ class Running:
                 return  # the loss of the previous party has ended the run
 
             failure = failed(kind, cause, seat.party, remedy)
-            if all_programs:
+            if permanent:
                 self._states[run].left.add(seat.party)
-                self._drop(run, failure, LEFT, record=True)
+                self._drop(run, failure, LEFT, add_event=True)
             elif self._is_self_starting(run, seat.party):
-                self._drop(run, failure, FAILED, record=True)
+                self._drop(run, failure, FAILED, add_event=True)
 
-    def _drop(self, run: str, failure: Ending, outcome: int, *, record: bool = False) -> None:
+    def _drop(self, run: str, failure: Ending, outcome: int, *, add_event: bool = False) -> None:
         """Continue without a party that has failed or left, or fail the run if no round can reach its quorum any more.
 
         Args:
             run: the run's ID.
             failure: names the party and the cause, and is the run's end if it fails now.
             outcome: ``FAILED`` or ``LEFT``, for the party's seat.
-            record: whether the loss becomes an event. It precedes the end of a run that was waiting only for this party.
+            add_event: whether the loss becomes an event. It precedes the end of a run that was waiting only for this party.
         """
         party = failure.party
         state = self._states[run]
@@ -407,7 +419,7 @@ class Running:
             self._end(run, replace(failure, cause=f"{failure.cause}, and {shortfall}"))
             return
 
-        if record:
+        if add_event:
             self._run_events.record(run, events.PartyDropped(failure.cause), party=party)
 
         self.absentees.announce(run)
@@ -449,7 +461,7 @@ class Running:
             MessageRefused: the party has exceeded its message or byte quota.
         """
         rounds = record.described.summary.terms.rounds
-        max_messages = 1000 + 4 * (rounds or 100_000)
+        max_messages = 1000 + 4 * (rounds or _UNBOUNDED_ROUNDS_FOR_MESSAGES)
         max_bytes = budget(rounds, len(self._get_seats(record.run)))
 
         n_messages, n_bytes = self._quota_used.get((record.run, party), (0, 0))
@@ -468,10 +480,10 @@ class Running:
         Raises:
             MessageRefused: the party has sent far more messages than were requested.
         """
-        n_requests, n_sent = self._message_counts.get((run, party), (0, 0))
-        if n_sent >= MAX_UNSOLICITED + MAX_REPLIES * n_requests:
+        exchange = self._exchanges.get((run, party))
+        if exchange is not None and exchange.replies >= MAX_UNSOLICITED + MAX_REPLIES * exchange.requests:
             raise MessageRefused(
-                f"too many unsolicited messages: '{party}' has sent {n_sent} in this run for {n_requests} requests"
+                f"too many unsolicited messages: '{party}' has sent {exchange.replies} in this run for {exchange.requests} requests"
             )
 
     def release(self, record: Record, party: str, who: str) -> None:
@@ -504,8 +516,7 @@ class Running:
 
     def count_answer(self, run: str, party: str, tag: str) -> None:
         """Count a party's message to the hub's own programs."""
-        n_requests, n_sent = self._message_counts.get((run, party), (0, 0))
-        self._message_counts[run, party] = n_requests, n_sent + 1
+        self._exchanges[run, party].replies += 1
 
         state = self._states.get(run)
         if state is not None and state.round_clock is not None:
@@ -519,8 +530,7 @@ class Running:
         self._metrics.messages.add("out", body.tag)
         self.count(spec.run, body)
 
-        n_requests, n_sent = self._message_counts.get((spec.run, receiver), (0, 0))
-        self._message_counts[spec.run, receiver] = n_requests + 1, n_sent
+        self._exchanges[spec.run, receiver].requests += 1
         state = self._states.get(spec.run)
         if state is not None and state.round_clock is not None:
             state.round_clock.asked(receiver, self._run_events.clock())
@@ -578,27 +588,32 @@ class Running:
         _admit_report(state, progress, is_at_hub=is_at_hub)
 
         # Only for a server on the hub does the hub see when the parties were asked, and when they replied.
-        pace = None
+        timing = None
         if is_at_hub and state.round_clock is not None:
-            pace = msgspec.json.encode(state.round_clock.end(self._run_events.clock()))
+            timing = msgspec.json.encode(state.round_clock.end(self._run_events.clock()))
 
         record = self._run_events.get(run)
         is_new_round = record.round is None or progress.round > record.round  # several peers may report the same one
-        self._run_events.record_round(run, party, progress, frame, pace)
+        self._run_events.record_round(run, party, progress, frame, timing)
         if is_new_round:
             parties = [name for name, seat in state.seats.items() if seat.host != HUB]
             self._rounds.write(record, parties, progress, party)
         self._table.set(run, round=progress.round)
         self._failures.end_round(run)
 
+        self._observe_round(record, state, progress.round, is_new_round=is_new_round)
+
+    def _observe_round(self, record: Record, state: _RunState, round: int, *, is_new_round: bool) -> None:
+        """Add the time since the last report to the hub's metrics and, for a new round, to its trace."""
         now = self._run_events.clock()
         round_start = min(now, state.round_start)  # a clock may be set back
         state.round_start = now
         self._metrics.rounds.add()
         self._metrics.round_seconds.observe(now - round_start)
+
         assert self.supervisor is not None
         if self.supervisor.spans is not None and is_new_round:
-            self.supervisor.spans.round(run, record.attempt, progress.round, round_start, now)
+            self.supervisor.spans.round(record.run, record.attempt, round, round_start, now)
 
     def _apply_trouble(self, trouble: Trouble) -> None:
         """Record a program's failure, and end the run or drop the party if the failure is final."""
@@ -673,6 +688,11 @@ class Running:
 
         others = [seat for seat in self._list_starting(run) if seat.party != party]
         return all(seat.finished in (FAILED, LEFT) for seat in others)
+
+
+def _list_keys(by_run_and_name: Mapping[tuple[str, str], object], run: str) -> list[tuple[str, str]]:
+    """Return the keys that belong to a run."""
+    return [(key_run, name) for key_run, name in by_run_and_name if key_run == run]
 
 
 def _admit_report(state: _RunState, progress: Progress, *, is_at_hub: bool) -> None:

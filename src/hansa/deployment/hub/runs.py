@@ -238,7 +238,7 @@ class Runs:
         Raises:
             ConfigError: no completed run matches an input.
         """
-        inputs = plan.files
+        inputs = plan.files  # a new dict, with the inputs that are model files
         for name, reference in plan.earlier.items():
             completed = [record for record in self.table.all(("completed",)) if record.owner == owner]
             runs = [record.run for record in completed if reference in (record.run, record.name)]
@@ -247,7 +247,7 @@ class Runs:
                     f"[inputs] {name}: you have no completed run named {reference!r}; see: hansa runs --all"
                 )
 
-            inputs[name] = runs[-1]
+            inputs[name] = runs[-1]  # the newest
 
         return inputs
 
@@ -340,12 +340,13 @@ class Runs:
     def view(self, record: Record) -> RunView:
         """Return the API view of a run. The caller checks authorization."""
         plan = record.described
+        _, owner_name = record.owner
         seats = tuple(self._view_seat(record, seat) for seat in self.table.seats(record.run))
 
         return RunView(
             run=record.run,
             name=record.name,
-            owner=record.owner[1],
+            owner=owner_name,
             status=record.status,
             cause=record.cause,
             party=record.party,
@@ -459,10 +460,8 @@ class Runs:
             if record.status == "queued":
                 remedy = f"restart it with: hansa resume {record.run}"
                 self._end(record.run, failed("state-lost", f"{cause}, so the run cannot resume", node, remedy))
-            elif record.status == "joining":
-                self.joining.node_lost_state(record, node, cause)
-            elif record.status == "running":
-                self.running.node_lost_state(record, node, cause)
+            else:
+                self._remove_node(record, node, cause)
 
     def set_version(self, node: str, peer: versions.Peer) -> None:
         """Record a node's version, and exclude the node from active runs that need a newer one.
@@ -483,10 +482,14 @@ class Runs:
                 continue
 
             self.run_events.withdraw(node, run)
-            if record.status == "joining":
-                self.joining.node_lost_state(record, node, reason)
-            elif record.status == "running":
-                self.running.node_lost_state(record, node, reason)
+            self._remove_node(record, node, reason)
+
+    def _remove_node(self, record: Record, node: str, cause: str) -> None:
+        """Have an active run do without a node, as if it had lost its state. The run continues or fails."""
+        if record.status == "joining":
+            self.joining.node_lost_state(record, node, cause)
+        elif record.status == "running":
+            self.running.node_lost_state(record, node, cause)
 
     def remove_revoked_nodes(self) -> None:
         """Remove revoked nodes from the active runs, which then continue or fail."""
@@ -505,7 +508,8 @@ class Runs:
         """Stop the runs whose submitters were revoked since they submitted them; an operator may resume them."""
         unfinished = [record for status in ("queued", *ACTIVE) for record in self.table.all((status,))]
         for record in unfinished:  # queued runs first, or ending an active run would start them
-            member = self._members.get(record.owner[1])
+            _, submitter = record.owner
+            member = self._members.get(submitter)
             if member is not None and member.revoked is not None and member.revoked >= record.created:
                 cause = f"its submitter, {' '.join(record.owner)}, was revoked"
                 remedy = f"an operator can resume it with: hansa resume {record.run}"
@@ -561,7 +565,12 @@ class Runs:
 
         A run that waits for a person does not count.
         """
-        while queued := self.table.all(("queued",)):
+        while True:
+            # Sending offers can start or end runs, so the table is read again each time.
+            queued = self.table.all(("queued",))
+            if not queued:
+                break
+
             active = self.table.all(ACTIVE)
             occupying = [run for run in active if run.status == "running" or not self.joining.waits_for_person(run)]
             if len(occupying) >= self._max_active:
@@ -570,6 +579,7 @@ class Runs:
             runs_by_owner = Counter(record.owner for record in occupying)
             next_run = min(queued, key=lambda record: (runs_by_owner[record.owner], record.created))
             self.joining.send_offers(next_run)
+
         self._update_gauges()
 
     def _update_gauges(self) -> None:
