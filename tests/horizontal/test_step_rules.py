@@ -261,6 +261,12 @@ def test_fedlc_counts_the_labels_of_lazy_data(form: str) -> None:
     np.testing.assert_allclose(offsets, [*(-2.0 * counts**-0.25), -np.inf])
 
 
+def test_fedlc_rejects_data_that_only_the_users_code_can_read() -> None:
+    plan = hs.Plan(hs.FedLC(**COMMON), hs.learners.Script(program="train"))
+    with pytest.raises(PlanError, match="FedLC counts each party's labels, but only your own code can read"):
+        hs.simulate(plan, hs.data.local({"north": {"path": "north.npz"}, "south": {"path": "south.npz"}}))
+
+
 @dataclass(frozen=True)
 class Undeclared:
     """A learner of another package, which knows none of the fields that ``LocalWork`` gained after 0.3.0."""

@@ -65,6 +65,8 @@ def find_conflicts(
             conflicts += _compare_data_option(name, required, offered)
         if data.is_lazy and offered is not None:
             conflicts += _check_lazy_data(required, offered)
+        if data.has_only_options:
+            conflicts += _check_missing_loader(required)
 
     return conflicts
 
@@ -363,6 +365,17 @@ def _compare_data_option(
         else:
             message = f"{subject} does not support {option.setting}; {option.remedy}"
             yield Conflict("error", "option.unsupported", name, message)
+
+
+def _check_missing_loader(required: Sequence[Requirements]) -> Iterator[Conflict]:
+    """Report an algorithm that must open data which only the user's own code can read."""
+    for requirements in required:
+        if requirements.opens_data:
+            message = (
+                f"{requirements.name} {requirements.opens_data}, but only your own code can read this data; pass loader="
+                " to hs.data.local, or bind a 'loader:' or 'folder:' source"
+            )
+            yield Conflict("error", "data.no_loader", "protocol", message)
 
 
 def explain_array_need(required: Requirements, offered: Capabilities) -> str:

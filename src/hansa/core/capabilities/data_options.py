@@ -77,7 +77,9 @@ class DataDescription:
     Args:
         options: the keys of :data:`OPTIONS` that are in use.
         is_lazy: whether the examples are read lazily, so that only the learner can open them.
+        has_only_options: whether there is not even a loader, because the user's own code reads the data from a party's options.
     """
 
     options: Collection[str] = ()
     is_lazy: bool = False
+    has_only_options: bool = False

@@ -92,6 +92,7 @@ class Requirements:
             if only the learner reads the examples.
         data_options: the keys of :data:`~hansa.core.capabilities.data_options.OPTIONS` that it honours, or that cannot affect
             its result.
+        opens_data: why it opens lazy data itself, as a predicate such as "counts each party's labels"; empty if it does not.
         prefers_arrays: whether it takes the arrays of data that has both forms, although it can run on the lazy one.
         allows_local_tensors: whether its clients store the tensors whose role is local.
         weights: how an algorithm weights its clients. A synchronous algorithm that leaves this None weights them by examples.
@@ -115,6 +116,7 @@ class Requirements:
     rejects_layer_rates: str = ""
     needs_arrays: str = ""
     data_options: Collection[str] = ()
+    opens_data: str = ""
     prefers_arrays: bool = False
     allows_local_tensors: bool = False
     weights: ClientWeights | None = None

@@ -47,7 +47,8 @@ def check_lazy_data(plan: Any, example: Examples) -> None:
         ConfigError: one of them needs arrays.
     """
     if isinstance(example, LocalData):
-        check_components(plan.protocol, plan.learner, data=DataDescription(is_lazy=True))
+        data = DataDescription(is_lazy=True, has_only_options=not example.has_loader)
+        check_components(plan.protocol, plan.learner, data=data)
 
 
 def check_plan_data(plan: Any, example: Examples) -> None:

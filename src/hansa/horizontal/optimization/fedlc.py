@@ -71,7 +71,9 @@ class FedLC(Synchronous):
             raise PlanError([f"FedLC needs a classifier, but {type(learner).__name__} predicts numbers; use FedAvg"])
 
     def requirements(self) -> Requirements:
-        return Requirements(features={Feature.LOGIT_OFFSETS}, prefers_arrays=True)
+        return Requirements(
+            features={Feature.LOGIT_OFFSETS}, opens_data="counts each party's labels", prefers_arrays=True
+        )
 
     def algorithm(self, learner: Learner) -> Algorithm:
         def work(local: ClientRound) -> LocalWork:
