@@ -16,8 +16,8 @@ from hansa.console.approval.page import render_requests
 from hansa.console.folders import Folders
 from hansa.console.member import Member
 from hansa.console.sessions import Sessions
-from hansa.deployment.node import owner_socket
-from hansa.deployment.node.owner_socket import PendingList, PendingRun
+from hansa.deployment.node import owner_messages
+from hansa.deployment.node.owner_messages import PendingList, PendingRun
 from tests.console.test_app import HOST, Browser
 from tests.deployment.node.test_owner_socket import running
 
@@ -68,7 +68,7 @@ def test_homoglyphs_are_escaped() -> None:
 def test_request_shows_plan_diff_and_privacy_spend() -> None:
     plans = ("rounds = 3\nseed = 1\n", "rounds = 9\nseed = 1\n")
     waiting = [PendingRun(RUN, "trial", "ada", "hearts", plans[1], before=before) for before in ("", *plans)]
-    spent = (owner_socket.Spent("hearts", 1.5, 6.0),)
+    spent = (owner_messages.Spent("hearts", 1.5, 6.0),)
     first, changed, same = (render_requests("", PendingList((request,), spent)) for request in waiting)
     assert "no related plan" in first and "25%" in first
     assert "<del>-rounds = 3\n</del><ins>+rounds = 9" in changed and "seed = 1" in changed

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from hansa.deployment.bundles.review import PendingBundle
     from hansa.deployment.identity.credentials import Credentials
     from hansa.deployment.identity.oidc_users import OidcUser
-    from hansa.deployment.node.owner_socket import PendingList
+    from hansa.deployment.node.owner_messages import PendingList
 
 M = TypeVar("M", bound=Message)
 
@@ -182,7 +182,7 @@ class Member:
         Raises:
             HansaError: the run is no longer pending, the node is not running, or the member is not the owner.
         """
-        from hansa.deployment.node import owner_socket
+        from hansa.deployment.node import owner_messages, owner_socket
         from hansa.deployment.wire import api
 
         self._require_owner()
@@ -192,11 +192,13 @@ class Member:
             raise ConfigError("the answer must be 'approve' or 'reject'")
 
         if self._officer is not None:
-            owner_socket.ask(self._home, owner_socket.Decide(run, self._officer, answer == "approve", reason), api.Done)
+            owner_socket.ask(
+                self._home, owner_messages.Decide(run, self._officer, answer == "approve", reason), api.Done
+            )
         elif answer == "approve":
-            owner_socket.ask(self._home, owner_socket.Approve(run), owner_socket.Approved)
+            owner_socket.ask(self._home, owner_messages.Approve(run), owner_messages.Approved)
         else:
-            owner_socket.ask(self._home, owner_socket.Refuse(run, reason), api.Done)
+            owner_socket.ask(self._home, owner_messages.Refuse(run, reason), api.Done)
 
     def _require_owner(self) -> None:
         if self._is_guest:

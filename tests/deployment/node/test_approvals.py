@@ -20,7 +20,7 @@ from hansa.crypto.primitives.ssh_signature import fingerprint, read_key
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.machine.policy import Policy
-from hansa.deployment.node import owner_socket
+from hansa.deployment.node import owner_messages, owner_socket
 from hansa.deployment.node.approvals import NAMESPACE
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
@@ -83,7 +83,7 @@ def test_run_needs_all_approvers_for_each_attempt(tmp_path: Path) -> None:
             }.items():
                 with pytest.raises(ConfigError, match=message):
                     node.offers.approve(run, signature)
-            decision = owner_socket.Decide(run, OidcUser("https://id.example.org", "jan", "jan", "approver"), True)
+            decision = owner_messages.Decide(run, OidcUser("https://id.example.org", "jan", "jan", "approver"), True)
             async with owner_socket.listening(tmp_path / "node-0", node, Log("node")):
                 with pytest.raises(ConfigError, match="requires signed approval"):  # single sign-on is no signature
                     await asyncio.to_thread(owner_socket.ask, tmp_path / "node-0", decision, api.Done)

@@ -22,7 +22,7 @@ pytest.importorskip("grpc")
 
 from hansa.cli import main
 from hansa.crypto.primitives.ssh_signature import fingerprint, read_key, verify_ssh_signature
-from hansa.deployment.node import owner_socket
+from hansa.deployment.node import owner_messages, owner_socket
 from hansa.deployment.node.approvals import NAMESPACE
 from hansa.deployment.node.node import Node
 from hansa.deployment.node.offers import DatasetSpend, PendingOffer
@@ -81,12 +81,12 @@ async def send_request(home: Path, request: Any, answer: Any) -> Any:
 def test_list_approve_and_refuse(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as node:
-            (offer,) = (await send_request(tmp_path, owner_socket.ListAsked(), owner_socket.AskedList)).runs
+            (offer,) = (await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.AskedList)).runs
             assert (offer.run, offer.submitter, offer.plan) == ("00ff00ff00ff00ff", "ada", "name = 'trial'")
-            await send_request(tmp_path, owner_socket.Approve(offer.run), owner_socket.Approved)
-            await send_request(tmp_path, owner_socket.Refuse(offer.run, "no"), Done)
+            await send_request(tmp_path, owner_messages.Approve(offer.run), owner_messages.Approved)
+            await send_request(tmp_path, owner_messages.Refuse(offer.run, "no"), Done)
             with pytest.raises(ConfigError, match="no run 'x' is awaiting approval"):
-                await send_request(tmp_path, owner_socket.Approve("x"), owner_socket.Approved)
+                await send_request(tmp_path, owner_messages.Approve("x"), owner_messages.Approved)
             done = [call for call in node.calls if call != ("committed",)]
             assert done == [("approved", offer.run), ("refused", offer.run, "no")]
             assert node.calls[node.calls.index(("approved", offer.run)) + 1] == ("committed",)
@@ -148,7 +148,7 @@ def test_socket_is_private_and_removed_on_exit(tmp_path: Path) -> None:
             assert stat.S_IMODE((tmp_path / owner_socket.SOCKET).stat().st_mode) == 0o600
         assert not (tmp_path / owner_socket.SOCKET).exists()
         with pytest.raises(Unreachable, match="no node is running in"):
-            await send_request(tmp_path, owner_socket.ListAsked(), owner_socket.AskedList)
+            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.AskedList)
 
     asyncio.run(scenario())
 
@@ -159,9 +159,9 @@ def test_stale_socket_is_replaced(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         with pytest.raises(Unreachable, match="no node is running in"):
-            await send_request(tmp_path, owner_socket.ListAsked(), owner_socket.AskedList)
+            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.AskedList)
         async with running(tmp_path):
-            await send_request(tmp_path, owner_socket.ListAsked(), owner_socket.AskedList)
+            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.AskedList)
 
     asyncio.run(scenario())
 
@@ -172,7 +172,7 @@ def test_home_with_long_path(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         async with running(home):
-            await send_request(home, owner_socket.ListAsked(), owner_socket.AskedList)
+            await send_request(home, owner_messages.ListAsked(), owner_messages.AskedList)
 
     asyncio.run(scenario())
 
@@ -199,7 +199,7 @@ def test_malformed_request_does_not_affect_next(tmp_path: Path, sent: bytes) -> 
             writer.close()
             await writer.wait_closed()
             assert b"approved" not in answer
-            await send_request(tmp_path, owner_socket.ListAsked(), owner_socket.AskedList)
+            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.AskedList)
             assert not [call for call in node.calls if call[0] != "committed"]
 
     asyncio.run(scenario())
@@ -227,7 +227,7 @@ def approve_as_nobody(home: Path) -> None:
     if not child:
         try:
             os.setuid(65534)
-            owner_socket.ask(home, owner_socket.Approve("00ff00ff00ff00ff"), owner_socket.Approved)
+            owner_socket.ask(home, owner_messages.Approve("00ff00ff00ff00ff"), owner_messages.Approved)
             os.write(writing, b"approved")
         except HansaError as error:
             os.write(writing, type(error).__name__.encode())

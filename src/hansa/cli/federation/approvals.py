@@ -23,7 +23,7 @@ from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError, Unreachable
 
 if TYPE_CHECKING:
-    from hansa.deployment.node.owner_socket import PendingRun
+    from hansa.deployment.node.owner_messages import PendingRun
     from hansa.deployment.node.review.model import Item
 
 _REVIEW_WIDTH: Final = 120
@@ -210,7 +210,7 @@ def _require_unchanged(home_dir: Path, reviewed: PendingRun) -> None:
 
 def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: Path | None, json: bool) -> None:
     """Send the node an approval, with the signature from a file or made with ``key`` if either is given."""
-    from hansa.deployment.node import owner_socket
+    from hansa.deployment.node import owner_messages, owner_socket
 
     if (key or signature) and not request.text:
         raise ConfigError("this node has no [policy] approvers, so no approval is signed; omit --key and --signature")
@@ -221,7 +221,7 @@ def _approve(home_dir: Path, request: PendingRun, key: Path | None, signature: P
     elif key is not None:
         signed = _sign_with_ssh(request.text, key)
 
-    reply = owner_socket.ask(home_dir, owner_socket.Approve(request.run, signed), owner_socket.Approved)
+    reply = owner_socket.ask(home_dir, owner_messages.Approve(request.run, signed), owner_messages.Approved)
     missing = reply.missing  # the approvers who have yet to sign
     if json:
         emit({"approved": request.run, "missing": missing})
@@ -260,11 +260,11 @@ def reject(
 ) -> None:
     """Reject your node's participation in a pending run."""
     home_dir = home_of(home, "hansa reject")
-    from hansa.deployment.node import owner_socket
+    from hansa.deployment.node import owner_messages, owner_socket
     from hansa.deployment.wire import api
 
     request = _select_by_prefix(_list_pending(home_dir), run)
-    owner_socket.ask(home_dir, owner_socket.Refuse(request.run, reason[:_MAX_REASON_CHARS]), api.Done)
+    owner_socket.ask(home_dir, owner_messages.Refuse(request.run, reason[:_MAX_REASON_CHARS]), api.Done)
 
     if json:
         emit({"refused": request.run})

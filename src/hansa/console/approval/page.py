@@ -16,7 +16,7 @@ from hansa.reporting.html import count, paragraph, progress
 from hansa.reporting.svg_charts import text
 
 if TYPE_CHECKING:
-    from hansa.deployment.node.owner_socket import PendingList, PendingRun, Spent
+    from hansa.deployment.node.owner_messages import PendingList, PendingRun, Spent
     from hansa.deployment.node.review.model import Item, Section
 
 MAX_REASON_CHARS: Final = 500

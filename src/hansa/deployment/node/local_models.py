@@ -23,7 +23,7 @@ from hansa.core.party import public_rng
 from hansa.core.protocol import Role
 from hansa.core.tensor import Array, Tensor
 from hansa.data.signature.signature import Signature
-from hansa.deployment.node import owner_socket
+from hansa.deployment.node import owner_messages, owner_socket
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.worker_messages import Result
@@ -77,12 +77,12 @@ def tables(home: Path, run: str) -> dict[str, Message]:
     return {party: decode(frame, result_types) for party, frame in frames.items()}
 
 
-def _query_node(home: Path, run: str) -> owner_socket.KeptList:
+def _query_node(home: Path, run: str) -> owner_messages.KeptList:
     """Ask the running node what it stores of a run: the accepted plan, the results and its party's state."""
-    return owner_socket.ask(home, owner_socket.ShowKept(run), owner_socket.KeptList)
+    return owner_socket.ask(home, owner_messages.ShowKept(run), owner_messages.KeptList)
 
 
-def _results(home: Path, stored: owner_socket.KeptList) -> Iterator[tuple[str, Result]]:
+def _results(home: Path, stored: owner_messages.KeptList) -> Iterator[tuple[str, Result]]:
     """Yield each party with its decoded result."""
     spool = Spool(home / "spool")
     for entry in stored.results:
@@ -91,7 +91,7 @@ def _results(home: Path, stored: owner_socket.KeptList) -> Iterator[tuple[str, R
         yield entry.party, result
 
 
-def _load_accepted_plan(stored: owner_socket.KeptList) -> tuple[Plan, Mapping[str, Role]]:
+def _load_accepted_plan(stored: owner_messages.KeptList) -> tuple[Plan, Mapping[str, Role]]:
     """Return the plan that the node accepted, and its roles. The hub's copy could differ and import disallowed code."""
     with registry.importing_only(stored.code):
         plan, _ = plans.parse(stored.plan, {})
@@ -178,14 +178,14 @@ def write_signature(home: Path, run: str, folder: Path) -> Path | None:
     return folder / prediction.FILE
 
 
-def _read_signature(stored: owner_socket.KeptList) -> Signature | None:
+def _read_signature(stored: owner_messages.KeptList) -> Signature | None:
     """Return the signature that the node recorded of the run's training data, if it has one."""
     if signatures.RECORD in stored.data:
         return signatures.read(Path(stored.data[signatures.RECORD]))
     return None
 
 
-def _build_personal_model(stored: owner_socket.KeptList, folder: Path, spool: Spool) -> Params | None:
+def _build_personal_model(stored: owner_messages.KeptList, folder: Path, spool: Spool) -> Params | None:
     """Build the party's personalized model from the node's state and the run's folder, or return None."""
     plan, roles = _load_accepted_plan(stored)
     name = type(plan.protocol).__name__

@@ -5,7 +5,8 @@ model that stays on the node. The socket has mode 0600, in a directory with mode
 user ID (``SO_PEERCRED``, unix(7)), and rejects everyone but its own user and root.
 
 A connection carries one request and one response, each a length-prefixed frame in Hansa's codec. This module has the
-messages, the node's side (:func:`listening`) and the commands' side (:func:`ask`).
+node's end (:func:`listening`) and the commands' end (:func:`ask`). The messages are in
+:mod:`hansa.deployment.node.owner_messages`.
 """
 
 from __future__ import annotations
@@ -19,25 +20,26 @@ import sys
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
-import msgspec
 from msgspec.structs import asdict
 
 from hansa.core.message import Message, decode, encode
-from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
-from hansa.deployment.identity.oidc_users import OidcUser
-from hansa.deployment.machine.policy import importable
-from hansa.deployment.node.approvals import Approval
+from hansa.deployment.bundles.review import PendingBundle, ShowBundle
 from hansa.deployment.node.node import Node
-from hansa.deployment.node.offers import PendingOffer
-from hansa.deployment.node.run_facts import RunFacts
+from hansa.deployment.node.owner_handlers import handle_owner_request
+from hansa.deployment.node.owner_messages import (
+    OWNER_REQUESTS,
+    AskedList,
+    ListAsked,
+    PendingList,
+    PendingRun,
+)
 from hansa.deployment.process.listeners import local_socket, short_path
 from hansa.deployment.process.logs import Log
-from hansa.deployment.wire.api import Done, Problem, RecordBackup
+from hansa.deployment.wire.api import Problem
 from hansa.deployment.wire.packets import SOFTWARE
 from hansa.deployment.wire.translation import is_unknown_request
-from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import (
     ConfigError,
     HansaError,
@@ -49,7 +51,6 @@ from hansa.errors import (
     Unreachable,
     VersionMismatch,
 )
-from hansa.privacy.statement import Statement
 
 SOCKET: Final = "control.sock"
 MAX_FRAME_BYTES: Final = 8 << 20
@@ -59,178 +60,6 @@ TIMEOUT: Final = 30.0
 _LENGTH: Final = struct.Struct("<I")
 
 M = TypeVar("M", bound=Message)
-
-
-class ListAsked(Message, frozen=True, omit_defaults=True):
-    """Request for the runs that await the owner's decision.
-
-    ``details`` asks for the whole privacy statement and the run's facts, which the commands of 0.2.0 cannot decode.
-    """
-
-    tag = "hansa.control.list-asked/1"
-    discloses = "only the caller's identity"
-
-    details: bool = False
-
-
-class Waiting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A run awaiting the owner's decision, as the commands of 0.2.0 know it."""
-
-    run: str
-    name: str
-    submitter: str
-    data: str
-    plan: str
-    text: str = ""
-    privacy: str = ""
-    approvals: tuple[Approval, ...] = ()
-    missing: tuple[str, ...] = ()
-    before: str = ""
-    statement: Statement | None = None
-
-
-class PendingRun(Waiting, frozen=True):
-    """A run awaiting the owner's decision; see :class:`hansa.deployment.node.offers.PendingOffer`."""
-
-    facts: RunFacts | None = None
-
-
-class Spent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A dataset's privacy budget: the epsilon composed over its budgeted runs, the limit, and what the epsilon covers."""
-
-    data: str
-    epsilon: float
-    limit: float
-    scope: str = ""
-
-
-class AskedList(Message, frozen=True):
-    """The form of :class:`PendingList` that answers :class:`ListAsked` without ``details``."""
-
-    tag = "hansa.control.asked-list/1"
-    discloses = "this party's pending runs and its datasets' privacy spend, to its owner"
-
-    runs: tuple[Waiting, ...]
-    spent: tuple[Spent, ...] = ()
-
-
-class PendingList(Message, frozen=True):
-    """The pending runs, oldest first, and the privacy budgets of the node's datasets."""
-
-    tag = "hansa.control.asked-list/2"
-    discloses = AskedList.discloses
-
-    runs: tuple[PendingRun, ...]
-    spent: tuple[Spent, ...] = ()
-
-
-class Approve(Message, frozen=True):
-    """Request to approve a run, with one approver's signature if the node's policy names approvers."""
-
-    tag = "hansa.control.approve/1"
-    discloses = "only the caller's identity"
-
-    run: str
-    signature: str = ""
-
-
-class Approved(Message, frozen=True):
-    """Response to :class:`Approve`: the approvers still missing. If there are none, the run is accepted."""
-
-    tag = "hansa.control.approved/1"
-    discloses = "this node's approvers, to its owner"
-
-    missing: tuple[str, ...] = ()
-
-
-class Refuse(Message, frozen=True):
-    """Request to refuse a run."""
-
-    tag = "hansa.control.refuse/1"
-    discloses = "only the caller's identity"
-
-    run: str
-    reason: str = ""
-
-
-class Decide(Message, frozen=True):
-    """Request to approve or refuse a run in the name of a user who logged in to the node's console by single sign-on."""
-
-    tag = "hansa.control.decide/1"
-    discloses = "the identity of the console's user, to this node's audit log"
-
-    run: str
-    user: OidcUser
-    approve: bool
-    reason: str = ""
-
-
-class ShowKept(Message, frozen=True):
-    """Request for the results of the node's programs in a run, and its party's last saved state."""
-
-    tag = "hansa.control.show-kept/1"
-    discloses = "only the caller's identity"
-
-    run: str
-
-
-class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A program's result: a :class:`~hansa.deployment.wire.worker_messages.Result` frame, inline or in the node's spool."""
-
-    party: str
-    body: Body
-
-
-class KeptList(Message, frozen=True):
-    """A run's local results, and everything needed to build the personalized model of the node's party.
-
-    Args:
-        results: the results of the node's programs.
-        state: the party's last saved state, or None.
-        party, role: the party and its role. The role is empty if the node hosts only other parties.
-        plan: the plan that this node accepted, as TOML.
-        code: the objects that the plan may import here, as for :func:`hansa.config.registry.importing_only`.
-        data: the party's data binding; empty if ``node.toml`` has none.
-    """
-
-    tag = "hansa.control.kept-list/3"
-    discloses = "this node's models and data locations, to its owner"
-
-    results: tuple[Kept, ...]
-    state: Kept | None = None
-    party: str = ""
-    role: str = ""
-    plan: str = ""
-    code: tuple[str, ...] = ()
-    data: dict[str, Any] = {}
-
-
-class AskProgram(Message, frozen=True):
-    """Request to the node's program in a run.
-
-    Args:
-        run: the run's ID, or a unique prefix of it.
-        kind, frame: the tag and frame of a message that has a ``round`` field.
-    """
-
-    tag = "hansa.control.ask-program/1"
-    discloses = "the request to this party's own program"
-
-    run: str
-    kind: str
-    frame: bytes
-
-
-class ProgramAnswer(Message, frozen=True):
-    """The frame of the program's answer."""
-
-    tag = "hansa.control.program-answer/1"
-    discloses = "a program's output for this party, to its owner"
-
-    frame: bytes
-
-
-_REQUESTS: Final = (ListAsked, Approve, Refuse, Decide, ShowKept, RecordBackup, AskProgram, ShowBundle)
 
 
 @contextlib.asynccontextmanager
@@ -273,123 +102,16 @@ async def _serve_connection(node: Node, log: Log, reader: asyncio.StreamReader, 
 async def _answer(node: Node, frame: bytes) -> Message:
     """Return the response to a request's frame; a :class:`Problem` if it is undecodable or fails."""
     try:
-        request = decode(frame, _REQUESTS, MAX_FRAME_BYTES)
+        request = decode(frame, OWNER_REQUESTS, MAX_FRAME_BYTES)
     except MessageError as error:  # presumably a command of another release sent it
         return Problem("VersionMismatch", str(error))
 
     try:
-        return await _dispatch(node, request)
+        return await handle_owner_request(node, request)
     except (ConfigError, MessageError) as error:
         return Problem("ConfigError", str(error))
     except HansaError as error:
         return Problem("StoreError", str(error))
-
-
-async def _dispatch(node: Node, request: Message) -> Message:
-    """Carry out a request, and return its response."""
-    if isinstance(request, ListAsked):
-        return _list_offers(node, request.details)
-
-    if isinstance(request, ShowKept):
-        stored = _collect_results(node, request.run)
-        if stored.results or stored.state:
-            node.audit.append("fetched", run=request.run, by="owner")
-        return stored
-
-    if isinstance(request, ShowBundle):
-        return _show_bundle(node, request.run)
-
-    if isinstance(request, AskProgram):
-        return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))
-
-    response = _apply_change(node, request)
-    # Make the effect durable before acknowledging it.
-    node.database.commit()
-    return response
-
-
-def _show_bundle(node: Node, run: str) -> PendingBundle:
-    """Return a pending run's code bundle, judged by the allowlist of the policy that applies to the run."""
-
-    def list_code(data: str, submitter: str, protocol: str) -> tuple[str, ...]:
-        return node.settings.policy.select(data, submitter, protocol).allowlist
-
-    return find_pending_bundle(node.settings.bundles, node.runs, run, list_code)
-
-
-def _apply_change(node: Node, request: Message) -> Message:
-    """Carry out a request that changes the node's state, and return the response."""
-    if isinstance(request, Approve):
-        return Approved(node.offers.approve(request.run, request.signature))
-
-    if isinstance(request, RecordBackup):
-        node.audit.append("backed-up", by="owner")
-    elif isinstance(request, Refuse):
-        node.offers.refuse(request.run, request.reason)
-    elif isinstance(request, Decide) and request.approve:
-        node.offers.approve(request.run, by=request.user.label)
-    elif isinstance(request, Decide):
-        node.offers.refuse(request.run, request.reason, by=request.user.label)
-    return Done()
-
-
-def _collect_results(node: Node, run: str) -> KeptList:
-    """Return what the node stores for a run."""
-    results = tuple(Kept(party, body) for party, body in node.runs.results(run).items())
-    start = node.runs.start(run)
-    described = node.runs.described(run)
-    if start is None or described is None:
-        return KeptList(results)
-
-    role = next((role for role, names in start.roles.items() if node.name in names), "")
-
-    state = None
-    saved = node.journal.last_state(run, node.name)
-    if saved is not None:
-        _, body = saved
-        state = Kept(node.name, body)
-
-    return KeptList(
-        results=results,
-        state=state,
-        party=node.name,
-        role=role,
-        plan=described.plan,
-        code=importable(node.settings.policy),
-        data=node.active_runs.serialize_binding(node.runs.offer(run), described.codebook),
-    )
-
-
-def _list_offers(node: Node, details: bool) -> PendingList | AskedList:
-    """Return the pending runs and the privacy budgets; without ``details``, in the form that release 0.2.0 reads."""
-    offers = node.offers.pending()
-    spends = node.offers.spent()
-    if details:
-        runs = tuple(PendingRun(**asdict(_to_waiting(offer, offer.statement)), facts=offer.facts) for offer in offers)
-        return PendingList(runs, tuple(Spent(spend.data, spend.epsilon, spend.limit, spend.scope) for spend in spends))
-
-    # The commands of 0.2.0 can decode neither the statement's details nor the budget's scope.
-    waiting = []
-    for offer in offers:
-        statement = None if offer.statement is None else offer.statement.without_details()
-        waiting.append(_to_waiting(offer, statement))
-    return AskedList(tuple(waiting), tuple(Spent(spend.data, spend.epsilon, spend.limit) for spend in spends))
-
-
-def _to_waiting(offer: PendingOffer, statement: Statement | None) -> Waiting:
-    return Waiting(
-        run=offer.run,
-        name=offer.name,
-        submitter=offer.submitter,
-        data=offer.data,
-        plan=offer.plan,
-        text=offer.text,
-        privacy=offer.privacy,
-        approvals=offer.approvals,
-        missing=offer.missing,
-        before=offer.before,
-        statement=statement,
-    )
 
 
 def _require_owner(peer: socket.socket) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hansa.core.message import decode, encode
 from hansa.core.protocol import PredictionAnswer, PredictionRequest
-from hansa.deployment.node import owner_socket
+from hansa.deployment.node import owner_messages, owner_socket
 
 
 def predict(home: Path, run: str, ids: Sequence[str | Sequence[str]]) -> PredictionAnswer:
@@ -27,6 +27,6 @@ def predict(home: Path, run: str, ids: Sequence[str | Sequence[str]]) -> Predict
     rows = [[row_id] if isinstance(row_id, str) else list(row_id) for row_id in ids]
     request = PredictionRequest(request_number, rows)
 
-    envelope = owner_socket.AskProgram(run, request.tag, encode(request))
-    answer = owner_socket.ask(home, envelope, owner_socket.ProgramAnswer)
+    envelope = owner_messages.AskProgram(run, request.tag, encode(request))
+    answer = owner_socket.ask(home, envelope, owner_messages.ProgramAnswer)
     return decode(answer.frame, PredictionAnswer)

@@ -176,7 +176,7 @@ class _Exchange:
     It uses the transport adapter of ``requests`` directly: a ``Session`` reads a redirect's body without a limit.
     """
 
-    def __init__(self, timeout: float, max_bytes: int, url: str, settings: Route) -> None:
+    def __init__(self, timeout: float, max_bytes: int, url: str, route: Route) -> None:
         try:
             import requests
             import urllib3
@@ -184,15 +184,18 @@ class _Exchange:
             raise MissingExtra("an HTTP request", "net") from None
 
         self._requests = requests
-        self._failures = (OSError, ValueError, HTTPException, urllib3.exceptions.HTTPError)
+        self._transport_errors = (OSError, ValueError, HTTPException, urllib3.exceptions.HTTPError)
         self._timeout = timeout
         self._max_bytes = max_bytes
-        self._settings = settings
+        self._route = route
+
+        # The requesting thread registers its sockets, and the caller's thread closes them; the lock guards both fields.
         self._lock = threading.Lock()
         self._closed = False
         self._sockets: list[socket.socket] = []
+
         self.destination = check_url(url)
-        """The current origin and its proxy, as error messages name them. Each request updates it."""
+        """The current origin and its proxy, as error messages name them. :meth:`_send` updates it for each redirect."""
 
         for name in ("connection", "connectionpool", "response"):
             logging.getLogger(f"urllib3.{name}").addFilter(_is_from_other_thread)
@@ -227,45 +230,49 @@ class _Exchange:
         raise Unreachable(f"{self.destination} redirects more than {MAX_REDIRECTS} times")
 
     def _choose_proxies(self, url: str) -> dict[str, str]:
-        """Return the proxy for each scheme, as the environment and then the machine's settings choose it for ``url``."""
+        """Return the proxy for each scheme, as the environment and then the route choose it for ``url``."""
         utils = self._requests.utils
-        settings = self._settings
+        route = self._route
 
         proxies: dict[str, str] = utils.get_environ_proxies(url)
-        if settings.proxy and not utils.should_bypass_proxies(url, None):
-            proxies["https"] = settings.proxy
-        if settings.no_proxy and utils.should_bypass_proxies(url, ",".join(settings.no_proxy)):
+        if route.proxy and not utils.should_bypass_proxies(url, None):
+            proxies["https"] = route.proxy
+        if route.no_proxy and utils.should_bypass_proxies(url, ",".join(route.no_proxy)):
             return {}
         return proxies
+
+    def _find_proxy_origin(self, url: str, proxies: dict[str, str]) -> str:
+        """Return the origin of the proxy that ``url`` goes through, without its credentials; empty if there is none."""
+        proxy_url = self._requests.utils.select_proxy(url, proxies)
+        if not proxy_url:
+            return ""
+
+        if "://" not in proxy_url:
+            proxy_url = f"http://{proxy_url}"
+        try:
+            return check_url(proxy_url)
+        except ConfigError:
+            origin = check_url(url)
+            raise Unreachable(f"{origin} cannot be reached: the proxy variable has an {_INVALID_URL}") from None
 
     def _send(self, method: str, url: str, body: bytes | None, headers: dict[str, str], auth: Any) -> Response:
         """Send one request, without following a redirect."""
         requests = self._requests
         origin = check_url(url)
         proxies = self._choose_proxies(url)
-
-        proxy = ""
-        proxy_url = requests.utils.select_proxy(url, proxies)
-        if proxy_url:
-            try:
-                proxy = check_url(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
-            except ConfigError:
-                raise Unreachable(f"{origin} cannot be reached: the proxy variable has an {_INVALID_URL}") from None
+        proxy = self._find_proxy_origin(url, proxies)
         self.destination = f"{origin} (through the proxy {proxy})" if proxy else origin
 
         headers = {"User-Agent": "hansa", "Accept-Encoding": "gzip", **headers}
-        verify = self._settings.ca_file or os.environ.get("REQUESTS_CA_BUNDLE") or True  # a CA file, or the default CAs
+        verify = self._route.ca_file or os.environ.get("REQUESTS_CA_BUNDLE") or True  # a CA file, or the default CAs
         try:
             prepared = requests.Request(method, url, headers, data=body, auth=auth).prepare()
             with (
                 contextlib.closing(self._make_adapter()) as adapter,
                 adapter.send(prepared, stream=True, timeout=self._timeout, verify=verify, proxies=proxies) as reply,
             ):
-                # One byte more than the limit shows whether the body exceeds it.
-                data = reply.raw.read(self._max_bytes + 1, decode_content=True)
-                if len(data) <= self._max_bytes:
-                    data += reply.raw.read(1, decode_content=True)  # raises if the body ended early
-        except self._failures as error:
+                data = _read_limited(reply.raw, self._max_bytes)
+        except self._transport_errors as error:
             raise Unreachable(self._explain(error, origin, proxy)) from None
 
         # For HTTPS a proxy only opens a tunnel, so it cannot have written the response.
@@ -346,12 +353,20 @@ class _Exchange:
             elif isinstance(cause, OSError) and isinstance(cause.errno, int) and cause.strerror:
                 reason = cause.strerror
             elif str(cause).startswith("Could not find a suitable TLS CA"):
-                setting = "ca_file" if self._settings.ca_file else "REQUESTS_CA_BUNDLE"
+                setting = "ca_file" if self._route.ca_file else "REQUESTS_CA_BUNDLE"
                 reason = f"the file in {setting} does not exist"
 
         if proxy and names & {"NewConnectionError", "NameResolutionError", "ConnectTimeoutError"}:
             return f"the proxy {proxy} for {origin} does not answer: {reason}"
         return f"{self.destination} does not answer: {reason}"
+
+
+def _read_limited(stream: Any, max_bytes: int) -> bytes:
+    """Read and decompress a body up to one byte beyond ``max_bytes``, which shows whether it exceeds that limit."""
+    data: bytes = stream.read(max_bytes + 1, decode_content=True)
+    if len(data) <= max_bytes:
+        data += stream.read(1, decode_content=True)  # raises if the body ended early
+    return data
 
 
 def _remove_credentials(url: str) -> str:

@@ -111,7 +111,7 @@ class HttpServer:
         self._max_body = max_body
         self._name = name
 
-        # A connection's task begins in `_open`, which is in order of arrival, and moves to `_proxied` if the relay takes it.
+        # A connection's task begins in `_open`, which is in order of arrival. It moves to `_proxied` if the relay takes it.
         self._open: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
         self._proxied: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
@@ -176,34 +176,42 @@ class HttpServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Read a connection's request, and either answer it or hand the connection to the relay."""
         parser = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
-        relay = self._relay
         try:
             with contextlib.suppress(OSError):  # includes the timeout
                 async with asyncio.timeout(self._timeout):
                     scope, received = await _read_request(parser, reader)
-                    if (
-                        relay is None
-                        or isinstance(scope, HTTPStatus)
-                        or not relay.takes(scope["path"], scope["headers"])
-                    ):
+                    if not self._is_for_relay(scope):
                         await self._answer(scope, parser, reader, writer)
                         writer.write_eof()
                         # Closing with unread data sends a TCP reset, which could discard the response.
                         await _discard_input(reader)
                         return
 
-                # The relay takes the connection, which from here on has no timeout.
-                self._mark_proxied()
-                if not await relay.join(received, reader, writer):
-                    writer.write(_error_response(HTTPStatus.SERVICE_UNAVAILABLE))
-
-                async with asyncio.timeout(self._timeout):
-                    writer.close()
-                    await writer.wait_closed()  # flush the end of the response
+                # A proxied connection has no timeout.
+                await self._proxy(received, reader, writer)
         finally:
             # Python 3.11 raises if a transport is aborted after a close that had to flush.
             if not writer.is_closing() or writer.transport.get_write_buffer_size():
                 writer.transport.abort()
+
+    def _is_for_relay(self, scope: Event | HTTPStatus) -> bool:
+        """Return whether a request is valid, and the relay wants its connection."""
+        if self._relay is None or isinstance(scope, HTTPStatus):
+            return False
+        return self._relay.takes(scope["path"], scope["headers"])
+
+    async def _proxy(self, received: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Hand a connection, and the bytes that were already read from it, to the relay. Close it afterwards."""
+        assert self._relay is not None
+        self._mark_proxied()
+
+        was_served = await self._relay.join(received, reader, writer)
+        if not was_served:
+            writer.write(_error_response(HTTPStatus.SERVICE_UNAVAILABLE))
+
+        async with asyncio.timeout(self._timeout):
+            writer.close()
+            await writer.wait_closed()  # flush the end of the response
 
     def _mark_proxied(self) -> None:
         """Mark the current connection as proxied, which exempts it from this server's eviction."""
@@ -272,7 +280,7 @@ class HttpServer:
             nonlocal started
             if event["type"] == "http.response.start":
                 started = True
-                writer.write(_head(event["status"], event.get("headers", ())))
+                writer.write(_encode_head(event["status"], event.get("headers", ())))
             else:
                 writer.write(event.get("body", b""))
 
@@ -354,7 +362,7 @@ async def _discard_input(reader: asyncio.StreamReader) -> None:
             return
 
 
-def _head(status: int, headers: Any) -> bytes:
+def _encode_head(status: int, headers: Any) -> bytes:
     """Encode the status line and headers of a response, with ``Connection: close``."""
     status_line = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode()
     header_lines = [b"%b: %b" % header for header in headers]
@@ -362,6 +370,7 @@ def _head(status: int, headers: Any) -> bytes:
 
 
 def _error_response(status: HTTPStatus) -> bytes:
+    """Encode a whole response whose body is the status's phrase."""
     body = f"{status.phrase}\n".encode()
-    length = str(len(body)).encode()
-    return _head(status, [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", length)]) + body
+    headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", str(len(body)).encode())]
+    return _encode_head(status, headers) + body

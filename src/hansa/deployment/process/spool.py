@@ -28,7 +28,7 @@ import zlib
 from collections import Counter
 from collections.abc import Collection, Container, Iterable, Iterator
 from pathlib import Path
-from typing import Final, Protocol, final
+from typing import Final, NamedTuple, Protocol, final
 
 from hansa.core.platforms import fsync
 from hansa.deployment.process.disk import reason, sync
@@ -37,7 +37,7 @@ from hansa.errors import StoreError, Unavailable
 _NAME: Final = re.compile(r"[0-9a-f]{32}([0-9a-f]{8})?")
 """A random part, and in a folder that machines share the CRC-32 of the frame."""
 _SHARED: Final = ".shared"
-"""The file that marks such a folder, for all processes that write there."""
+"""The file that marks a folder as shared, for all processes that write there."""
 _PLAIN_NAME_LENGTH: Final = 32
 """Characters of a name without a checksum."""
 _FREE = ".free"
@@ -76,6 +76,62 @@ class Copies(Protocol):
 
 
 @final
+class _ReplicaDeleter:
+    """Deletes the replicas of removed frames on a background thread, so that callers never block on the store.
+
+    The thread ends when nothing is pending or the store fails. What failed is retried with the next batch, or swept at
+    startup.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()  # guards the two fields below
+        self._thread: threading.Thread | None = None
+
+        # An upload that ends after its frame was removed asks for a second deletion. Requests are therefore counted,
+        # so that the end of the first deletion does not cancel the second.
+        self._pending: Counter[str] = Counter()
+
+    def schedule(self, copies: Copies, names: Collection[str]) -> None:
+        """Queue replicas for deletion, and start the thread unless it is running."""
+        with self._lock:
+            self._pending.update(names)
+            if self._pending and self._thread is None:
+                self._thread = threading.Thread(target=self._delete, args=(copies,), name="copies", daemon=True)
+                self._thread.start()
+
+    def list_pending(self) -> list[str]:
+        """Return the replicas that may still exist, including those that the thread is deleting now."""
+        with self._lock:
+            return list(self._pending)
+
+    def _delete(self, copies: Copies) -> None:
+        """Delete the pending replicas in batches."""
+        while True:
+            with self._lock:
+                batch = self._pending.copy()
+                if not batch:
+                    self._thread = None
+                    return
+
+            try:
+                copies.remove(list(batch))
+            except StoreError:
+                with self._lock:
+                    self._thread = None
+                return
+
+            with self._lock:
+                self._pending -= batch
+
+
+class _RecyclableFile(NamedTuple):
+    """The file of a removed frame, which a new frame may overwrite."""
+
+    size: int
+    path: str
+
+
+@final
 class Spool:
     """Stores large frames as randomly named files in one folder.
 
@@ -92,7 +148,7 @@ class Spool:
         StoreError: the folder cannot be created.
     """
 
-    __slots__ = ("_cleanup_thread", "_lock", "_lost", "_removed", "_replicated", "copies", "folder", "shared", "spare")
+    __slots__ = ("_deleter", "_lost", "_replicated", "copies", "folder", "shared", "spare")
 
     def __init__(
         self, folder: Path | str, spare: int = 1 << 31, shared: bool = False, copies: Copies | None = None
@@ -100,12 +156,9 @@ class Spool:
         self.folder = Path(folder)
         self.copies = copies
 
-        # What is known of the replica store. A background thread deletes replicas; the lock guards it and `_removed`.
-        self._replicated: set[str] = set()
-        self._removed: Counter[str] = Counter()  # pending deletions; an upload in flight adds a second one
-        self._lost: set[str] = set()  # neither here nor in the replica store, which is not asked again
-        self._lock = threading.Lock()
-        self._cleanup_thread: threading.Thread | None = None
+        self._replicated: set[str] = set()  # frames that are known to be in the replica store
+        self._lost: set[str] = set()  # frames that are neither here nor in the replica store, which is not asked again
+        self._deleter = _ReplicaDeleter()
 
         try:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -302,13 +355,7 @@ class Spool:
         """
         path = self.path(name)
         try:
-            size = path.stat().st_size
-            is_recycled = False
-            if size >= _MIN_RECYCLE_BYTES:
-                spare_in_use = sum(spare_size for spare_size, _ in self._recyclable_files())
-                is_recycled = spare_in_use + size <= self.spare
-
-            if is_recycled:
+            if self._is_worth_recycling(path.stat().st_size):
                 path.rename(path.with_name(name + _FREE))
             else:
                 path.unlink()
@@ -319,15 +366,18 @@ class Spool:
 
         self._remove_replicas([name])  # after the file, whose absence tells an in-flight upload to delete its replica
 
+    def _is_worth_recycling(self, size: int) -> bool:
+        """Return whether a removed file is large enough to be reused, and still fits within :attr:`spare`."""
+        if size < _MIN_RECYCLE_BYTES:
+            return False
+        spare_in_use = sum(file.size for file in self._recyclable_files())
+        return spare_in_use + size <= self.spare
+
     def _remove_replicas(self, names: Collection[str]) -> None:
-        """Delete replicas in the background, so that callers never block on the store."""
+        """Have replicas deleted in the background, if there is a replica store."""
         if self.copies is not None:
             self._replicated.difference_update(names)
-            with self._lock:
-                self._removed.update(names)
-                if self._removed and self._cleanup_thread is None:
-                    self._cleanup_thread = threading.Thread(target=self._delete_replicas, name="copies", daemon=True)
-                    self._cleanup_thread.start()
+            self._deleter.schedule(self.copies, names)
 
     def purge(self) -> None:
         """Delete what remains of removed frames: files kept for recycling, and replicas.
@@ -335,12 +385,10 @@ class Spool:
         Raises:
             OSError: one cannot be deleted.
         """
-        for _, path in self._recyclable_files():
-            Path(path).unlink(missing_ok=True)
+        for file in self._recyclable_files():
+            Path(file.path).unlink(missing_ok=True)
 
-        with self._lock:
-            names = list(self._removed)
-
+        names = self._deleter.list_pending()
         if self.copies is not None and names:
             try:
                 self.copies.remove(names)  # the background thread repeats this, which is harmless
@@ -362,25 +410,6 @@ class Spool:
         self._remove_replicas(unwanted)
         return len(unwanted)
 
-    def _delete_replicas(self) -> None:
-        """Delete removed frames' replicas in batches. Failures are retried with the next batch, or swept at startup."""
-        while True:
-            with self._lock:
-                names = self._removed.copy()  # they stay listed until they are gone, for purge()
-                if self.copies is None or not names:
-                    self._cleanup_thread = None
-                    return
-
-            try:
-                self.copies.remove(list(names))
-            except StoreError:
-                with self._lock:
-                    self._cleanup_thread = None
-                return
-
-            with self._lock:
-                self._removed -= names
-
     def _checksum_matches(self, name: str) -> bool:
         """Return whether a frame has the CRC-32 with which its name ends. A missing file is downloaded first, if possible."""
         if self.path(name).is_file() and not self.path(name).stat().st_size:  # an empty file cannot be mapped
@@ -392,14 +421,14 @@ class Spool:
 
         return f"{checksum:08x}" == name[_PLAIN_NAME_LENGTH:]
 
-    def _recyclable_files(self) -> list[tuple[int, str]]:
-        """Return the size and the path of each file that is kept for recycling."""
+    def _recyclable_files(self) -> list[_RecyclableFile]:
+        """Return the files that are kept for recycling."""
         files = []
         with os.scandir(self.folder) as entries:
             for entry in entries:
                 if entry.name.endswith(_FREE):
                     try:
-                        files.append((entry.stat(follow_symlinks=False).st_size, entry.path))
+                        files.append(_RecyclableFile(entry.stat(follow_symlinks=False).st_size, entry.path))
                     except FileNotFoundError:  # another process took it
                         continue
 
@@ -410,7 +439,7 @@ class Spool:
 
         A file that a reader still maps has a shared lock, so the exclusive one fails. The result is None if no file is free.
         """
-        closest_first = sorted(self._recyclable_files(), key=lambda entry: abs(entry[0] - size))
+        closest_first = sorted(self._recyclable_files(), key=lambda file: abs(file.size - size))
         for _, path in closest_first:
             try:
                 descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)

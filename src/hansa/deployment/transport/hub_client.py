@@ -45,6 +45,23 @@ SUBMIT_TIMEOUT: Final = 3600.0
 _HANDSHAKE_TIMEOUT: Final = 10.0
 """Timeout for a greeting or a version probe, in seconds."""
 
+FILES: Final = frozenset(
+    (
+        "model.safetensors",
+        "best.safetensors",
+        "metrics.jsonl",
+        "metrics.csv",
+        "parties.csv",
+        "messages.json",
+        "report.html",
+        "plan.toml",
+        "status.json",
+        "environment.json",
+        "code.bundle",
+    )
+)
+"""Allowlist of the file names that a hub may send for a run."""
+
 
 @final
 class Caller:
@@ -91,7 +108,7 @@ class Caller:
         return response
 
     async def reject_first_release(self) -> None:
-        """Probe a hub that announces the version of both 0.1.0 and 0.2.0.
+        """Raise if the hub runs 0.1.0. That release and 0.2.0 announce the same version, so only a probe tells them apart.
 
         Raises:
             VersionMismatch: it runs 0.1.0; its own log then names both versions too.
@@ -218,24 +235,6 @@ def _decode_answer(frame: bytes, *kinds: type[Message]) -> Message:
     return translation.upgrade(decode(frame, (*kinds, *former_kinds), packets.MAX_PACKET))
 
 
-FILES: Final = frozenset(
-    (
-        "model.safetensors",
-        "best.safetensors",
-        "metrics.jsonl",
-        "metrics.csv",
-        "parties.csv",
-        "messages.json",
-        "report.html",
-        "plan.toml",
-        "status.json",
-        "environment.json",
-        "code.bundle",
-    )
-)
-"""Allowlist of the file names that a hub may send for a run."""
-
-
 @contextlib.asynccontextmanager
 async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
     """Connect to the hub in ``credentials``, trying the leader first if there are several.
@@ -249,21 +248,19 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
     addresses: Sequence[str] = credentials.addresses
     if len(addresses) > 1:
         leader = await find_leader(addresses, credentials.authority_pem, route=credentials.route)
-        addresses = sorted(addresses, key=lambda address: address != leader)
+        addresses = sorted(addresses, key=lambda address: address != leader)  # the leader first
 
     for address in addresses:
         async with rpc.channel_of(credentials, address) as channel:
             caller = Caller(channel, address, credentials.member, user=credentials.user)
             try:
-                greeting = await _greet(caller)
-                versions.require_hub_protocol(greeting.software, greeting.protocol, greeting.oldest)
-                if credentials.member or credentials.user:
-                    _require_delegation(greeting, credentials)
+                greeting = await _handshake(caller, credentials)
             except VersionMismatch:
                 raise
             except LinkError as error:  # another hub may have taken over from one that is down or stopping
                 last_error = error
-                if isinstance(error, Unreachable | rpc.DeadlineExceeded) and address == addresses[-1]:
+                is_last_hub = address == addresses[-1]
+                if is_last_hub and isinstance(error, Unreachable | rpc.DeadlineExceeded):
                     last_error = await diagnose_member(credentials, address)
                 continue
 
@@ -273,9 +270,10 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
             except (Unreachable, VersionMismatch):
                 raise
             except (MessageError, LinkError):
-                # The probe leaves a warning in the log of a 0.2.0 hub, so it is sent only to explain a failure.
+                # The failure may mean that the hub runs 0.1.0. The probe for that leaves a warning in the log of a 0.2.0
+                # hub, so it is sent only now.
                 if versions.Peer(greeting.software, greeting.protocol).ambiguous:
-                    await _explain_failure(caller)
+                    await _raise_if_first_release(caller)
                 raise
 
             return
@@ -283,12 +281,21 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
     raise last_error
 
 
+async def _handshake(hub: Caller, credentials: Credentials) -> api.Greeting:
+    """Greet the hub, and check that it supports this client's protocol and, for a console, its logged-in user."""
+    greeting = await _greet(hub)
+    versions.require_hub_protocol(greeting.software, greeting.protocol, greeting.oldest)
+    if credentials.member or credentials.user:
+        _require_delegation(greeting, credentials)
+    return greeting
+
+
 async def _greet(hub: Caller) -> api.Greeting:
     """Exchange versions with the hub. Its answer also names the identity as which it treats the caller."""
     return await hub.ask(api.Greet(version("hansa"), packets.PROTOCOL), api.Greeting, _HANDSHAKE_TIMEOUT)
 
 
-async def _explain_failure(hub: Caller) -> None:
+async def _raise_if_first_release(hub: Caller) -> None:
     """Raise :class:`VersionMismatch` if the hub runs 0.1.0; any other outcome leaves the original error standing."""
     try:
         await hub.reject_first_release()

@@ -10,7 +10,8 @@ follows in *pieces*; the receiver writes them to a *draft* file. The receiver an
 either of which acknowledges the lane up to that sequence number. The lane with the empty name carries control messages.
 
 :meth:`Link.serve` runs two tasks. ``_write_loop`` sends what is queued, whenever ``_wake`` is set, and ``_read_loop``
-dispatches the peer's packets to the ``_on_`` methods, which end in ``_deliver``.
+dispatches the peer's packets to the ``_on_`` methods, which end in ``_deliver``. Before it sends a large body, a lane
+takes a *send slot* (:class:`SendSlots`), which limits how many such bodies the machine sends at once.
 
 Most of a small message's cost is per commit and per packet. Its receipt is therefore committed lazily, usually together
 with the reply, and the acknowledgement is then sent in the reply's packet.
@@ -46,6 +47,10 @@ _MAX_QUEUED_MESSAGES: Final = 1024
 """Maximum number of messages queued for a peer. The stream is closed if the peer provokes more replies than it reads."""
 _MAX_BATCH_BYTES: Final = 1 << 18
 """Maximum total size of the bodies in a batch."""
+_BATCH_PROTOCOL: Final = 2
+"""The first protocol version that has :class:`Batch` packets."""
+_CONTROL_LANE: Final = ""
+"""The lane for messages that belong to no run's programs."""
 
 
 Refusal: TypeAlias = MessageError | TrustError
@@ -78,13 +83,13 @@ class _Outgoing:
 
     Args:
         sent: the sequence number of the last parcel that was sent completely.
-        partial, offset: the peer has the first ``offset`` bytes of parcel number ``partial``, from this stream or an
-            earlier one.
+        partial_seq, offset: the peer has the first ``offset`` bytes of parcel number ``partial_seq``, from this stream or
+            an earlier one.
         parcel, data: the parcel whose large body is being sent, and that body; None between such parcels.
     """
 
     sent: int
-    partial: int = 0
+    partial_seq: int = 0
     offset: int = 0
     parcel: Parcel | None = None
     data: mmap.mmap | None = None
@@ -93,7 +98,14 @@ class _Outgoing:
 @final
 @dataclass
 class _Incoming:
-    """A large body being received, with its header. ``draft`` is None if it was rejected."""
+    """A large body that is being received.
+
+    Args:
+        parcel, sending: the parcel, still without its body, and the header that announced it.
+        draft: the file that the pieces are written to. It is None if the body was rejected; the entry then stays only so
+            that the pieces that are still in flight are recognized and discarded.
+        offset: the number of bytes received.
+    """
 
     parcel: Parcel
     sending: Sending
@@ -137,7 +149,7 @@ class Link:
     _wake: asyncio.Event = field(default_factory=asyncio.Event)
 
     # The peer's liveness.
-    _signs_of_life: int = 0  # counts every packet from the peer, and each with parcels that it accepted
+    _signs_of_life: int = 0  # counts the packets from the peer, and the packets with parcels that were written to it
     heard_farewell: bool = field(default=False, init=False)  # whether the peer ended the last stream in order
     connected: asyncio.Event = field(default_factory=asyncio.Event)
     probed: asyncio.Event = field(default_factory=asyncio.Event)  # set when the peer answers a probe
@@ -148,7 +160,7 @@ class Link:
         received = self.mailbox.lanes(self.peer, packets.MAX_LANES - len(self._incoming))
         for run in self._incoming:
             received.setdefault(run, 0)
-        return [Lane(run, seq, *self._partial(run)) for run, seq in received.items()]
+        return [Lane(run, seq, *self._get_partial_position(run)) for run, seq in received.items()]
 
     def greet(self, epoch: str, keep: Collection[str] = ()) -> bool:
         """Record the epoch, the ID of its database, with which the peer connects, and return whether it has changed.
@@ -184,7 +196,7 @@ class Link:
 
         tasks = [
             asyncio.ensure_future(self._read_loop(read)),
-            asyncio.ensure_future(self._write_loop(write, batching=protocol >= 2)),
+            asyncio.ensure_future(self._write_loop(write, batching=protocol >= _BATCH_PROTOCOL)),
         ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -202,8 +214,8 @@ class Link:
             try:
                 await asyncio.gather(*tasks, return_exceptions=True)
             finally:  # release the send slots even if cancelled again, because other links wait for them
-                for run, transfer in self._lanes.items():
-                    transfer.data = None
+                for run, lane in self._lanes.items():
+                    lane.data = None
                     self.send_slots.leave((self.peer, run))
 
     def _resume_lanes(self, received: Iterable[Lane]) -> None:
@@ -215,8 +227,7 @@ class Link:
         self._pending_acks.clear()
 
         # A rejected body is not resumed on a new stream.
-        rejected_runs = [run for run, transfer in self._incoming.items() if transfer.draft is None]
-        for run in rejected_runs:
+        for run in self._list_rejected_runs():
             del self._incoming[run]
 
         for lane in received:
@@ -227,7 +238,7 @@ class Link:
                     f"{last}. One side was rolled back to an older copy of its home, or is malicious. After a rollback, "
                     "run hansa backup on that home, then hansa restore."
                 )
-            self._lanes[lane.run] = _Outgoing(sent=lane.received, partial=lane.partial, offset=lane.offset)
+            self._lanes[lane.run] = _Outgoing(sent=lane.received, partial_seq=lane.partial, offset=lane.offset)
             self.mailbox.acknowledge(self.peer, lane.run, lane.received)
 
         self._ready_lanes.extend(self.mailbox.waiting(self.peer))
@@ -261,13 +272,12 @@ class Link:
         if lane is not None and lane.parcel is not None:
             self._finish_send(run, lane)
 
-        self.send_slots.leave((self.peer, run))
+        self.send_slots.leave((self.peer, run))  # the lane may be waiting for a slot
+
         transfer = self._incoming.get(run)
         if transfer is not None and transfer.draft is not None:
-            # An entry without a draft makes `_on_piece` discard the pieces that are still in flight.
             self._abandon(run)
-            self._incoming[run] = _Incoming(transfer.parcel, transfer.sending, None)
-            self._deliver(transfer.parcel, MessageRefused("the run has ended"))
+            self._reject_large_body(transfer.parcel, transfer.sending, MessageRefused("the run has ended"))
 
     def _mark_ready(self, run: str) -> None:
         """Queue a lane that may have something to send, and wake the write loop."""
@@ -275,12 +285,14 @@ class Link:
             self._ready_lanes.append(run)
         self._wake.set()
 
-    def _partial(self, run: str) -> tuple[int, int]:
+    def _get_partial_position(self, run: str) -> tuple[int, int]:
         """Return the sequence number of a lane's partly received body and its bytes so far; zeros if there is none."""
         transfer = self._incoming.get(run)
         if transfer is None or transfer.draft is None:
             return 0, 0
         return transfer.parcel.seq, transfer.offset
+
+    # Sending
 
     async def _write_loop(self, write: Write, batching: bool) -> str:
         """Write acknowledgements, messages and parcels, in that priority. End after a Farewell, with its reason."""
@@ -289,8 +301,9 @@ class Link:
             self._wake.clear()
 
             while self._pending_acks or self._messages or self._ready_lanes:
-                # Commit before each packet, so that a crash cannot undo what the peer knows. No parcel is queued lazily,
-                # and acknowledgements are queued after their commit, which a Farewell must not overtake.
+                # Commit before each packet, so that a crash cannot undo what the peer knows. Lazy writes need not precede
+                # a parcel, which is never queued lazily, or an acknowledgement, which is queued after its commit. Before
+                # a message everything is committed, since a Farewell must not overtake the acknowledgements.
                 if self._messages:
                     self.database.commit()
                 else:
@@ -314,8 +327,8 @@ class Link:
 
     def _next_lane(self) -> str:
         """Return the ready lane to serve next. The control lane goes first: its messages about a run precede the run's own."""
-        if "" in self._ready_lanes:
-            return ""
+        if _CONTROL_LANE in self._ready_lanes:
+            return _CONTROL_LANE
         return self._ready_lanes[0]
 
     def _next_batch(self) -> Batch | None:
@@ -327,7 +340,7 @@ class Link:
 
     def _take_small_parcels(self, run: str) -> list[Sending]:
         """Return the inline parcels at the head of a lane that fit one batch, and requeue the lane if it has more."""
-        lane = self._lanes.setdefault(run, _Outgoing(0))
+        lane = self._lanes.setdefault(run, _Outgoing(sent=0))
         if lane.parcel is not None:
             return []
 
@@ -338,7 +351,7 @@ class Link:
             size += parcel.body.size
             if parcel.body.inline is None or size > _MAX_BATCH_BYTES:
                 break
-            headers.append(_make_header(parcel, 0))
+            headers.append(_make_header(parcel, offset=0))
             lane.sent = parcel.seq
 
         if headers:
@@ -354,7 +367,7 @@ class Link:
         """Send one packet from the next lane in round-robin order, and requeue the lane unless it had nothing to send."""
         run = self._next_lane()
         self._ready_lanes.remove(run)
-        lane = self._lanes.setdefault(run, _Outgoing(0))
+        lane = self._lanes.setdefault(run, _Outgoing(sent=0))
 
         if lane.parcel is None:
             packet = self._next_header(run, lane)
@@ -377,7 +390,7 @@ class Link:
         if parcel.body.inline is not None:
             self.send_slots.leave((self.peer, run))
             lane.sent = parcel.seq
-            return encode(_make_header(parcel, 0))
+            return encode(_make_header(parcel, offset=0))
 
         # If no slot is free, the lane is made ready again when its turn comes.
         if not self.send_slots.enter((self.peer, run), partial(self._mark_ready, run)):
@@ -385,9 +398,9 @@ class Link:
 
         lane.data = self.spool.map(parcel.body.blob)
         lane.parcel = parcel
-        is_resumed = lane.partial == parcel.seq and lane.offset < parcel.body.size
+        is_resumed = lane.partial_seq == parcel.seq and lane.offset < parcel.body.size
         if not is_resumed:
-            lane.partial = parcel.seq
+            lane.partial_seq = parcel.seq
             lane.offset = 0
         return encode(_make_header(parcel, lane.offset))
 
@@ -415,6 +428,8 @@ class Link:
         lane.parcel = None
         lane.data = None
         self.send_slots.leave((self.peer, run))
+
+    # Receiving
 
     async def _read_loop(self, read: Read) -> str:
         """Handle the peer's packets until the stream ends. Return the reason of its Farewell, or "" without one."""
@@ -447,7 +462,8 @@ class Link:
             elif isinstance(message, Received):
                 self._on_ack(message.run, message.seq)
             elif isinstance(message, Refused):
-                if self._on_ack(message.run, message.seq):
+                is_new = self._on_ack(message.run, message.seq)
+                if is_new:
                     self.ingress.refused(self.peer, message)
             elif isinstance(message, Probe):
                 if message.answer:
@@ -491,7 +507,7 @@ class Link:
                 )
             refusal = self._check_header(sending)
             # A run's parcel can be committed with its reply. One on the control lane is not delayed.
-            commit_mode = self.database.lazily if sending.run else contextlib.nullcontext()
+            commit_mode = contextlib.nullcontext() if sending.run == _CONTROL_LANE else self.database.lazily
             with commit_mode:
                 self._deliver(parcel, refusal)
         else:
@@ -499,7 +515,7 @@ class Link:
 
     def _on_large_header(self, parcel: Parcel, sending: Sending) -> None:
         """Begin, resume or reject the transfer of a large body, whose pieces follow."""
-        if sending.size < 1 or not sending.run:
+        if sending.size < 1 or sending.run == _CONTROL_LANE:
             raise MalformedMessage("invalid large body: it is empty, or on the control lane")
 
         refusal = self._check_header(sending)
@@ -511,12 +527,11 @@ class Link:
             self._abandon(sending.run)
 
         if refusal is not None:
-            # Its pieces may already be in flight; they will be discarded.
-            rejected_runs = [run for run, transfer in self._incoming.items() if transfer.draft is None]
+            # The entries of rejected bodies are limited too, so the oldest gives way.
+            rejected_runs = self._list_rejected_runs()
             if len(rejected_runs) >= _MAX_PARTIAL_BODIES:
                 del self._incoming[rejected_runs[0]]
-            self._incoming[sending.run] = _Incoming(parcel, sending, None)
-            self._deliver(parcel, refusal)
+            self._reject_large_body(parcel, sending, refusal)
             return
 
         if sending.offset:
@@ -529,6 +544,15 @@ class Link:
 
         self._incoming[sending.run] = _Incoming(parcel, sending, self.spool.draft(sending.size))
         self._update_incoming_bytes()
+
+    def _reject_large_body(self, parcel: Parcel, sending: Sending, refusal: Refusal) -> None:
+        """Refuse a large body, and arrange for :meth:`_on_piece` to discard its pieces that are still in flight."""
+        self._incoming[parcel.run] = _Incoming(parcel, sending, draft=None)
+        self._deliver(parcel, refusal)
+
+    def _list_rejected_runs(self) -> list[str]:
+        """Return the runs whose incoming large body was rejected, in the order of their entries."""
+        return [run for run, transfer in self._incoming.items() if transfer.draft is None]
 
     def _on_piece(self, piece: Piece) -> tuple[Parcel, Sending] | None:
         """Append a piece to the body being received; once it is complete, return the parcel and its header."""
@@ -569,17 +593,19 @@ class Link:
     def _deliver(self, parcel: Parcel, refusal: Refusal | None) -> None:
         """Deliver a parcel unless it is rejected, and reply to the peer once the outcome is durable."""
         self.mailbox.pin(parcel.body.blob)
-        if refusal is not None and not self.mailbox.has_lane(self.peer, parcel.run):
-            pass  # store no state for a lane that the peer made up
-        elif not self.mailbox.accept(self.peer, parcel.run, parcel.seq):  # This also advances the lane.
-            refusal = None  # It is a duplicate, which was accepted or refused when it first arrived.
-            self.database.expedite()
-        elif refusal is None:
-            try:
-                with self.mailbox.brought_by(self.peer):
-                    self.ingress.take(self.peer, parcel)
-            except (MessageError, TrustError) as error:
-                refusal = error
+        # No state is stored for a lane that the peer made up.
+        is_made_up_lane = refusal is not None and not self.mailbox.has_lane(self.peer, parcel.run)
+        if not is_made_up_lane:
+            is_new = self.mailbox.accept(self.peer, parcel.run, parcel.seq)  # This also advances the lane.
+            if not is_new:
+                refusal = None  # It is a duplicate, which was accepted or refused when it first arrived.
+                self.database.expedite()
+            elif refusal is None:
+                try:
+                    with self.mailbox.brought_by(self.peer):
+                        self.ingress.take(self.peer, parcel)
+                except (MessageError, TrustError) as error:
+                    refusal = error
 
         self.mailbox.unpin(parcel.body.blob)  # the application holds the file by now, if it needs it
         if refusal is None:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from hansa.config.respell import to_standard
 from hansa.config.toml import inline, respell_text
 from hansa.core.escaping import unmistakable
-from hansa.deployment.node.owner_socket import PendingRun
+from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import flows, guarantee
 from hansa.deployment.node.review.model import Item, Section, as_sentence
 from hansa.deployment.node.run_facts import RunFacts

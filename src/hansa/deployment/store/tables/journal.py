@@ -6,8 +6,12 @@ what that needs:
 - ``states``: each party's last checkpoint.
 - ``steps``: the result of each effect since then, such as a received message or a computed value.
 - ``deliveries``: the received messages. One is ``taken`` once a step has consumed it, and is deleted at the next checkpoint.
-- ``programs``: one row per party, with the fields of a :class:`~hansa.deployment.wire.worker_messages.Setup` that describe
-  its progress, and the number of its programs that have ``ended``.
+- ``programs``: one row per party, with its progress:
+
+  - ``live``: whether a program is under way, and ``ended``: the number of programs that have ended.
+  - ``since`` and ``time``: the party's clock at the last truncation, and after the last step.
+  - ``sent`` and ``trail``: the number of messages that it has sent since that truncation, and its running digest.
+  - ``secret``: the secret that the program reported when it began.
 
 A row whose body is a spool file *holds* that file through the mailbox, and must *release* it when the row is deleted.
 
@@ -49,7 +53,13 @@ _NO_VALUE: Final = (None, None, None, "")
 @final
 @dataclass(slots=True)
 class _Tail:
-    """A program's unwritten steps, its number of unwritten sends, and its ``trail``, a running digest, after the last send."""
+    """The part of a program's journal that is still in memory; :meth:`Journal._flush` writes it.
+
+    Args:
+        steps: the unwritten steps.
+        sent: the number of unwritten sends.
+        trail: the program's running digest after the last send.
+    """
 
     steps: list[Step] = field(default_factory=list)
     sent: int = 0
@@ -106,11 +116,11 @@ class Journal:
             tail.sent += 1
             tail.trail = message.trail
         elif isinstance(message, Kept):
-            self._flush()
+            self._flush()  # the value belongs to the last step, whose row must exist
             self._store_value(run, party, message.value)
             self._db.write("UPDATE programs SET trail = ? WHERE run = ? AND party = ?", message.trail, run, party)
         elif isinstance(message, Dropped):
-            self._forget_deliveries("number = ? AND run = ?", message.number, run)
+            self._delete_rows("deliveries", "number = ? AND run = ?", message.number, run)
         elif isinstance(message, Began):
             self._truncate(run, party, message.time, "live = 1, secret = ?", message.secret)
         elif isinstance(message, Saved):
@@ -174,9 +184,9 @@ class Journal:
     def rewind(self, run: str) -> None:
         """Delete a run's journal except for the saved states, from which the next attempt starts."""
         self._flush()
-        self._stepless = {key for key in self._stepless if key[0] != run}
-        self._forget_deliveries("run = ?", run)
-        self._forget_steps("run = ?", run)
+        self._stepless = {(other_run, party) for other_run, party in self._stepless if other_run != run}
+        self._delete_rows("deliveries", "run = ?", run)
+        self._delete_rows("steps", "run = ?", run)
         self._db.write(
             "UPDATE programs SET live = 0, sent = 0, ended = 0, secret = x'', trail = x'' WHERE run = ?", run
         )
@@ -184,7 +194,8 @@ class Journal:
     def complete(self, run: str) -> None:
         """Delete a completed run's journal except for the saved states, which later runs may use as inputs."""
         self.rewind(run)
-        self._forget_states("run = ? AND substr(party, 1, ?) = ?", run, len(_INPUT_PREFIX), _INPUT_PREFIX)
+        # Delete the input model files, and then the parties that saved no state.
+        self._delete_rows("states", "run = ? AND substr(party, 1, ?) = ?", run, len(_INPUT_PREFIX), _INPUT_PREFIX)
         self._db.write(
             "DELETE FROM programs WHERE run = ? AND party NOT IN (SELECT party FROM states WHERE run = ?)", run, run
         )
@@ -196,7 +207,7 @@ class Journal:
     def forget(self, run: str) -> None:
         """Delete a run's journal, including the saved states."""
         self.rewind(run)
-        self._forget_states("run = ?", run)
+        self._delete_rows("states", "run = ?", run)
         self._db.write("DELETE FROM programs WHERE run = ?", run)
 
     def _tail(self, run: str, party: str) -> _Tail:
@@ -256,22 +267,23 @@ class Journal:
         )
 
         # Steps that are still in memory are never written, but they have consumed messages and hold blobs.
-        steps = self._tails.pop((run, party), _Tail()).steps
-        self._mark_taken(run, steps)
-        for step in steps:
+        unwritten_steps = self._tails.pop((run, party), _Tail()).steps
+        self._mark_taken(run, unwritten_steps)
+        for step in unwritten_steps:
             if step.value is not None:
                 self._mailbox.release(step.value.blob)
 
-        has_rows = (run, party) not in self._stepless
-        if has_rows:
-            self._forget_steps("run = ? AND party = ?", run, party)
+        may_have_written_steps = (run, party) not in self._stepless
+        if may_have_written_steps:
+            self._delete_rows("steps", "run = ? AND party = ?", run, party)
             self._stepless.add((run, party))
 
-        if has_rows or steps:
-            self._forget_deliveries("run = ? AND party = ? AND taken = 1", run, party)
+        # Only a step consumes a delivery.
+        if may_have_written_steps or unwritten_steps:
+            self._delete_rows("deliveries", "run = ? AND party = ? AND taken = 1", run, party)
 
     def _store_value(self, run: str, party: str, value: Body) -> None:
-        """Record the party's last computed value."""
+        """Add a computed value to the row of the party's last step, which was logged without it."""
         self._mailbox.hold(value)
         self._db.write(
             "UPDATE steps SET tag = ?, size = ?, inline = ?, blob = ?"
@@ -284,17 +296,11 @@ class Journal:
             party,
         )
 
-    def _forget_steps(self, where: str, *values: Any) -> None:
-        """Delete the steps that match an SQL condition, and release their files."""
-        for (blob,) in self._db.read(f"SELECT blob FROM steps WHERE blob <> '' AND {where}", *values):  # noqa: S608 - constant SQL
+    def _delete_rows(self, table: str, where: str, *values: Any) -> None:
+        """Delete the rows of a table that match an SQL condition, and release their spool files."""
+        for (blob,) in self._db.read(f"SELECT blob FROM {table} WHERE blob <> '' AND {where}", *values):  # noqa: S608 - constant SQL
             self._mailbox.release(blob)
-        self._db.write(f"DELETE FROM steps WHERE {where}", *values)  # noqa: S608 - constant SQL
-
-    def _forget_states(self, where: str, *values: Any) -> None:
-        """Delete the saved states that match an SQL condition, and release their files."""
-        for (blob,) in self._db.read(f"SELECT blob FROM states WHERE {where}", *values):  # noqa: S608 - constant SQL
-            self._mailbox.release(blob)
-        self._db.write(f"DELETE FROM states WHERE {where}", *values)  # noqa: S608 - constant SQL
+        self._db.write(f"DELETE FROM {table} WHERE {where}", *values)  # noqa: S608 - constant SQL
 
     def _state(self, run: str, party: str) -> Body | None:
         rows = self._db.read("SELECT tag, size, inline, blob FROM states WHERE run = ? AND party = ?", run, party)
@@ -316,12 +322,6 @@ class Journal:
         )
         if previous is not None:
             self._mailbox.release(previous.blob)
-
-    def _forget_deliveries(self, where: str, *values: Any) -> None:
-        """Delete the deliveries that match an SQL condition, and release their files."""
-        for (blob,) in self._db.read(f"SELECT blob FROM deliveries WHERE {where}", *values):  # noqa: S608 - constant SQL
-            self._mailbox.release(blob)
-        self._db.write(f"DELETE FROM deliveries WHERE {where}", *values)  # noqa: S608 - constant SQL
 
 
 def _decode_step(kind: Any, time: float, delivery: int, signature: bytes, tag: str | None, *body: Any) -> Step:

@@ -1,0 +1,138 @@
+"""What a node does for each request of its owner. The control socket has already authenticated the owner."""
+
+from __future__ import annotations
+
+from msgspec.structs import asdict
+
+from hansa.core.message import Message
+from hansa.deployment.bundles.review import PendingBundle, ShowBundle, find_pending_bundle
+from hansa.deployment.machine.policy import importable
+from hansa.deployment.node.node import Node
+from hansa.deployment.node.offers import PendingOffer
+from hansa.deployment.node.owner_messages import (
+    Approve,
+    Approved,
+    AskedList,
+    AskProgram,
+    Decide,
+    Kept,
+    KeptList,
+    ListAsked,
+    PendingList,
+    PendingRun,
+    ProgramAnswer,
+    Refuse,
+    ShowKept,
+    Spent,
+    Waiting,
+)
+from hansa.deployment.wire.api import Done, RecordBackup
+from hansa.privacy.statement import Statement
+
+
+async def handle_owner_request(node: Node, request: Message) -> Message:
+    """Carry out a request, and return its response."""
+    if isinstance(request, ListAsked):
+        return _list_offers(node, request.details)
+
+    if isinstance(request, ShowKept):
+        stored = _list_local_results(node, request.run)
+        if stored.results or stored.state:
+            node.audit.append("fetched", run=request.run, by="owner")
+        return stored
+
+    if isinstance(request, ShowBundle):
+        return _show_bundle(node, request.run)
+
+    if isinstance(request, AskProgram):
+        return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))
+
+    response = _apply_change(node, request)
+    # Make the effect durable before acknowledging it.
+    node.database.commit()
+    return response
+
+
+def _show_bundle(node: Node, run: str) -> PendingBundle:
+    """Return a pending run's code bundle, judged by the allowlist of the policy that applies to the run."""
+
+    def list_code(data: str, submitter: str, protocol: str) -> tuple[str, ...]:
+        return node.settings.policy.select(data, submitter, protocol).allowlist
+
+    return find_pending_bundle(node.settings.bundles, node.runs, run, list_code)
+
+
+def _apply_change(node: Node, request: Message) -> Message:
+    """Carry out a request that changes the node's state, and return the response. The caller commits the change."""
+    if isinstance(request, Approve):
+        return Approved(node.offers.approve(request.run, request.signature))
+
+    if isinstance(request, RecordBackup):
+        node.audit.append("backed-up", by="owner")
+    elif isinstance(request, Refuse):
+        node.offers.refuse(request.run, request.reason)
+    elif isinstance(request, Decide) and request.approve:
+        node.offers.approve(request.run, by=request.user.label)
+    elif isinstance(request, Decide):
+        node.offers.refuse(request.run, request.reason, by=request.user.label)
+    return Done()
+
+
+def _list_local_results(node: Node, run: str) -> KeptList:
+    """Return what the node stores for a run."""
+    results = tuple(Kept(party, body) for party, body in node.runs.results(run).items())
+    start_message = node.runs.start(run)
+    described = node.runs.described(run)
+    if start_message is None or described is None:
+        return KeptList(results)
+
+    role = next((role for role, names in start_message.roles.items() if node.name in names), "")
+
+    state = None
+    saved = node.journal.last_state(run, node.name)
+    if saved is not None:
+        _, body = saved
+        state = Kept(node.name, body)
+
+    return KeptList(
+        results=results,
+        state=state,
+        party=node.name,
+        role=role,
+        plan=described.plan,
+        code=importable(node.settings.policy),
+        data=node.active_runs.serialize_binding(node.runs.offer(run), described.codebook),
+    )
+
+
+def _list_offers(node: Node, details: bool) -> PendingList | AskedList:
+    """Return the pending runs and the privacy budgets; without ``details``, in the form that release 0.2.0 reads."""
+    offers = node.offers.pending()
+    spends = node.offers.spent()
+    if details:
+        runs = tuple(PendingRun(**asdict(_to_waiting(offer, offer.statement)), facts=offer.facts) for offer in offers)
+        return PendingList(runs, tuple(Spent(spend.data, spend.epsilon, spend.limit, spend.scope) for spend in spends))
+
+    # The commands of 0.2.0 can decode neither the statement's details nor the budget's scope.
+    waiting = []
+    for offer in offers:
+        statement = None if offer.statement is None else offer.statement.without_details()
+        waiting.append(_to_waiting(offer, statement))
+    return AskedList(tuple(waiting), tuple(Spent(spend.data, spend.epsilon, spend.limit) for spend in spends))
+
+
+def _to_waiting(offer: PendingOffer, statement: Statement | None) -> Waiting:
+    """Convert an offer to its form on the wire, with ``statement`` in place of the offer's privacy statement."""
+    return Waiting(
+        run=offer.run,
+        name=offer.name,
+        submitter=offer.submitter,
+        data=offer.data,
+        plan=offer.plan,
+        text=offer.text,
+        privacy=offer.privacy,
+        approvals=offer.approvals,
+        missing=offer.missing,
+        before=offer.before,
+        statement=statement,
+    )

@@ -1,0 +1,193 @@
+"""The requests that an owner's commands send to their node, and the node's responses.
+
+They travel only over the owner's control socket (:mod:`hansa.deployment.node.owner_socket`). A node answers them in
+:mod:`hansa.deployment.node.owner_handlers`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from hansa.core.message import Message
+from hansa.deployment.bundles.review import ShowBundle
+from hansa.deployment.identity.oidc_users import OidcUser
+from hansa.deployment.node.approvals import Approval
+from hansa.deployment.node.run_facts import RunFacts
+from hansa.deployment.wire.api import RecordBackup
+from hansa.deployment.wire.worker_messages import Body
+from hansa.privacy.statement import Statement
+
+
+class ListAsked(Message, frozen=True, omit_defaults=True):
+    """Request for the runs that await the owner's decision.
+
+    ``details`` asks for the whole privacy statement and the run's facts, which the commands of 0.2.0 cannot decode.
+    """
+
+    tag = "hansa.control.list-asked/1"
+    discloses = "only the caller's identity"
+
+    details: bool = False
+
+
+class Waiting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A run awaiting the owner's decision, as the commands of 0.2.0 know it."""
+
+    run: str
+    name: str
+    submitter: str
+    data: str
+    plan: str
+    text: str = ""
+    privacy: str = ""
+    approvals: tuple[Approval, ...] = ()
+    missing: tuple[str, ...] = ()
+    before: str = ""
+    statement: Statement | None = None
+
+
+class PendingRun(Waiting, frozen=True):
+    """A run awaiting the owner's decision; see :class:`hansa.deployment.node.offers.PendingOffer`."""
+
+    facts: RunFacts | None = None
+
+
+class Spent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A dataset's privacy budget: the epsilon composed over its budgeted runs, the limit, and what the epsilon covers."""
+
+    data: str
+    epsilon: float
+    limit: float
+    scope: str = ""
+
+
+class AskedList(Message, frozen=True):
+    """The form of :class:`PendingList` that answers :class:`ListAsked` without ``details``."""
+
+    tag = "hansa.control.asked-list/1"
+    discloses = "this party's pending runs and its datasets' privacy spend, to its owner"
+
+    runs: tuple[Waiting, ...]
+    spent: tuple[Spent, ...] = ()
+
+
+class PendingList(Message, frozen=True):
+    """The pending runs, oldest first, and the privacy budgets of the node's datasets."""
+
+    tag = "hansa.control.asked-list/2"
+    discloses = AskedList.discloses
+
+    runs: tuple[PendingRun, ...]
+    spent: tuple[Spent, ...] = ()
+
+
+class Approve(Message, frozen=True):
+    """Request to approve a run, with one approver's signature if the node's policy names approvers."""
+
+    tag = "hansa.control.approve/1"
+    discloses = "only the caller's identity"
+
+    run: str
+    signature: str = ""
+
+
+class Approved(Message, frozen=True):
+    """Response to :class:`Approve`: the approvers still missing. If there are none, the run is accepted."""
+
+    tag = "hansa.control.approved/1"
+    discloses = "this node's approvers, to its owner"
+
+    missing: tuple[str, ...] = ()
+
+
+class Refuse(Message, frozen=True):
+    """Request to refuse a run."""
+
+    tag = "hansa.control.refuse/1"
+    discloses = "only the caller's identity"
+
+    run: str
+    reason: str = ""
+
+
+class Decide(Message, frozen=True):
+    """Request to approve or refuse a run in the name of a user who logged in to the node's console by single sign-on."""
+
+    tag = "hansa.control.decide/1"
+    discloses = "the identity of the console's user, to this node's audit log"
+
+    run: str
+    user: OidcUser
+    approve: bool
+    reason: str = ""
+
+
+class ShowKept(Message, frozen=True):
+    """Request for the results of the node's programs in a run, and its party's last saved state."""
+
+    tag = "hansa.control.show-kept/1"
+    discloses = "only the caller's identity"
+
+    run: str
+
+
+class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A program's result: a :class:`~hansa.deployment.wire.worker_messages.Result` frame, inline or in the node's spool."""
+
+    party: str
+    body: Body
+
+
+class KeptList(Message, frozen=True):
+    """A run's local results, and everything needed to build the personalized model of the node's party.
+
+    Args:
+        results: the results of the node's programs.
+        state: the party's last saved state, or None.
+        party, role: the party and its role. The role is empty if the node hosts only other parties.
+        plan: the plan that this node accepted, as TOML.
+        code: the objects that the plan may import here, as for :func:`hansa.config.registry.importing_only`.
+        data: the party's data binding; empty if ``node.toml`` has none.
+    """
+
+    tag = "hansa.control.kept-list/3"
+    discloses = "this node's models and data locations, to its owner"
+
+    results: tuple[Kept, ...]
+    state: Kept | None = None
+    party: str = ""
+    role: str = ""
+    plan: str = ""
+    code: tuple[str, ...] = ()
+    data: dict[str, Any] = {}
+
+
+class AskProgram(Message, frozen=True):
+    """Request to the node's program in a run.
+
+    Args:
+        run: the run's ID, or a unique prefix of it.
+        kind, frame: the tag and frame of a message that has a ``round`` field.
+    """
+
+    tag = "hansa.control.ask-program/1"
+    discloses = "the request to this party's own program"
+
+    run: str
+    kind: str
+    frame: bytes
+
+
+class ProgramAnswer(Message, frozen=True):
+    """The frame of the program's answer."""
+
+    tag = "hansa.control.program-answer/1"
+    discloses = "a program's output for this party, to its owner"
+
+    frame: bytes
+
+
+OWNER_REQUESTS: Final = (ListAsked, Approve, Refuse, Decide, ShowKept, RecordBackup, AskProgram, ShowBundle)
+"""Every request that a node accepts from its owner."""
