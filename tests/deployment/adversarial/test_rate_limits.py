@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from hansa.deployment.audit_log.reader import records
-from hansa.deployment.hub import service
+from hansa.deployment.hub import authentication, service
 from hansa.deployment.identity import Credentials
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.keys import make_tls_key
@@ -42,7 +42,7 @@ def test_token_bucket_is_per_member_and_counts_drops() -> None:
 
 
 def test_audit_records_of_denials_are_rate_limited(tmp_path: Path) -> None:
-    now, limit = [time.time()], service.MAX_AUDITED_DENIALS_PER_MINUTE
+    now, limit = [time.time()], authentication.MAX_AUDITED_DENIALS_PER_MINUTE
 
     async def scenario() -> None:
         async with (
@@ -75,7 +75,7 @@ def test_audit_records_of_denials_are_rate_limited(tmp_path: Path) -> None:
 
 
 def test_audit_records_of_revoked_member_are_rate_limited(tmp_path: Path) -> None:
-    now, limit = [time.time()], service.MAX_AUDITED_DENIALS_PER_MINUTE
+    now, limit = [time.time()], authentication.MAX_AUDITED_DENIALS_PER_MINUTE
 
     async def scenario() -> None:
         async with federation(tmp_path, start=[], clock=lambda: now[0]) as fed, fed.person("ada", "submitter") as ada:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from hansa.deployment.audit_log.reader import records
-from hansa.deployment.hub import run_files, service
+from hansa.deployment.hub import run_files, run_folders
 from hansa.deployment.machine import retention, supervisor
 from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
 from hansa.deployment.process import spool
@@ -379,7 +379,7 @@ def test_forget_during_fetch_leaves_no_folder(tmp_path: Path, monkeypatch: pytes
                 proceed.wait(20)
                 return write_run(*args)
 
-            monkeypatch.setattr(service, "write_run", slow)
+            monkeypatch.setattr(run_folders, "write_run", slow)
             fetching = asyncio.create_task(fed.caller.fetch(run, tmp_path / "got"))
             await fed.until(started.is_set, "it is written")
             await fed.caller.ask(api.ForgetRun(run), api.Done)

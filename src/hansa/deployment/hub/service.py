@@ -1,7 +1,7 @@
 """The hub's gRPC service: five methods, each of which first authenticates and authorizes the caller.
 
 The *caller* is the holder of the TLS certificate. The *actor* (``who``) is the identity whose rights apply: the caller
-itself, or the logged-in user for whom an operator's console calls.
+itself, or the logged-in user for whom an operator's console calls; see :mod:`.authentication`.
 
 ``Call`` carries every request that has a single response, and ``Service._answer`` dispatches on its class. ``Submit``
 uploads a plan with files, ``Watch`` and ``Fetch`` stream a run's events and files, and ``Link`` is a node's persistent
@@ -14,26 +14,24 @@ import asyncio
 import contextlib
 import errno
 import os
-import shutil
 from collections.abc import AsyncIterator, Iterator
-from pathlib import Path
-from typing import Final, TypeAlias, final
+from typing import Final, final
 
 import grpc
 import grpc.aio
 
-from hansa.config.bundles.format import FILE as BUNDLE_FILE
 from hansa.core.codes import Code, encode_code
 from hansa.core.message import Message, decode, encode
 from hansa.crypto.attestation import bound_data
 from hansa.deployment.hub import membership
+from hansa.deployment.hub.authentication import INTERNAL_ERROR, Authenticator, Context, Interrupter
 from hansa.deployment.hub.authorization import Resource, allow, may, refuse
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.pagination import page
 from hansa.deployment.hub.reports.summaries import Summaries
-from hansa.deployment.hub.run_events import shape_of
-from hansa.deployment.hub.run_files import Access, list_results, select_files, write_run
+from hansa.deployment.hub.run_files import Access, list_results, select_files
+from hansa.deployment.hub.run_folders import RunFolders
 from hansa.deployment.identity.certificates import Certificate
 from hansa.deployment.identity.oidc_users import Actor, describe_actor
 from hansa.deployment.machine.attestation import evidence_from
@@ -49,7 +47,7 @@ from hansa.deployment.wire import api, packets, translation, versions
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
-from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage, NotAuthorized, StoreError
+from hansa.errors import ConfigError, HansaError, LinkError, MalformedMessage
 
 MAX_ATTESTATIONS_PER_MINUTE: Final = 30
 """Rate limit on attestation requests per node and minute; each spawns a process."""
@@ -57,28 +55,6 @@ MAX_RENEWALS_PER_MINUTE: Final = 10
 """Rate limit on certificate renewals per member and minute. An honest member renews days apart."""
 MAX_FETCHES_PER_MINUTE: Final = 60
 """Rate limit on fetches per member and minute, counted separately per console. Each blocks the hub on an audit write."""
-MAX_AUDITED_DENIALS_PER_MINUTE: Final = 30
-"""Maximum denials audited per member and minute. Each audit write blocks all other callers on the disk."""
-_MAX_CACHED_CERTIFICATES: Final = 10_000
-_INTERNAL_ERROR: Final = "internal error in the hub; its log has the traceback"
-
-Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
-
-
-@final
-class _Interrupter:
-    """Lets the hub end the current task's RPC, and remembers why. That tells it from a caller who has disconnected."""
-
-    def __init__(self) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self._task = task
-        self.reason = ""
-
-    def close(self, reason: str) -> None:
-        """Cancel the task."""
-        self.reason = reason
-        self._task.cancel()
 
 
 @final
@@ -88,10 +64,9 @@ class Service:
     def __init__(self, hub: Hub, connections: IdleConnections) -> None:
         self._hub = hub
         self._connections = connections
-        self._certificate_cache: dict[bytes, Certificate] = {}
-        self._folder_lock = asyncio.Lock()  # held while a run's folder is written and its files are opened
+        self._auth = Authenticator(hub, connections)
+        self._folders = RunFolders(hub)
         self._summaries = Summaries(hub.runs.table, hub.clock)
-        self._final_folders: dict[str, float] = {}  # the end time of each run whose folder was written after its end
 
         # Rate limits.
         limits = hub.settings.limits
@@ -100,7 +75,6 @@ class Service:
         self._renewals = Rates(MAX_RENEWALS_PER_MINUTE, hub.clock, "member")
         self._attestations = Rates(MAX_ATTESTATIONS_PER_MINUTE, hub.clock, "member")
         self._fetches = Rates(MAX_FETCHES_PER_MINUTE, hub.clock, "member")
-        self._audited_denials = Rates(MAX_AUDITED_DENIALS_PER_MINUTE, hub.clock, "member")
 
     def handlers(self) -> grpc.GenericRpcHandler:
         """Return the handlers of the five methods, which exchange raw byte frames."""
@@ -119,11 +93,11 @@ class Service:
         """Handle a unary request. Errors are returned as ``Problem`` responses."""
         caller = None
         try:
-            caller = self._authenticate(context)
-            with _naming_first_release(frame):
+            caller = self._auth.authenticate(context)
+            with _explaining_first_release(frame):
                 request = decode(frame, api.REQUESTS, packets.MAX_PACKET)
 
-            who = self._find_actor(caller, context)
+            who = self._auth.find_actor(caller, context)
             if who is not caller and not isinstance(request, api.DELEGABLE):
                 refuse(caller.identity.kind, caller.identity.name, "represent", "member")
 
@@ -132,22 +106,22 @@ class Service:
             # Make the effect durable before acknowledging it.
             self._hub.database.commit()
         except HansaError as error:
-            self._record_refusal(caller, context, error)
+            self._auth.record_refusal(caller, context, error)
             kind, _, description = rpc.error_text(error).partition(": ")
             code = error.code if isinstance(error.code, Code) else None
             answer = api.ProblemWithCode(kind, description, encode_code(code))
         except Exception as error:
             self._hub.log.failed("internal error in RPC", error, peer=None if caller is None else caller.identity.name)
-            answer = api.ProblemWithCode("LinkError", _INTERNAL_ERROR)
+            answer = api.ProblemWithCode("LinkError", INTERNAL_ERROR)
 
         return encode(translation.downgrade(answer, _read_protocol(context)))
 
     async def submit(self, _: object, context: Context) -> bytes:
         """Handle the submission of a plan whose input model files follow in chunks."""
-        who = await self._authenticate_or_abort(context)
+        who = await self._auth.authenticate_or_abort(context)
         read = rpc.reader(context.read)
         limits = self._hub.settings.limits
-        async with self._abort_on_error(who, context), self._while_valid(who):
+        async with self._auth.abort_on_error(who, context), self._auth.while_valid(who):
             request = decode(await read() or b"", api.Submit, packets.MAX_PACKET)
             owner = f"{who.identity.kind} {who.identity.name}"
 
@@ -184,7 +158,7 @@ class Service:
 
     async def watch(self, frame: bytes, context: Context) -> AsyncIterator[bytes]:
         """Stream a run's events as they occur."""
-        async with self._authenticated_stream(context) as (_, who):
+        async with self._auth.authenticated_stream(context) as (_, who):
             request = decode(frame, api.ReadEvents, packets.MAX_PACKET)
             record = self._get_authorized_run(who, request.run, "watch")
 
@@ -209,98 +183,36 @@ class Service:
 
     async def fetch(self, frame: bytes, context: Context) -> AsyncIterator[bytes]:
         """Stream a run's files in sequence."""
-        async with self._authenticated_stream(context) as (caller, who):
-            with _naming_first_release(frame):
+        async with self._auth.authenticated_stream(context) as (caller, who):
+            with _explaining_first_release(frame):
                 request = decode(frame, api.Fetch, packets.MAX_PACKET)
 
             record = self._get_authorized_run(who, request.run, "fetch", "metrics")
             access = Access.of(who.identity.kind, who.identity.name, self._to_resource(record, "model"))
-            model = request.model and access.result
+            with_model = request.model and access.result
             self._fetches.count(f"{caller.identity.name} {who.identity.name}", "fetches")
-            self._hub.record("fetched", who, run=record.run, model=model, through=_name_console(caller, who))
+            self._hub.record("fetched", who, run=record.run, model=with_model, through=_name_console(caller, who))
 
             with contextlib.ExitStack() as stack:
                 # Every fetch of an active run rewrites its folder; files that are already open are unaffected.
-                async with self._folder_lock:
-                    folder = await self._write_run_folder(record)
+                async with self._folders.lock:
+                    folder = await self._folders.write(record)
                     files = [
                         (path.name, stack.enter_context(path.open("rb")))
-                        for path in select_files(folder, record, access, model)
+                        for path in select_files(folder, record, access, with_model)
                     ]
                 for name, file in files:
                     async for part in rpc.file_parts(name, file):
                         yield part
 
-    async def _write_run_folder(self, record: Record) -> Path:
-        """Write a run's folder and return it, reusing one that was written after the run ended.
-
-        If the caller is cancelled, this still waits for the write to finish, so that two writes never overlap.
-        """
-        folder = self._hub.home / "runs" / record.run
-        is_final = record.status in TERMINAL and self._final_folders.get(record.run) == record.ended
-        if is_final and folder.is_dir():
-            return folder
-
-        # The files are written on a thread. The database is read only on the event loop.
-        rounds = self._stream_events(record.run, asyncio.get_running_loop())
-        view = self._hub.runs.view(record)
-        traffic = self._hub.runs.table.traffic(record.run)
-        accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
-        shape = shape_of(record.described, accepted)
-        writing = asyncio.ensure_future(
-            asyncio.to_thread(write_run, folder, record, view, rounds, traffic, self._hub.spool, shape)
-        )
-        await self._await_folder(writing, record.run, folder)
-
-        bundle = self._hub.runs.run_events.bundles.read(record.run)
-        if bundle:
-            (folder / BUNDLE_FILE).write_bytes(bundle)
-        if record.status in TERMINAL and record.ended is not None:
-            self._final_folders[record.run] = record.ended
-
-        return folder
-
-    async def _await_folder(self, writing: asyncio.Future[Path], run: str, folder: Path) -> None:
-        """Wait until a run's folder is written, even if the caller is cancelled.
-
-        Raises:
-            ConfigError: the run was deleted meanwhile. The folder is then removed again.
-        """
-        deleted = False
-        try:
-            await asyncio.shield(writing)
-        except (OSError, StoreError):
-            # If the run was deleted meanwhile, that is the cause, and it is reported below.
-            if self._hub.runs.table.get(run) is not None:
-                raise
-        finally:
-            await asyncio.wait([writing])
-            deleted = self._hub.runs.table.get(run) is None
-            if deleted:
-                shutil.rmtree(folder, ignore_errors=True)
-
-        if deleted:
-            raise ConfigError(f"run {run} was forgotten while its files were written")
-
-    def _stream_events(self, run: str, loop: asyncio.AbstractEventLoop) -> Iterator[api.Event]:
-        """Yield a run's events to a worker thread, loading one page at a time on the event loop."""
-
-        async def read_page(after: int) -> list[api.Event]:
-            return self._hub.runs.table.events(run, after)
-
-        after = 0
-        while events := asyncio.run_coroutine_threadsafe(read_page(after), loop).result():
-            yield from events
-            after = events[-1].number
-
     async def link(self, _: object, context: Context) -> None:
         """Serve a node's persistent bidirectional stream."""
         hub = self._hub
-        node = await self._authenticate_or_abort(context)
+        node = await self._auth.authenticate_or_abort(context)
         kind = node.identity.kind
         name = node.identity.name
 
-        async with self._abort_on_error(node, context):
+        async with self._auth.abort_on_error(node, context):
             allow(kind, name, "link", Resource("link", (kind, name)))
             if hub.draining:
                 raise LinkError("the hub is shutting down; retry later")
@@ -309,7 +221,7 @@ class Service:
             self._streams.count(self._connections.address_of(context), "streams")
 
             hello = await read_hello(rpc.reader(context.read))
-            interrupter = _Interrupter()
+            interrupter = Interrupter()
             async with hub.stream(node, hello, interrupter.close) as link:
                 try:
                     answer = welcome(hub.authority.federation, hub.clock(), link, protocol=hello.protocol)
@@ -379,6 +291,7 @@ class Service:
                 return hub.renew_member(caller, request)
 
     async def _read_runs(self, who: Actor, request: api.ListRuns | ListResults | SummarizeRuns) -> Message:
+        """List or summarize the runs, or list one run's results, as far as ``who`` may see them."""
         kind = who.identity.kind
         name = who.identity.name
 
@@ -425,6 +338,7 @@ class Service:
     async def _administer(
         self, who: Actor, request: api.Invite | api.Revoke | api.RecordBackup, through: str | None
     ) -> Message:
+        """Invite or revoke a member, or record a backup. ``through`` is as for :meth:`_control_run`."""
         kind = who.identity.kind
         name = who.identity.name
 
@@ -442,6 +356,7 @@ class Service:
                 return api.Done()
 
     def _read_members(self, who: Actor, request: ListNodes | api.ListMembers | api.ListCredentials) -> Message:
+        """List the nodes' catalogue entries, the members, or their credentials."""
         hub = self._hub
         kind = who.identity.kind
         name = who.identity.name
@@ -458,7 +373,7 @@ class Service:
                 allow(kind, name, "see", Resource("invitation"))
                 return membership.list_credentials(hub.members, hub.authority.certificate_pem, hub.clock())
 
-    # Authentication and authorization.
+    # Authorization.
 
     def _get_authorized_run(self, who: Actor, run: str, verb: str, thing: str = "run") -> Record:
         """Return a run if ``who`` may ``verb`` its ``thing``: the run itself, or an output such as its metrics.
@@ -477,129 +392,15 @@ class Service:
     def _to_resource(self, record: Record, thing: str = "run") -> Resource:
         """Return the authorization object for a run or its outputs. Only nodes that accepted the run are party to its outputs."""
         seats = self._hub.runs.table.seats(record.run)
-        parties = frozenset(seat.host for seat in seats if thing == "run" or seat.answer == "accepted")
+        if thing == "run":
+            parties = frozenset(seat.host for seat in seats)
+        else:
+            parties = frozenset(seat.host for seat in seats if seat.answer == "accepted")
         return Resource(thing, record.owner, parties)
-
-    def _authenticate(self, context: Context) -> Certificate:
-        """Authenticate the caller, and return its TLS client certificate.
-
-        Raises:
-            IdentityError: the certificate is not valid in this federation.
-        """
-        self._connections.count(context)
-        pems = list(context.auth_context().get("x509_pem_cert", ()))
-        if len(pems) != 1:
-            raise IdentityError("no client certificate; join the federation first")
-
-        # The cache saves verifying the signature. Revocation and expiry are checked at every call.
-        (pem,) = pems
-        certificate = self._certificate_cache.get(pem)
-        if certificate is None:
-            certificate = self._hub.verified(pem)
-            if len(self._certificate_cache) > _MAX_CACHED_CERTIFICATES:
-                self._certificate_cache.clear()
-            self._certificate_cache[pem] = certificate
-        elif certificate.identity.kind != "invited" and not self._hub.members.is_valid(certificate.serial):
-            return self._hub.verified(pem)  # raises if the certificate was revoked
-
-        certificate.require_valid(self._hub.clock())
-        return certificate
-
-    def _find_actor(self, caller: Certificate, context: Context) -> Actor:
-        """Return the member or single sign-on user on whose behalf an operator's console acts, or else the caller.
-
-        Raises:
-            NotAuthorized: the caller may not represent other members.
-            IdentityError: the member's certificate is revoked, expired or malformed.
-        """
-        # A console names the identity for which it acts in the call's metadata.
-        represented = {}
-        for key, value in context.invocation_metadata() or ():
-            if key in (rpc.MEMBER, rpc.USER):
-                represented[key] = value.encode() if isinstance(value, str) else value
-
-        if represented:
-            allow(caller.identity.kind, caller.identity.name, "represent", Resource("member"))
-
-        if rpc.USER in represented:
-            return membership.admit_user(self._hub.members, self._hub.settings.oidc, caller, represented[rpc.USER])
-
-        who = self._hub.verified(represented[rpc.MEMBER]) if represented else caller
-        membership.record_visit(self._hub.members, who, self._hub.clock())
-        return who
-
-    @contextlib.asynccontextmanager
-    async def _authenticated_stream(self, context: Context) -> AsyncIterator[tuple[Certificate, Actor]]:
-        """Yield the caller of a streaming RPC and its actor. Abort on an error, or if either certificate becomes invalid."""
-        caller = await self._authenticate_or_abort(context)
-        async with contextlib.AsyncExitStack() as stack:
-            await stack.enter_async_context(self._abort_on_error(caller, context))
-            await stack.enter_async_context(self._while_valid(caller))
-            who = self._find_actor(caller, context)
-            if who is not caller:
-                await stack.enter_async_context(self._while_valid(who))
-            yield caller, who
-
-    async def _authenticate_or_abort(self, context: Context) -> Certificate:
-        """Authenticate the caller of a streaming RPC, or abort the RPC."""
-        try:
-            return self._authenticate(context)
-        except IdentityError as error:
-            self._record_refusal(None, context, error)
-            await context.abort(grpc.StatusCode.ABORTED, rpc.error_text(error))
-            raise
-
-    @contextlib.asynccontextmanager
-    async def _abort_on_error(self, who: Certificate, context: Context) -> AsyncIterator[None]:
-        """Abort the RPC with the message of any error raised in the block."""
-        try:
-            yield
-        except HansaError as error:
-            self._record_refusal(who, context, error)
-            await context.abort(grpc.StatusCode.ABORTED, rpc.error_text(error))
-        except grpc.aio.BaseError:
-            return  # the caller has gone
-        except Exception as error:
-            self._hub.log.failed("internal error in RPC", error, peer=who.identity.name)
-            await context.abort(grpc.StatusCode.ABORTED, f"LinkError: {_INTERNAL_ERROR}")
-
-    @contextlib.asynccontextmanager
-    async def _while_valid(self, who: Actor) -> AsyncIterator[None]:
-        """Cancel the block when the caller's certificate expires or is revoked.
-
-        Raises:
-            IdentityError: the certificate is no longer valid.
-        """
-        interrupter = _Interrupter()
-        with self._hub.streaming(who, interrupter.close):
-            try:
-                yield
-            except asyncio.CancelledError:
-                if not interrupter.reason:
-                    raise  # the caller disconnected
-                raise IdentityError(interrupter.reason) from None
-
-    def _record_refusal(self, who: Certificate | None, context: Context, error: HansaError) -> None:
-        """Count and log a rejected request, and audit it if access was denied."""
-        peer = None if who is None else who.identity.name
-        address = self._connections.address_of(context)
-        kind = type(error).__name__
-        self._hub.metrics.refusals.add(kind)
-
-        log = self._hub.log.info if isinstance(error, ConfigError) else self._hub.log.warning
-        log("refused", peer=peer, address=address, kind=kind, reason=str(error))
-        if not isinstance(error, NotAuthorized | IdentityError):
-            return
-
-        # Every denial is answered, but audit writes are rate-limited so that they cannot stall other callers.
-        n_suppressed = self._audited_denials.take(peer or address)  # None if this denial is over the limit
-        if n_suppressed is not None:
-            extra_fields = {"left_out": n_suppressed} if n_suppressed else {}
-            self._hub.audit.append("refused", peer=peer or "", address=address, reason=str(error), **extra_fields)
 
 
 @contextlib.contextmanager
-def _naming_first_release(frame: bytes) -> Iterator[None]:
+def _explaining_first_release(frame: bytes) -> Iterator[None]:
     """Turn the failure to decode a request of release 0.1.0 into an error that names both versions."""
     try:
         yield

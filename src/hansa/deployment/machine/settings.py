@@ -10,24 +10,25 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, fields, is_dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import isfinite
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeVar, final
 from urllib.parse import urlsplit
 
-from hansa.config import registry, schema
+from hansa.config import schema
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.programs import Program
-from hansa.config.spellings import renames_of
 from hansa.config.toml import Lines, describe_error, read_toml_text
 from hansa.config.units import in_bytes, in_seconds
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.notification_settings import Notifications
-from hansa.deployment.machine.policy import ANY, HubPolicy, Policy
-from hansa.deployment.machine.policy.rules import NODE_WIDE, Required
+from hansa.deployment.machine.policy import HubPolicy, Policy
+from hansa.deployment.machine.policy.registered_names import (
+    check_policy_table,
+)
 from hansa.deployment.oidc.settings import HUB_ROLES, NODE_ROLES, OidcSettings
 from hansa.deployment.process.address import Address, Route, TunnelUrl
 from hansa.deployment.transport.proxies import parse_proxy
@@ -89,12 +90,14 @@ def _check_retention(retention: float) -> Iterator[str]:
 
 
 def _check_dialable(name: str, addresses: Iterable[Address | TunnelUrl]) -> Iterator[str]:
+    """Yield an error for each address of the setting ``name`` to which others could not connect."""
     for address in addresses:
         if address.wildcard or address.port == 0:
             yield f"{name} must be dialable: each needs a specific host and port, not {address}"
 
 
 def _check_advertised(listen: Address | None, address: Address | TunnelUrl | None) -> Iterator[str]:
+    """Yield an error if others could not connect to ``address``, or to ``listen`` where that stands in for it."""
     if address is not None and (address.wildcard or address.port == 0):
         yield f"address must be dialable: it needs a specific host and port, not {address}"
     if address is None and listen is not None and listen.wildcard:
@@ -199,7 +202,8 @@ class NodeSettings:
             _check_dialable("hubs", self.hubs),
             self.oidc.check_roles(NODE_ROLES),
         )
-        if sum(binding.publish for binding in self.data.values()) > MAX_DATASETS:
+        published = [binding for binding in self.data.values() if binding.publish]
+        if len(published) > MAX_DATASETS:
             raise ConfigError(f"data has more than {MAX_DATASETS} datasets with publish = true")
 
         if self.proxy:
@@ -415,8 +419,11 @@ class HubSettings:
             return
 
         # With a shared store, the extra addresses may be those of other hubs.
-        local = {"address": (self.address,), "extra_addresses": () if self.store.url else self.extra_addresses}
-        for name, addresses in local.items():
+        own_addresses: dict[str, Iterable[Address | TunnelUrl | None]] = {"address": (self.address,)}
+        if not self.store.url:
+            own_addresses["extra_addresses"] = self.extra_addresses
+
+        for name, addresses in own_addresses.items():
             if any(isinstance(address, TunnelUrl) for address in addresses):
                 yield (
                     f"{name} has a WebSocket URL, so the ingress needs a port to forward it to; set [tunnel] listen, "
@@ -429,7 +436,7 @@ class HubSettings:
         return tuple(str(address) for address in (primary, *self.extra_addresses))
 
 
-def _check_console(console: str, health: Address | None) -> list[str]:
+def _check_console(console: str, metrics_listen: Address | None) -> list[str]:
     """Return the errors in the ``console`` setting. Sessions must not leave the machine unencrypted."""
     if not console:
         return []
@@ -438,9 +445,9 @@ def _check_console(console: str, health: Address | None) -> list[str]:
     has_path_or_user = bool(parts.path.strip("/")) or "@" in parts.netloc
     if parts.scheme not in ("http", "https") or not parts.hostname or has_path_or_user:
         return [f'console must be a URL such as "https://hub.example.org", not {console!r}']
-    if health is None:
+    if metrics_listen is None:
         return ["console is served on the metrics_listen address; set metrics_listen"]
-    if parts.scheme == "http" and not health.loopback:
+    if parts.scheme == "http" and not metrics_listen.loopback:
         return [
             "console needs TLS unless metrics_listen is on loopback: put a TLS proxy in front, and use its https URL"
         ]
@@ -504,7 +511,7 @@ def parse(kind: type[Kind], text: str, path: Path) -> Kind:
             table_prefix = f"[{place}] " if place else ""
             errors.append((line, line_prefix + table_prefix + message))
 
-    _check_names(table, note)
+    _check_names(table, note)  # It must come first, because it removes misplaced settings from the policy's rules.
     value = schema.build(kind, table, "", note)
     if isinstance(value, NodeSettings | HubSettings):
         value = _resolve(value, path, lines, note)
@@ -528,63 +535,8 @@ def _check_names(table: Mapping[str, Any], note: schema.Note) -> None:
                 note(f"data.{name}", f"invalid dataset name {name!r}: {rule}")
 
     policy = table.get("policy")
-    if not isinstance(policy, Mapping):
-        return
-    _check_policy_names(policy, "policy", note)
-
-    rules = policy.get("rules")
-    if isinstance(rules, list):
-        for index, rule in enumerate(rules):
-            if isinstance(rule, dict):
-                _check_rule(rule, f"policy.rules[{index}]", note)
-
-
-def _check_rule(rule: dict[str, Any], place: str, note: schema.Note) -> None:
-    """Report a rule's unknown names. Settings that only ``[policy]`` may have are reported, and removed from ``rule``."""
-    _check_policy_names(rule, place, note)
-    for name in NODE_WIDE & rule.keys():
-        note(place, f"{name} holds across all submitters; move it to [policy]")
-        del rule[name]  # or the schema would also report it, as a misspelling
-
-
-def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note) -> None:
-    """Report the protocols, learners and stages in a policy or a rule that are not registered."""
-    components = {"protocols": "protocol", "learners": "learner", "require_stages": "stage", "forbid_stages": "stage"}
-    for setting, component in components.items():
-        group = f"{component}s"
-        registered = registry.names(group)
-        former_spelling = renames_of(Policy).former(setting)
-        entries = policy.get(setting, policy.get(former_spelling))
-        if not isinstance(entries, list):
-            continue
-
-        for entry in entries:
-            name = entry.get("stage") if isinstance(entry, Mapping) else entry  # a required stage may have bounds
-            is_wildcard = name == ANY and component != "stage"
-            if not isinstance(name, str) or is_wildcard:
-                continue
-
-            if name not in registered:
-                note(f"{place}.{setting}", f"no {component} is named {name!r}; {registry.suggest(group, name)}")
-            elif setting == "require_stages" and isinstance(entry, Mapping):
-                _check_bounds(name, entry, place, note)
-
-
-def _check_bounds(stage: str, required: Mapping[str, Any], place: str, note: schema.Note) -> None:
-    """Report bounds on settings that the stage does not have, since they would reject every plan."""
-    kind = registry.find("stages", stage)
-    renames = renames_of(kind)
-    field_names = [item.name for item in fields(kind)] if is_dataclass(kind) else []
-
-    bounded_names: set[str] = set()
-    for key, bounds in required.items():
-        if renames_of(Required).standard(key) in ("min", "max") and isinstance(bounds, Mapping):
-            bounded_names.update(bounds)
-
-    for name in bounded_names:
-        if renames.former(name) not in field_names:
-            suggestion = renames.suggest(name, field_names)
-            note(f"{place}.require_stages", f"the stage {stage!r} has no setting {name!r}; {suggestion}")
+    if isinstance(policy, Mapping):
+        check_policy_table(policy, note)
 
 
 def _resolve(

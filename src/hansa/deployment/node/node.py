@@ -156,18 +156,34 @@ class Node:
         if upgrade_home(home, clock()):
             log.info("home upgraded from Hansa 0.1.0")
 
-        # Storage.
+        # Each step uses the parts that the earlier ones have created.
+        self._open_storage(home)
+        self._create_execution(workers, add_span)
+        self._create_links()
+        self._create_run_lifecycle(home, workers)
+        self._create_services(home, workers)
+
+        # The rate limit on audited refusals, the background tasks, and the first storage failure.
+        self._refusals = Rates(MAX_AUDITED_REJECTIONS_PER_MINUTE, clock, "peer")
+        self._tasks: set[asyncio.Future[Any]] = set()
+        self._failure: asyncio.Future[StoreError] = asyncio.get_running_loop().create_future()
+        self.database.on_failure = self._fail
+        self.supervisor.on_failure = self._fail
+
+    def _open_storage(self, home: Path) -> None:
+        """Open the database with its tables, the spool and the audit log."""
         self.database = Database(home / "node.db")
         self.spool = Spool(home / "spool")
-        self.mailbox = Mailbox(self.database, self.spool, on_duplicate=metrics.duplicates.add)
+        self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
         self.power_loss = PowerLoss(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)
         self.runs = NodeRunTable(self.database)
-        self.audit = AuditLog(home / "audit.log", clock, key=self.credentials.sealing.sign)
+        self.audit = AuditLog(home / "audit.log", self.clock, key=self.credentials.sealing.sign)
 
-        # The execution of programs, and the messages that they send.
+    def _create_execution(self, workers: Workers, add_span: AddSpan | None) -> None:
+        """Create the supervisor of the programs, and the parts that meter, seal and send their messages."""
         self.active: dict[str, ActiveRun] = {}
-        self.sealed_channel = SealedChannel(lambda: self.credentials, self.mailbox, self.spool, clock)
+        self.sealed_channel = SealedChannel(lambda: self.credentials, self.mailbox, self.spool, self.clock)
         self.egress = NodeEgress(
             name=self.name,
             active=self.active,
@@ -175,12 +191,15 @@ class Node:
             mailbox=self.mailbox,
             runs=self.runs,
             audit=self.audit,
-            log=log,
-            metrics=metrics,
+            log=self.log,
+            metrics=self.metrics,
             key=self.credentials.sealing.sign,
         )
-        self.budgets = DataBudgets(self.database, lambda: self.settings.policy, self.audit, clock, self._get_target)
-        limits = settings.limits
+        self.budgets = DataBudgets(
+            self.database, lambda: self.settings.policy, self.audit, self.clock, self._get_target
+        )
+
+        limits = self.settings.limits
         self.supervisor = Supervisor(
             name=self.name,
             database=self.database,
@@ -189,8 +208,8 @@ class Node:
             workers=workers,
             egress=self.egress,
             spool=self.spool,
-            log=log,
-            metrics=metrics,
+            log=self.log,
+            metrics=self.metrics,
             signatures=Signatures(lambda: self.credentials, self.sealed_channel.signing_key),
             threads=limits.threads,
             memory=limits.memory,
@@ -199,7 +218,9 @@ class Node:
             spans=None if add_span is None else ProgramSpans(add_span),
         )
 
-        # The streams to the hub and to other nodes.
+    def _create_links(self) -> None:
+        """Create the link to the hub, and the direct links to other nodes."""
+        limits = self.settings.limits
         self.link = Link(
             peer=HUB,
             database=self.database,
@@ -210,11 +231,11 @@ class Node:
             room=limits.spool,
             whole=True,
         )
-        self.attested_hub = AttestedHub(settings.policy.require_attestation, clock)
+        self.attested_hub = AttestedHub(self.settings.policy.require_attestation, self.clock)
         self.connected = asyncio.Event()
         self.dialled = ""  # the address of the hub that is connected, or was tried last
         self._hub = versions.Peer("", 0)  # until the first welcome
-        metrics.link_connected.set(0)
+        self.metrics.link_connected.set(0)
         self._instance = secrets.token_hex(16)
         self.direct_links = DirectLinks(
             database=self.database,
@@ -226,25 +247,26 @@ class Node:
             runs_with=self.sealed_channel.runs_with,
             instance=self._instance,
             spool_capacity=limits.spool,
-            log=log,
-            clock=clock,
+            log=self.log,
+            clock=self.clock,
         )
 
-        # The lifecycle of runs.
+    def _create_run_lifecycle(self, home: Path, workers: Workers) -> None:
+        """Create the parts that decide on offers, and that begin and end runs."""
         self.offers = Offers(
             name=self.name,
             settings=lambda: self.settings,
             workers=workers,
             runs=self.runs,
-            approvals=Approvals(self.credentials.identity, self._get_approvers, self.runs, clock),
+            approvals=Approvals(self.credentials.identity, self._get_approvers, self.runs, self.clock),
             sealed_channel=self.sealed_channel,
             attested_hub=self.attested_hub,
             egress=self.egress,
             budgets=self.budgets,
             address=lambda: self.settings.address or self.direct_links.address,
             audit=self.audit,
-            log=log,
-            clock=clock,
+            log=self.log,
+            clock=self.clock,
             spawn=self._spawn,
             hub_version=self._hub_version,
             home=home.resolve(),
@@ -261,16 +283,17 @@ class Node:
             egress=self.egress,
             budgets=self.budgets,
             audit=self.audit,
-            log=log,
+            log=self.log,
             spawn=self._spawn,
             drop=self._drop,
             on_slot_freed=self.offers.consider_next,
-            clock=clock,
+            clock=self.clock,
             sign=self.credentials.sealing.sign.sign,
             home=home.resolve(),
         )
 
-        # Services that outlast a run.
+    def _create_services(self, home: Path, workers: Workers) -> None:
+        """Create the services that outlast a run."""
         self.owner_requests = OwnerRequests(self.name, self.active, self.supervisor, self.mailbox)
         self.witness = Witness(
             home=home,
@@ -278,32 +301,22 @@ class Node:
             hub_keys=self.sealed_channel.hub_keys,
             send=self.egress.send_to_hub,
             audit=self.audit,
-            log=log,
-            clock=clock,
+            log=self.log,
+            clock=self.clock,
             required=lambda: self.settings.policy.require_witnesses,
         )
         self.retention = Retention(
             database=self.database,
             spool=self.spool,
             audit=self.audit,
-            log=log,
-            keep=limits.retention,
+            log=self.log,
+            keep=self.settings.limits.retention,
             due=self._expired_runs,
             erase=self._erase,
             exists=lambda run: bool(self.runs.state(run)),
-            clock=clock,
+            clock=self.clock,
         )
-        self.publisher = self._create_publisher(workers)
-
-        # The rate limit on audited refusals, the background tasks, and the first storage failure.
-        self._refusals = Rates(MAX_AUDITED_REJECTIONS_PER_MINUTE, clock, "peer")
-        self._tasks: set[asyncio.Future[Any]] = set()
-        self._failure: asyncio.Future[StoreError] = asyncio.get_running_loop().create_future()
-        self.database.on_failure = self._fail
-        self.supervisor.on_failure = self._fail
-
-    def _create_publisher(self, workers: Workers) -> Publisher:
-        return Publisher(
+        self.publisher = Publisher(
             settings=lambda: self.settings,
             workers=workers,
             database=self.database,
@@ -337,7 +350,7 @@ class Node:
 
     async def start(self) -> None:
         """Recover the persisted state and resume all work in progress."""
-        # A power failure may have corrupted the in-flight messages of some runs.
+        # A power failure may have corrupted the in-flight messages of some runs, which are therefore rewound.
         with self.database.transaction():
             for run in self.power_loss.doubtful():
                 self.active_runs.rewind(run)
@@ -476,7 +489,8 @@ class Node:
         interval = PROBE_INTERVAL
         while True:
             await asyncio.sleep(interval)
-            if not await find_leader(others, credentials.authority_pem, route=credentials.route):
+            other_leader = await find_leader(others, credentials.authority_pem, route=credentials.route)
+            if not other_leader:
                 interval = PROBE_INTERVAL
             elif await self.link.answers(FAILOVER_TIMEOUT):
                 interval = min(MAX_PROBE_INTERVAL, 1.25 * interval)  # both addresses may belong to the same hub
@@ -500,7 +514,7 @@ class Node:
             raise IdentityError(f"federation mismatch: the hub belongs to '{welcome.federation}'")
 
         self._hub = versions.Peer(welcome.software, welcome.protocol)
-        if self._hub.ambiguous:
+        if self._hub.ambiguous:  # 0.1.0 and 0.2.0 announce the same version, so a probe must tell them apart.
             await hub.reject_first_release()
         self.runs.set_hub_protocol(welcome.protocol)
         has_new_database = self.link.greet(welcome.epoch)
@@ -526,10 +540,9 @@ class Node:
         self.log.warning("the hub was restored from a backup", peer=HUB)
         self.audit.append("peer-restored", peer=HUB, head=self.witness.archive_checkpoint())
 
-        for work in self.runs.all(UNDER_WAY):
-            self.active_runs.end(
-                End(work.run, self.runs.attempt(work.run), "failed", "the hub was restored from a backup")
-            )
+        for record in self.runs.all(UNDER_WAY):
+            end = End(record.run, self.runs.attempt(record.run), "failed", "the hub was restored from a backup")
+            self.active_runs.end(end)
 
         for run in self.journal.runs():
             self.journal.forget(run)
@@ -639,7 +652,7 @@ class Node:
         self.metrics.refusals.add(type(error).__name__)
         self.log.warning("message refused", peer=peer, run=parcel.run or None, reason=str(error))
 
-        suppressed = self._refusals.take(peer)
+        suppressed = self._refusals.take(peer)  # None if this refusal is over the limit
         if suppressed is not None:
             extra_fields = {"left_out": suppressed} if suppressed else {}
             self.audit.append("refused", run=parcel.run, sender=parcel.sender, reason=str(error), **extra_fields)

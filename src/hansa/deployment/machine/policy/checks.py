@@ -1,32 +1,30 @@
 """Checks of a run against a node's policy. A refusal cites the line of ``node.toml`` that applies.
 
 :func:`check` applies everything that the plan and the request decide. The other public checks need more, so the node
-calls them once it has that: its own rows, the other machines' keys, its privacy spend, or its earlier queries.
+calls them once it has that: its own rows, the other machines' keys, its privacy spend (:mod:`.budget_checks`), or its
+earlier queries (:mod:`.query_checks`).
 
-Each check reads a :class:`~hansa.deployment.wire.plan_summary.PlanSummary`, which documents its fields. Every refusal
-under a setting goes through ``_refuse``, which raises. Its reason continues a sentence that begins with the setting's
-name, which is why many reasons start with ``=`` and the setting's value.
+Each check reads a :class:`~hansa.deployment.wire.plan_summary.PlanSummary`, which documents its fields, and raises
+through :func:`.refusal.refuse`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NoReturn, final
+from typing import final
 
 from hansa.config import registry
 from hansa.config.respell import find_component_renames
-from hansa.core.privacy.claim import format_scope
-from hansa.core.privacy.relation import Relation, count_steps
 from hansa.core.terms import UNCOUNTED
 from hansa.deployment.machine.policy import floors
+from hansa.deployment.machine.policy.budget_checks import check_privacy
+from hansa.deployment.machine.policy.refusal import refuse
 from hansa.deployment.machine.policy.rules import Required, is_listed
 from hansa.deployment.machine.policy.table import ANY, HUB, Policy, abbreviate
-from hansa.deployment.wire.plan_summary import Answered, PlanSummary, StageSummary, summary_of
-from hansa.deployment.wire.reasons import PolicyViolation
-from hansa.errors import PolicyRefused, hide_url_secrets
+from hansa.deployment.wire.plan_summary import PlanSummary, StageSummary, summary_of
+from hansa.errors import PolicyRefused
 from hansa.plan import Plan
-from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_relation, lifetime, list_charges
 
 
 @final
@@ -80,10 +78,11 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
         )
 
     if policy.rules and not policy.grants(request.data, request.submitter):
-        _refuse(
+        refuse(
             policy, "rules", f"do not let {abbreviate(request.submitter)} use the dataset {abbreviate(request.data)}"
         )
 
+    # From here on, the policy is that of the rule which applies to this run, if there is one.
     protocol = registry.standard_name("protocols", plan.protocol)
     policy = policy.select(request.data, request.submitter, protocol)
 
@@ -93,7 +92,7 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
     _check_row_counts(policy, plan)
     _check_workload(policy, plan, request.data)
     for setting, reason in floors.find_violations(policy, plan, request.data, len(request.parties)):
-        _refuse(policy, setting, reason)
+        refuse(policy, setting, reason)
     check_privacy(policy, plan, request.data)
     _check_trust_in_hub(policy, plan, request)
 
@@ -101,14 +100,14 @@ def check(policy: Policy, plan: Plan | PlanSummary, request: RunRequest) -> None
 def check_local_data(policy: Policy, plan: PlanSummary, data: str, rows: int | None, labelled: bool) -> None:
     """Raise ``PolicyRefused`` if a floor that depends on the rows of the dataset ``data`` is violated."""
     for setting, reason in floors.find_data_violations(policy, plan, data, rows, labelled):
-        _refuse(policy, setting, reason)
+        refuse(policy, setting, reason)
 
 
 def check_lazy_batches(policy: Policy, plan: PlanSummary, smallest_batch: int | None) -> None:
     """Raise ``PolicyRefused`` if lazy data may give smaller batches than ``min_batch_size``."""
     reason = floors.find_lazy_violation(policy, plan, smallest_batch)
     if reason:
-        _refuse(policy, "min_batch_size", reason)
+        refuse(policy, "min_batch_size", reason)
 
 
 def check_peers(policy: Policy, fingerprints: Mapping[str, str]) -> None:
@@ -119,166 +118,7 @@ def check_peers(policy: Policy, fingerprints: Mapping[str, str]) -> None:
     """
     reason = floors.find_unlisted_peer(policy, fingerprints)
     if reason:
-        _refuse(policy, "peers", reason)
-
-
-def check_privacy(policy: Policy, plan: PlanSummary, data: str, spent: Sequence[tuple[Expense, int]] = ()) -> None:
-    """Check that a run stays within its dataset's lifetime privacy budget.
-
-    Args:
-        policy: the party's policy.
-        plan: the plan's summary.
-        data: the name of the requested dataset.
-        spent: the privacy loss of each other run on the dataset, with the number of answers it got or may still get.
-
-    Raises:
-        PolicyRefused: the run is not allowed; the message cites the policy line.
-    """
-    limit = policy.limit_of(data)
-    if limit is None:
-        return
-
-    if plan.expense is None:
-        releases_sums = plan.question or plan.protocol == "boosting"
-        remedy = "set record_level_dp in [protocol]" if releases_sums else "add a [privacy] table to the plan"
-        _refuse(policy, "max_epsilon", f"= {limit:g} requires a privacy budget; {remedy}")
-
-    # The run is charged as if the party took part as often as the plan allows.
-    run = (plan.expense, plan.expense.answers)
-    relation = _require_relation(policy, spent, run)
-
-    # Without an RDP curve, as under example-level DP, the plan's delta must be converted to the budget's relation.
-    if plan.expense.divergences:
-        delta = plan.expense.delta
-    else:
-        delta = compose_deltas([run], policy.max_delta, relation)
-    if delta > policy.max_delta:
-        converted = "" if delta == plan.expense.delta else f", which the plan has under {relation.adjacency} adjacency"
-        _refuse(policy, "max_delta", f"= {policy.max_delta:g} does not allow a delta of {delta:g}{converted}")
-
-    total = lifetime([*spent, run], policy.max_delta, relation=relation)
-    if total > limit:
-        spent_epsilon = lifetime(spent, policy.max_delta, relation=relation)
-        detail = f", of which other runs on this dataset account for {spent_epsilon:.3g}" if spent_epsilon else ""
-        scope = format_scope(compose_deltas([*spent, run], policy.max_delta, relation), *relation)
-        _refuse(policy, "max_epsilon", f"= {limit:g} does not allow an epsilon of {total:.3g}{detail} ({scope})")
-
-
-def _require_relation(policy: Policy, spent: Sequence[tuple[Expense, int]], run: tuple[Expense, int]) -> Relation:
-    """Return the neighbouring relation of a dataset's budget, after checking that the run has a guarantee under it.
-
-    It is the first relation that the policy allows and under which all earlier runs have a guarantee. If none was
-    charged yet, this run decides.
-    """
-    expense, _ = run
-    charged = list_charges(spent)
-    relation = find_relation(charged or [run], policy.relations)
-    if relation is None or not count_steps(expense.relation, relation):
-        _refuse(policy, "max_epsilon", _explain_other_relation(policy, charged, run, relation))
-    return relation
-
-
-def _explain_other_relation(
-    policy: Policy, charged: Sequence[tuple[Expense, int]], run: tuple[Expense, int], relation: Relation | None
-) -> str:
-    """Return why a run cannot be charged under the budget's ``relation``, which is None if no allowed one fits."""
-    expense, _ = run
-    if charged and relation is None:
-        cause = "earlier runs on this dataset have no such guarantee; the node's owner can"
-    else:
-        cause = (
-            f"the plan's guarantee ({expense.relation}) does not imply one; change the plan, or ask the node's owner to"
-        )
-
-    # The remedy suggests a relation under which the earlier runs and this one all have a guarantee.
-    common = find_relation([*charged, run]) or RELATIONS[-1]
-    remedy = f'set epsilon_unit = "{common.unit}" and epsilon_adjacency = "{common.adjacency}"'
-
-    budget_relation = relation or policy.relations[-1]
-    return f"is a budget for one relation ({budget_relation}), but {cause} {remedy}"
-
-
-def check_question(
-    policy: Policy,
-    plan: PlanSummary,
-    data: str,
-    run: str,
-    parties: Collection[str],
-    answered: Sequence[tuple[str, Answered]],
-    *,
-    target: str = "",
-) -> None:
-    """Check an analytics query against the query limit, and against differencing attacks.
-
-    Answers over different sets of parties can be added and subtracted to isolate a group of parties that belong to
-    exactly the same sets. Every such group must therefore have at least ``min_parties`` members. Queries that share a
-    column count as the same query, since a histogram with different bin edges reveals the same data. If an answer may
-    omit dropouts, or this party does not know all participants, the sets are unknown and the query is answered once.
-
-    Args:
-        policy: the party's policy.
-        plan: the plan's summary.
-        data: the name of the requested dataset.
-        run: the run ID.
-        parties: the queried parties.
-        answered: earlier queries on the dataset, each with its run ID; may include earlier attempts at this run.
-        target: the dataset's target column, which a query may also call ``target``.
-
-    Raises:
-        PolicyRefused: the query is not allowed; the message cites the policy line.
-    """
-    if not plan.question:
-        return
-
-    max_queries = policy.max_queries.get(data, policy.max_queries.get(ANY))
-    other_runs = {query_run for query_run, _ in answered} - {run}
-    if max_queries is not None and len(other_runs) >= max_queries:
-        _refuse(policy, "max_queries", f"= {max_queries} allows no more queries on this dataset")
-
-    if policy.min_parties < 2:  # A single party's result may be revealed, so there is nothing to protect.
-        return
-
-    _check_repeat(policy, plan, run, parties, answered)
-    overlapping = [query.parties for _, query in answered if query.overlaps(plan, target)]
-    if overlapping:
-        _check_differencing(policy, [parties, *overlapping])
-
-
-def _check_repeat(
-    policy: Policy, plan: PlanSummary, run: str, parties: Collection[str], answered: Sequence[tuple[str, Answered]]
-) -> None:
-    """Refuse to answer a query again unless the parties behind every answer, including the new one, are known."""
-    repeats = []
-    for query_run, query in answered:
-        # Retrying this run with the same parties reveals the same sums, so it is not a repeat.
-        is_retry = query_run == run and set(query.parties) == set(parties)
-        if query.question == plan.question and not is_retry:
-            repeats.append(query)
-    if not repeats:
-        return
-
-    tolerates_dropouts = plan.terms.quorum < 1
-    if tolerates_dropouts or not all(query.whole for query in repeats):
-        _refuse(
-            policy,
-            "min_parties",
-            f"= {policy.min_parties} does not allow repeating this query, because the parties in each answer are not all "
-            "known; only a query first run with quorum = 1 and secure_sum can be repeated",
-        )
-
-
-def _check_differencing(policy: Policy, party_sets: Sequence[Collection[str]]) -> None:
-    """Refuse a query if the answers over these sets of parties would isolate fewer than ``min_parties`` of them."""
-    min_parties = policy.min_parties
-    group_size = floors.min_isolated_group(party_sets)
-    if group_size < min_parties:
-        _refuse(
-            policy,
-            "min_parties",
-            f"= {min_parties} does not allow repeating this query: different parties answered a query on the same "
-            f"columns, and differencing the answers would reveal the sum over {group_size} of them; query the "
-            "same parties",
-        )
+        refuse(policy, "peers", reason)
 
 
 def _standard_names(group: str, names: Sequence[str]) -> list[str]:
@@ -298,14 +138,15 @@ def _check_allowlists(policy: Policy, plan: PlanSummary, request: RunRequest, pr
 
     digests = (plan.digest, *plan.former_digests)
     if policy.plan_digests and not any(digest in policy.plan_digests for digest in digests):
-        _refuse(policy, "plan_digests", f"does not list this plan's digest {plan.digest[:16]}")
+        refuse(policy, "plan_digests", f"does not list this plan's digest {plan.digest[:16]}")
 
     for code in plan.code:
         if not registry.is_listed(code, policy.allowlist):
             setting = registry.name_allowlist(code)
             _require_listed(policy, setting, getattr(policy, setting), code)
 
-    if plan.served:
+    has_server = plan.served
+    if has_server:
         _require_listed(policy, "aggregators", policy.aggregators, request.server)
     elif request.server:
         raise PolicyRefused(
@@ -320,7 +161,7 @@ def _check_trust_in_hub(policy: Policy, plan: PlanSummary, request: RunRequest) 
 
     reason = floors.find_trust_in_hub(policy, plan, hub_serves=request.server == HUB)
     if reason:
-        _refuse(policy, "trust_hub", f"= false does not let max_epsilon count {reason}")
+        refuse(policy, "trust_hub", f"= false does not let max_epsilon count {reason}")
 
 
 def _check_stages(policy: Policy, plan: PlanSummary) -> None:
@@ -332,21 +173,21 @@ def _check_stages(policy: Policy, plan: PlanSummary) -> None:
 
     for name in (*names, *nested_names):
         if name in forbidden:
-            _refuse(policy, "forbid_stages", f"= {_quoted(forbidden)} does not allow the stage {name}")
+            refuse(policy, "forbid_stages", f"= {_quoted(forbidden)} does not allow the stage {name}")
 
     for requirement in policy.require_stages:
         required = registry.standard_name("stages", requirement.stage)
         if not plan.stages:
-            _refuse(policy, "require_stages", f"requires the stage {required}, but {protocol} uses no aggregation")
+            refuse(policy, "require_stages", f"requires the stage {required}, but {protocol} uses no aggregation")
 
         # A stage may occur several times, and one occurrence within the bounds is enough.
         occurrences = [stage for stage, name in zip(plan.stages, names, strict=True) if name == required]
         if not occurrences:
-            _refuse(policy, "require_stages", f"requires the stage {required}, which the plan's aggregation lacks")
+            refuse(policy, "require_stages", f"requires the stage {required}, which the plan's aggregation lacks")
 
         violations = [_violated_bound(stage, requirement) for stage in occurrences]
         if all(violations):
-            _refuse(policy, "require_stages", f"requires the stage {required} with {violations[0]}")
+            refuse(policy, "require_stages", f"requires the stage {required} with {violations[0]}")
 
 
 def _violated_bound(stage: StageSummary, requirement: Required) -> str:
@@ -383,27 +224,28 @@ def _check_group_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -
             subject = "a plan that reveals each party's individual result; see `hansa explain`"
         else:
             subject = f"groups of {plan.group_size}, whose sums the aggregator sees"
-        _refuse(policy, "min_parties", f"= {minimum} does not allow {subject}")
+        refuse(policy, "min_parties", f"= {minimum} does not allow {subject}")
 
     if min_aggregate < minimum:
         remedy = "raise the cohort or the quorum"
-        _refuse(policy, "min_parties", f"= {minimum} does not allow an aggregate of {min_aggregate}; {remedy}")
+        refuse(policy, "min_parties", f"= {minimum} does not allow an aggregate of {min_aggregate}; {remedy}")
 
 
 def _check_row_counts(policy: Policy, plan: PlanSummary) -> None:
     """Check that no statistic and no intersection is of fewer rows than the policy requires."""
-    if plan.rests_on is not None and plan.rests_on < policy.min_rows:
-        _refuse(
+    rows_per_value = plan.rests_on
+    if rows_per_value is not None and rows_per_value < policy.min_rows:
+        refuse(
             policy,
             "min_rows",
-            f"= {policy.min_rows} does not allow statistics computed from {plan.rests_on} rows; raise the "
+            f"= {policy.min_rows} does not allow statistics computed from {rows_per_value} rows; raise the "
             "protocol's min_rows, or set record_level_dp with an epsilon of at most 10. A survival or Cox query "
             "also needs a grid, and no robust errors",
         )
 
     intersection = plan.terms.common
     if intersection is not None and intersection < policy.min_intersection:
-        _refuse(
+        refuse(
             policy,
             "min_intersection",
             f"= {policy.min_intersection} does not allow an intersection of {intersection} rows; raise "
@@ -415,7 +257,7 @@ def _check_workload(policy: Policy, plan: PlanSummary, data: str) -> None:
     """Check the run's number of rounds, its predictions per day and its deadline."""
     terms = plan.terms
     if policy.max_rounds and not _is_within(terms.rounds, policy.max_rounds):
-        _refuse(policy, "max_rounds", f"= {policy.max_rounds} does not allow {_or_unlimited(terms.rounds)} rounds")
+        refuse(policy, "max_rounds", f"= {policy.max_rounds} does not allow {_or_unlimited(terms.rounds)} rounds")
 
     max_rows = policy.max_rows_per_day.get(data, policy.max_rows_per_day.get(ANY))
     if max_rows is not None and terms.rows_a_day is not None and terms.rows_a_day > max_rows:
@@ -423,11 +265,11 @@ def _check_workload(policy: Policy, plan: PlanSummary, data: str) -> None:
             requested = f"{plan.protocol}, which does not count rows; use prediction_service"
         else:
             requested = f"predictions for {terms.rows_a_day} rows in 24 hours"
-        _refuse(policy, "max_rows_per_day", f"= {max_rows} does not allow {requested}")
+        refuse(policy, "max_rows_per_day", f"= {max_rows} does not allow {requested}")
 
     if not _is_within(terms.timeout, policy.max_deadline):
         requested = f"a deadline of {_or_unlimited(terms.timeout)} seconds"
-        _refuse(policy, "max_deadline", f"= {policy.max_deadline:g} does not allow {requested}")
+        refuse(policy, "max_deadline", f"= {policy.max_deadline:g} does not allow {requested}")
 
 
 def _is_within(value: float | None, limit: float) -> bool:
@@ -452,13 +294,7 @@ def _require_listed(
 
     description = requested if show_list else abbreviate(requested)
     if not allowed:
-        _refuse(policy, setting, f"allows nothing, so it does not allow {description}")
+        refuse(policy, setting, f"allows nothing, so it does not allow {description}")
     if show_list:
-        _refuse(policy, setting, f"= {_quoted(allowed)} does not allow {description}")
-    _refuse(policy, setting, f"does not allow {description}")
-
-
-def _refuse(policy: Policy, setting: str, reason: str) -> NoReturn:
-    """Raise ``PolicyRefused`` for a setting, citing its line. ``reason`` follows the setting's name in the message."""
-    location = policy.lines.place(f"policy.{setting}")
-    raise PolicyRefused.from_code(PolicyViolation(location, setting, hide_url_secrets(reason)))
+        refuse(policy, setting, f"= {_quoted(allowed)} does not allow {description}")
+    refuse(policy, setting, f"does not allow {description}")

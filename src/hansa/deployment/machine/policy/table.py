@@ -5,8 +5,8 @@ nothing, and ``"*"`` allows everything. An empty policy therefore rejects every 
 Hansa release is rejected until it is listed.
 
 A policy may have *rules*, each of which grants datasets to submitters and overrides some settings for them. Applying a
-rule gives another :class:`Policy`, called a *variant*. :meth:`Policy.select` picks the one for a run, and
-:mod:`.checks` tests the run against it.
+rule gives another :class:`Policy`, called a *variant*. The variants for one submitter and dataset are their *grants*.
+:meth:`Policy.select` picks the one for a run, and :mod:`.checks` tests the run against it.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from hansa.privacy.renyi_filter import RELATIONS
 ANY: Final = registry.ANY
 HUB: Final = "hub"
 PARTY: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+"""The form of a member's name, which is that of a DNS label."""
 
 
 def submitter_name(kind: str, name: str) -> str:
@@ -236,6 +237,7 @@ class Policy:
 
     def grants(self, data: str, submitter: str) -> bool:
         """Return whether a submitter may use a dataset at all."""
+        # Every matching rule lists both, so the first grant answers for all. Without one, it is this policy.
         policy = self.list_grants(data, submitter)[0]
         return is_listed(data, policy.data) and is_listed(submitter, policy.submitters)
 
@@ -243,7 +245,8 @@ class Policy:
     def variants(self) -> list[Policy]:
         """The policy of each rule, followed by this one unless it leaves all grants to its rules."""
         variants = [self._make_variant(index) for index in range(len(self.rules))]
-        if not self.rules or (self.submitters and self.data):
+        grants_without_rules = bool(self.submitters and self.data)
+        if not self.rules or grants_without_rules:
             variants.append(self)
         return variants
 
@@ -326,7 +329,8 @@ def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str
         except TrustError as error:
             errors.append(f"approvers: the key of {name!a}: {error}")
 
-    if approvers and not errors and len(keys) < max(2, len(approvers)):
+    has_enough_keys = len(keys) >= max(2, len(approvers))  # fewer keys than users means that two share one
+    if approvers and not errors and not has_enough_keys:
         errors.append("approvers needs at least two users, each with a distinct key")
     if approvers and approval != "manual":
         errors.append('approvers requires approval = "manual"')
