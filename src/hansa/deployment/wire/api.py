@@ -1,4 +1,9 @@
-"""The hub's API: requests from users and nodes, and the responses. A run's events and files are streamed."""
+"""The hub's API: requests from users and nodes, and the responses. A run's events and files are streamed.
+
+A released encoding never changes. A class whose name ends in ``V1`` is therefore the form that older peers decode, and
+its subclass is the current one. The subclass adds a ``detail``: the typed code from which a text field was rendered; see
+:mod:`hansa.core.codes`.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 A link multiplexes *lanes*: ordered, acknowledged channels, one per run plus a control lane. Every packet is a frame in
 Hansa's codec, except the chunks of a large body, which have a fixed binary header (:func:`piece`). A receiver accepts
 only the message classes listed for its position in the protocol. ``docs/wire.md`` specifies the encoding.
+
+A *parcel* is one message on a lane, and is sent as a :class:`Sending`. A class whose name ends in ``V1`` is the form of
+its subclass that peers of older releases decode.
 """
 
 from __future__ import annotations
@@ -58,7 +61,10 @@ Parties = Annotated[int, msgspec.Meta(ge=0, le=1_000_000)]
 """A number of parties."""
 Tag = Annotated[str, msgspec.Meta(max_length=255)]
 """A message tag."""
-Sentence = Annotated[str, msgspec.Meta(max_length=4000)]
+_MAX_SENTENCE: Final = 4000
+_TRUNCATED_SENTENCE: Final = 3990
+"""The number of characters that are kept of a longer text, before an ellipsis."""
+Sentence = Annotated[str, msgspec.Meta(max_length=_MAX_SENTENCE)]
 """A human-readable message; :func:`sentence` truncates any string to fit."""
 MAX_DETAIL: Final = 1 << 14
 """Maximum size, in bytes, of the code in a node's control message."""
@@ -68,6 +74,7 @@ MAX_LANES: Final = 4096
 """Maximum number of lanes in a handshake packet. For an omitted lane, the peer retransmits all queued messages."""
 
 _PIECE: Final = struct.Struct("<4s4xQQQ")
+"""A piece's header: the magic, four reserved zero bytes, the run ID as a number, the sequence number and the offset."""
 _PIECE_MAGIC: Final = b"HNSP"
 
 
@@ -236,6 +243,7 @@ class Farewell(Message, frozen=True):
 
 
 LINK: Final[tuple[type[Message], ...]] = (Hello, Welcome, Sending, Received, Batch, Refused, Probe, Farewell)
+"""The messages of the link itself."""
 
 
 class Piece(msgspec.Struct, frozen=True):
@@ -620,9 +628,12 @@ TO_HUB: Final[tuple[type[Message], ...]] = (
     Cosignature,
     Catalogue,
 )
+"""The control messages that a hub accepts from a node."""
 OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)
 TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, Start, End, Standby, Absences, Recall, LogHead)
+"""The control messages that a node accepts from its hub."""
 IN_RUN: Final[tuple[type[Message], ...]] = (Committed,)
+"""The messages on a run's lane that are for the hub itself, and not for a party."""
 
 
 def control(message: Message) -> Body:
@@ -637,7 +648,7 @@ def sentence(text: str) -> str:
     >>> sentence("no such plan")
     'no such plan'
     """
-    return text if len(text) <= 4000 else text[:3990] + "..."
+    return text if len(text) <= _MAX_SENTENCE else text[:_TRUNCATED_SENTENCE] + "..."
 
 
 def detail(code: Code | None) -> bytes:

@@ -60,6 +60,7 @@ _KEY_BYTES = 32
 _TAG_BYTES = 16
 _SIGNATURE_BYTES = 64
 _MAX_NAME_BYTES = 255
+_VERSION_OFFSET: Final = len(_MAGIC)
 
 _Read: TypeAlias = "Callable[[int, int], bytes | memoryview]"
 """``read(start, count)`` returns bytes of the input. The result may be valid only until the next read."""
@@ -218,12 +219,12 @@ def seal(
         transcript = _hash_transcript(header, sender, theirs)
         key, commitment = _derive_key_and_commitment(_exchange(ephemeral, theirs.agree), transcript)
 
-        with _open_target(to) as (write, result):
+        with _open_target(to) as (write, get_output):
             write(header.raw)
             write(commitment)
             digest = _write_segments(header, read, write, ChaCha20Poly1305(key), transcript)
             write(mine.sign.sign(_build_signed_data(transcript, commitment, digest)))
-            return result()
+            return get_output()
 
 
 @overload
@@ -286,14 +287,14 @@ def open_sealed(
         if not hmac.compare_digest(commitment, _read_exactly(read, len(header.raw), _KEY_BYTES)):
             raise _decryption_error()
 
-        with _open_target(to) as (write, result):
+        with _open_target(to) as (write, get_output):
             cipher = ChaCha20Poly1305(key)
             for number, start, count in _iter_segments(header):
                 try:
                     write(cipher.decrypt(_nonce(header, number), _read_exactly(read, start, count), transcript))
                 except InvalidTag:
                     raise _decryption_error() from None
-            return result()
+            return get_output()
 
 
 def read_header(sealed: bytes | Path) -> Header:
@@ -364,14 +365,14 @@ def _read_header(size: int, read: _Read) -> Header:
     """Parse the header of an envelope of ``size`` bytes, checking each length before it is used."""
     # The magic number and the version are checked first, so that foreign input is not reported as truncated.
     prefix = bytes(read(0, min(size, _FIXED.size)))
-    if prefix[:4] != _MAGIC[: len(prefix)]:
+    if not _MAGIC.startswith(prefix[:_VERSION_OFFSET]):
         raise SealError("not an envelope: bad magic number")
-    if len(prefix) > 4 and prefix[4] != _VERSION:
-        raise SealError(f"unsupported envelope version {prefix[4]}; expected {_VERSION}")
+    if len(prefix) > _VERSION_OFFSET and prefix[_VERSION_OFFSET] != _VERSION:
+        raise SealError(f"unsupported envelope version {prefix[_VERSION_OFFSET]}; expected {_VERSION}")
     if len(prefix) < _FIXED.size:
         raise SealError(f"malformed envelope header: truncated after {size} bytes")
 
-    _, _, log2_segment, header_size, sequence, length, ephemeral, sender, receiver = _FIXED.unpack(prefix)
+    _, _, log2_segment, header_size, sequence, length, ephemeral, sender_id, receiver_id = _FIXED.unpack(prefix)
     is_valid_segment = _MIN_LOG2_SEGMENT <= log2_segment <= _MAX_LOG2_SEGMENT
     is_valid_size = _FIXED.size < header_size <= _MAX_HEADER_BYTES
     if not is_valid_segment or not is_valid_size or sequence == 0:
@@ -385,8 +386,8 @@ def _read_header(size: int, read: _Read) -> Header:
         length=length,
         segment=1 << log2_segment,
         ephemeral=ephemeral,
-        sender_keys=sender,
-        receiver_keys=receiver,
+        sender_keys=sender_id,
+        receiver_keys=receiver_id,
         raw=raw,
     )
 
@@ -429,7 +430,8 @@ def _check_context(actual: Envelope, expected: Envelope) -> None:
             raise SealError(
                 f"envelope context mismatch: {name.replace('_', ' ')} is {actual_value!r}, expected {expected_value!r}"
             )
-    Sequence(expected.sequence).accept(actual.sequence)
+
+    Sequence(expected.sequence).accept(actual.sequence)  # for its errors; the caller advances its own sequence
 
 
 def _check_signature(header: Header, read: _Read, sender: SealingPublic, receiver: SealingPublic) -> bytes:

@@ -209,11 +209,10 @@ def resolve_paths(binding: Binding, folder: Path) -> Binding:
         for key in FILE_OPTIONS:
             if isinstance(options.get(key), str) and options[key]:
                 options[key] = str(folder / options[key])
-
         query = _resolve_query(scheme, query, folder)
 
-    # An SQL source without a file is the only one whose location may contain a question mark.
-    if "?" in rest and (path or scheme != "sql"):
+    is_database_url = scheme == "sql" and not path  # only such a location may contain a question mark
+    if "?" in rest and not is_database_url:
         raise DataError(f"{rest}: a path cannot contain '?', which starts the options; move the file")
 
     source = f"{scheme}:{rest}"
@@ -352,22 +351,23 @@ def load(
     >>> len(shard.train), len(shard.test), len(load(Binding("sklearn:iris"), many=False).train)
     (120, 30, 0)
     """
-    federated = _load_partitioned(binding, screen=screen if many else "", lazy=lazy, form=form)
+    owns_data = many
+    federated = _load_partitioned(binding, screen=screen if owns_data else "", lazy=lazy, form=form)
+
+    # A query reads all rows of a table, so data that has tables needs no split. Any other form is produced after the
+    # split; converting a second time changes nothing.
     if form == "table":
         federated = convert_form(federated, form)
-
-    if not isinstance(federated, Tables):  # a query reads all rows of a table, so it needs no split
-        federated = _split_for_dp(federated, binding, many, unit, secret)
-
+    if not isinstance(federated, Tables):
+        federated = _split_for_dp(federated, binding, owns_data, unit, secret)
     federated = signatures.align_to_earlier(convert_form(federated, form), entries)
-    if many:
+
+    if owns_data:
         shard = _get_own_shard(binding, federated)
         party = federated.names[_get_party_index(binding, federated)]
         signatures.record(federated, party, entries)
     else:
-        central = federated.central_test
-        train = load_one(binding.train).all_rows if binding.train else make_empty_like(central)
-        shard = Shard(train, central, federated.features)
+        shard = _build_server_shard(binding, federated)
 
     if binding.public:
         return structs.replace(shard, public=_load_public(binding))
@@ -391,6 +391,13 @@ def _get_own_shard(binding: Binding, data: FederatedData) -> Shard:
     if shard.table is None:
         return shard
     return structs.replace(shard, table=shard.table.hide_auxiliary())
+
+
+def _build_server_shard(binding: Binding, data: FederatedData) -> Shard:
+    """Return the data of a role that owns none: the central test set, and the binding's ``train`` source if it has one."""
+    central = data.central_test
+    train = load_one(binding.train).all_rows if binding.train else make_empty_like(central)
+    return Shard(train, central, data.features)
 
 
 def _load_public(binding: Binding) -> Examples:
@@ -540,16 +547,20 @@ def _find_smallest_batch(train: LocalData) -> int | UnsetType:
 def _load_partitioned(
     binding: Binding, screen: str = "", lazy: str = "", keep: bool = False, form: Form = "features"
 ) -> FederatedData:
-    """Read the source and split it among its parties. ``keep`` is as for :func:`source_cache.load`."""
+    """Read the source and split it among its parties.
+
+    ``keep`` caches the source for the next call, as in :func:`source_cache.load`. The other arguments are those of
+    :func:`load`.
+    """
     read: Callable[[], Dataset | LocalDataset] = partial(_read_source, binding, lazy)
     if form == "table":
         read = partial(read_for_query, binding.source, binding.partition, read)
 
     try:
-        # A partitioned source is shared, and every machine must assign the same rows.
+        # A partitioned source is shared, and every machine must assign the same rows, so none of them is skipped.
         with screen_rows(screen if binding.partition is None else "", binding.classes):
-            key = repr((binding.source, binding.options, binding.classes, screen, lazy, form == "table"))
-            source = source_cache.load(key, read, keep)
+            cache_key = repr((binding.source, binding.options, binding.classes, screen, lazy, form == "table"))
+            source = source_cache.load(cache_key, read, keep)
             if isinstance(source, LocalDataset):
                 return _partition_lazily(source, binding)
             dataset = _reindex_classes(source, binding.classes)
