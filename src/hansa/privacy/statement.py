@@ -4,6 +4,9 @@
 appears twice in it: as data in ``dp`` (:mod:`hansa.privacy.claims`), and as prose in ``guarantee``
 (:mod:`hansa.privacy.guarantee_text`). A runtime that knows the origin of the run's inputs then calls
 :meth:`Statement.with_lineage`, which composes the guarantee with theirs (:mod:`hansa.privacy.lineage`).
+
+Statements are stored, and older releases decode them, so some facts have no field of their own. The properties of
+:class:`Statement` recognize these by the fixed sentences in :mod:`hansa.privacy.phrases`.
 """
 
 from __future__ import annotations
@@ -195,7 +198,7 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         # A hash of the rows is an output without noise, so a DP run keeps only those that an ancestor has released.
         if self.dp:
             released = {fingerprint for ancestor in unique for fingerprint in ancestor.fingerprints}
-            fingerprints = [item for item in fingerprints if item in released or not item.startswith("rows:")]
+            fingerprints = [item for item in fingerprints if item in released or not _is_hash_of_rows(item)]
         linked = msgspec.structs.replace(self, ancestors=unique, fingerprints=tuple(fingerprints))
 
         guarantee = self.own_guarantee
@@ -295,6 +298,11 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         )
 
 
+def _is_hash_of_rows(fingerprint: str) -> bool:
+    """Return whether a fingerprint was computed from the data, as opposed to naming a dataset."""
+    return fingerprint.startswith("rows:")
+
+
 def statement(plan: Plan, population: int | None = None, sizes: Collection[int] = ()) -> Statement:
     """Build the privacy statement of ``plan`` from the declarations of its protocol, learner and stages.
 
@@ -310,33 +318,31 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     ('server', "one party's model update, its number of examples and its training metrics")
     """
     terms = accounting_terms(plan.protocol.terms(), plan.aggregation)
-    parts = _list_stages(plan)
+    pipeline = _list_stages(plan)
     claims = list_claims(plan, population, sizes)
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     disclosures = _list_disclosures(plan, roles)
 
-    guarantee = describe_guarantee(plan, terms, parts, population, sizes)
+    guarantee = describe_guarantee(plan, terms, pipeline, population, sizes)
     sentences = [guarantee, *qualify_claims(claims)]
     if plan.code and not guarantee.startswith(phrases.NO_GUARANTEE):
         sentences.append(_BUNDLE_ASSUMPTION)
 
-    components = (plan.protocol, plan.protocol.question, *parts)
+    components = (plan.protocol, plan.protocol.question, *pipeline)
     threats = dict.fromkeys(text for component in components for text in find_threat_model(component))
+    constructions = _list_constructions(plan, population)
 
-    # Some constructions are used only from a certain number of parties. If that is unknown, all are listed.
-    parties = population or (plan.data and plan.data.population)
-    constructions = tuple(used for used in plan.constructions if not parties or parties >= used.min_parties)
     result = Statement(
         method=_summarize(plan.protocol, "protocols"),
         model=_summarize(plan.learner, "learners") if "learner" in plan.protocol.uses else "",
         disclosures=disclosures,
-        protections=_list_protections(plan, parts, population, find_payload(roles)),
+        protections=_list_protections(plan, pipeline, population, find_payload(roles)),
         guarantee=". ".join(sentences),
         threats=tuple(threats),
         settings=plain(plan, defaults=True),
         dp=claims,
-        visibility=describe_visibility(plan, parts, claims),
-        warnings=_list_warnings(plan, parts, terms),
+        visibility=describe_visibility(plan, pipeline, claims),
+        warnings=_list_warnings(plan, pipeline, terms),
         constructions=constructions,
     )
 
@@ -345,24 +351,35 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     return _flag_toy_keys(result, plan).with_lineage(inputs, fingerprints=())
 
 
+def _list_constructions(plan: Plan, population: int | None) -> tuple[Construction, ...]:
+    """Return the constructions that apply with this many parties; all of the plan's if their number is unknown."""
+    if not population and plan.data:
+        population = plan.data.population
+    if not population:
+        return tuple(plan.constructions)
+    return tuple(construction for construction in plan.constructions if population >= construction.min_parties)
+
+
 def _list_protections(
-    plan: Plan, parts: Sequence[Any], population: int | None, payload: Payload | None
+    plan: Plan, pipeline: Sequence[Any], population: int | None, payload: Payload | None
 ) -> tuple[tuple[str, str], ...]:
     """Return the name of each stage, and what it does to an update; then the same for each extra tensor."""
-    has_noise = any(isinstance(stage, Mechanism) for stage in parts)
+    has_noise = any(isinstance(stage, Mechanism) for stage in pipeline)
     has_fixed_point_sums = plan.protocol.sums and plan.aggregation.is_secure and not has_noise
 
     protections = []
-    for stage in parts:
+    for stage in pipeline:
         template = stage.effect
         if has_fixed_point_sums and stage.effect_on_sums:
             template = stage.effect_on_sums
 
         name = schema.type_name(type(stage)) or type(stage).__name__
         effect = template.format(**_format_settings(stage))
-        if payload is None or payload.has_model:
+        sends_model = payload is None or payload.has_model  # a payload lists what is sent besides or instead of it
+        is_secure_sum = isinstance(stage, Aggregation) and stage.is_secure
+        if sends_model:
             effect += _describe_fidelity(plan, stage, population)
-        elif not (isinstance(stage, Aggregation) and stage.is_secure):
+        elif not is_secure_sum:
             effect = phrases.NO_MODEL_UPDATE
         protections.append((name, effect or "not said"))
 
@@ -372,18 +389,18 @@ def _list_protections(
     return tuple(protections)
 
 
-def _list_warnings(plan: Plan, parts: Sequence[Any], terms: Terms) -> tuple[str, ...]:
-    """Return what a user should read before running the plan, whose aggregation stages are ``parts``."""
+def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[str, ...]:
+    """Return what a user should read before running the plan, whose aggregation stages are ``pipeline``."""
     warnings = []
     if plan.code:
         warnings.append(_BUNDLED_CODE.format(plan.code))
-    for component in (plan.protocol, *parts):
+    for component in (plan.protocol, *pipeline):
         warnings.extend(getattr(component, "privacy_warnings", ()))
     warnings.extend(list_accuracy_warnings(plan.aggregation))
     if plan.sends_histograms:
         warnings.append(_HISTOGRAMS)
 
-    excess_noise = describe_excess_noise(parts, terms.cohort)
+    excess_noise = describe_excess_noise(pipeline, terms.cohort)
     if excess_noise:
         warnings.append(f"{excess_noise}.")
     if plan.dp_unit and "learner" in plan.protocol.uses and needs_client_metrics(plan):
@@ -480,11 +497,15 @@ def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
 
     terms = plan.protocol.terms()
     all_stages = stages(plan.aggregation)
-    cohort = len(terms.named) if terms.named is not None else terms.cohort or population
+    if terms.named is not None:
+        cohort: int | None = len(terms.named)
+    else:
+        cohort = terms.cohort or population
 
     # In a hierarchy the secure sums are those of the regions, several of which make up one server round.
     cohort, means_per_region = getattr(plan.protocol, "leaf_means", (cohort, 0))
-    rounding = stage.describe_rounding(cohort, all_stages[: all_stages.index(stage)])
+    preceding_stages = all_stages[: all_stages.index(stage)]
+    rounding = stage.describe_rounding(cohort, preceding_stages)
     if rounding and means_per_region:
         rounding += (
             f". That covers every region's mean; a server round adds up {means_per_region} of them per region, and the weighted"

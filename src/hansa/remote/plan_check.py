@@ -84,12 +84,9 @@ def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *
         is_default_data: whether the dataset name is the plan's name, because none was given.
     """
     by_name = {node.name: node for node in nodes}
-    named = [*request.parties, request.server]
-    for placement in request.roles.values():
-        named += placement.nodes
-    unknown = [name for name in dict.fromkeys(named) if name not in by_name and name != HUB]
+    unknown = [name for name in _list_named_machines(request) if name not in by_name and name != HUB]
     if nodes and unknown:
-        return Findings([f"unknown node {name!r}; {nearest(name, by_name)}" for name in unknown])
+        return Findings(errors=[f"unknown node {name!r}; {nearest(name, by_name)}" for name in unknown])
 
     owners = _list_data_owners(plan, request, by_name)
     faults = list(_check_names(owners, is_default_data))
@@ -97,12 +94,22 @@ def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *
     if plan is not None:
         faults += _check_tables(plan, tables)
 
-    # With min_parties, the run can start without some of the nodes that would refuse it.
-    min_parties = request.least
+    return _group_faults(faults, _can_start_despite(faults, owners, min_parties=request.least))
+
+
+def _list_named_machines(request: Submit) -> list[str]:
+    """Return each machine that a submission names, once."""
+    names = [*request.parties, request.server]
+    for placement in request.roles.values():
+        names += placement.nodes
+    return list(dict.fromkeys(names))
+
+
+def _can_start_despite(faults: Sequence[_Fault], owners: Sequence[_DataOwner], min_parties: int) -> bool:
+    """Return whether ``min_parties`` lets the run start without the nodes that are sure to refuse it; 0 requires all."""
     refusing = {fault.owner.node.name for fault in faults if fault.is_certain}
     has_one_role = len({owner.role for owner in owners}) == 1
-    is_tolerated = has_one_role and 0 < min_parties <= len(owners) - len(refusing)
-    return _group_faults(faults, is_tolerated)
+    return has_one_role and 0 < min_parties <= len(owners) - len(refusing)
 
 
 def _group_faults(faults: Sequence[_Fault], is_tolerated: bool) -> Findings:
@@ -208,7 +215,7 @@ def _check_tables(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]])
                 yield _Fault(owner, message, is_certain=True)
         elif trains and not dataset.target:
             message = f"{dataset.name!r} has no target column; its owner must set the option target"
-            yield _Fault(owner, message, is_certain=not dataset.ids)
+            yield _Fault(owner, message, is_certain=not dataset.ids)  # a table with IDs may be loaded without a target
 
     if trains:
         yield from _compare_features(plan, [(owner, dataset) for owner, dataset in tables if dataset.target])
@@ -302,7 +309,8 @@ def _compare_features(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntr
             continue
         uncoded = [name for name in types if name in expected and name not in coded]
         for name in uncoded:
-            if {types[name], expected[name]} == {"number", "string"}:
+            is_number_against_string = {types[name], expected[name]} == {"number", "string"}
+            if is_number_against_string:
                 message = f"{prefix}: its column {name!r} holds {types[name]}s, not {expected[name]}s"
                 yield _Fault(owner, message, is_certain=True)
 

@@ -27,7 +27,7 @@ from hansa.core.escaping import printable
 from hansa.errors import ConfigError, nearest
 from hansa.learners.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Better
-from hansa.privacy.lineage import compose, deduplicate
+from hansa.privacy.lineage import Ancestor, compose, deduplicate
 from hansa.reporting import facts
 from hansa.reporting.svg_charts import shorten
 
@@ -220,7 +220,9 @@ class Comparison:
     def _setting_lines(self) -> list[list[str]]:
         """Return the section of the settings that differ between the plans."""
         if not self.settings:
-            return [[], ["the plans have identical settings"]] if len(self.rows) > 1 else []
+            if len(self.rows) <= 1:
+                return []
+            return [[], ["the plans have identical settings"]]
 
         lines = [[], ["settings that differ"]]
         for key, values in (self.display_settings or self.settings).items():
@@ -327,7 +329,7 @@ def compare_runs(
     if target is not None:
         _check_target(runs, *target)
 
-    canonical = _find_differences([_read_settings(run, respell=dict) for run in runs])
+    canonical = _find_differences([_read_settings(run, respell=dict) for run in runs])  # `dict` keeps the spelling
     standard = _find_differences([_read_settings(run, respell=to_standard) for run in runs])
 
     rows = tuple(summarize_run(run, target) for run in runs)
@@ -375,18 +377,24 @@ def _describe_privacy(runs: Sequence[SavedRun], rows: Sequence[Row]) -> tuple[st
     if not lines:
         return ()
 
-    # A run's lineage lists the runs that it started from, and ends in the run itself. The claims of the first run
-    # that has any are composed with every other entry of all lineages.
-    lineages = [list_lineage(run, name) for name, run in started]
+    lines += _compose_runs([list_lineage(run, name) for name, run in started])
+    return tuple(printable(line, 4000) for line in lines)
+
+
+def _compose_runs(lineages: Sequence[Sequence[Ancestor]]) -> list[str]:
+    """Return a line for each guarantee that holds for all runs together; none if they are all the same run.
+
+    A run's lineage lists the runs that it started from, and ends in the run itself. The claims of the first run that
+    has any are composed with every other entry of all lineages.
+    """
     run_entries = [lineage[-1] for lineage in lineages]
     first = next((entry for entry in run_entries if entry.claims), None)
     has_distinct_runs = len({entry.key for entry in run_entries}) > 1
-    if first is not None and has_distinct_runs:
-        others = deduplicate(entry for lineage in lineages for entry in lineage if entry.key != first.key)
-        for claim in first.claims or ():
-            lines.append(f"all runs together: {compose(claim, others, first.fingerprints)}")
+    if first is None or not has_distinct_runs:
+        return []
 
-    return tuple(printable(line, 4000) for line in lines)
+    others = deduplicate(entry for lineage in lineages for entry in lineage if entry.key != first.key)
+    return [f"all runs together: {compose(claim, others, first.fingerprints)}" for claim in first.claims or ()]
 
 
 def _mean_and_std(values: Sequence[float | None]) -> MeanStd | None:
@@ -410,16 +418,7 @@ def _final_spreads(runs: Sequence[Row]) -> dict[str, MeanStd]:
 def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
     """Return a run's totals, and its final and best metrics."""
     records = run.records
-    directions = run.directions
-    final: dict[str, float | None] = {}
-    best: dict[str, float] = {}
-    for record in records:
-        for metric, raw in record.metrics.items():
-            value = finite(raw)
-            final[metric] = value
-            if value is not None and metric_series.is_quality_metric(metric, directions=directions):
-                better = min if smaller_is_better(metric, directions=directions) else max
-                best[metric] = better(best.get(metric, value), value)
+    final, best = _find_final_and_best(run)
 
     seconds = run.number("seconds")
     if seconds is None:  # The run has not ended.
@@ -449,6 +448,22 @@ def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
         reached=None if target is None else _find_target_round(run, *target),
         credits={total.party: total.value for total in total_credits(records)},
     )
+
+
+def _find_final_and_best(run: SavedRun) -> tuple[dict[str, float | None], dict[str, float]]:
+    """Return a run's :attr:`Row.final` and :attr:`Row.best`."""
+    directions = run.directions
+    final: dict[str, float | None] = {}
+    best: dict[str, float] = {}
+    for record in run.records:
+        for metric, raw in record.metrics.items():
+            value = finite(raw)
+            final[metric] = value
+            if value is not None and metric_series.is_quality_metric(metric, directions=directions):
+                better = min if smaller_is_better(metric, directions=directions) else max
+                best[metric] = better(best.get(metric, value), value)
+
+    return final, best
 
 
 def _find_target_round(run: SavedRun, metric: str, goal: float) -> TimeToTarget | None:

@@ -187,21 +187,21 @@ def _render_baselines(run: SavedRun) -> str:
     if not baselines:
         return ""
 
-    metrics = list(dict.fromkeys(metric for values in baselines.values() for metric in values))
+    metric_names = list(dict.fromkeys(metric for values in baselines.values() for metric in values))
     final = {}
-    for metric in metrics:
+    for metric in metric_names:
         points = metric_series.series(run.records, f"test_{metric}")
         if points:
             _, last_value = points[-1]
             final[metric] = last_value
 
     compared: dict[str, Mapping[str, Any]] = {"this run": final, **baselines}
-    lines = []
+    rows = []
     for name, values in compared.items():
-        cells = [_number(finite(values[metric])) if metric in values else "–" for metric in metrics]
-        lines.append([name, *cells])
+        cells = [_number(finite(values[metric])) if metric in values else "–" for metric in metric_names]
+        rows.append([name, *cells])
 
-    return paragraph("Baselines, evaluated on the same test set:", "above") + table(["training", *metrics], lines)
+    return paragraph("Baselines, evaluated on the same test set:", "above") + table(["training", *metric_names], rows)
 
 
 def curves(run: SavedRun) -> str:
@@ -211,13 +211,15 @@ def curves(run: SavedRun) -> str:
     if not groups:
         return ""
 
-    charts = [_render_curve(run, chart, metrics, virtual=False) for chart, metrics in groups.items()]
+    charts = [_render_curve(run, chart, metric_by_line, virtual=False) for chart, metric_by_line in groups.items()]
 
     has_virtual_time = run.virtual and len({record.time for record in records}) > 1
     if has_virtual_time:
-        for chart, metrics in groups.items():
-            if any(metric_series.is_quality_metric(metric, directions=run.directions) for metric in metrics.values()):
-                charts.append(_render_curve(run, chart, metrics, virtual=True))
+        for chart, metric_by_line in groups.items():
+            if any(
+                metric_series.is_quality_metric(metric, directions=run.directions) for metric in metric_by_line.values()
+            ):
+                charts.append(_render_curve(run, chart, metric_by_line, virtual=True))
 
     return f'<div class="charts">{"".join(charts)}</div>'
 
@@ -233,12 +235,14 @@ def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
             line = _VERTICAL_LINES.get(line, line)
 
         values = [value for _, value in metric_series.series(records, metric)]
-        if not line or len(values) <= 1:
+        is_plotted = line != ""
+        if not is_plotted or len(values) <= 1:
             continue
 
-        # Skip constant counters, unless they are a limit drawn in an existing chart.
+        # A constant counter is skipped, unless it is a limit that is drawn in an existing chart.
         varies = len(set(values)) > 1
-        if metric_series.is_quality_metric(metric, directions=run.directions) or varies or chart in groups:
+        joins_existing_chart = chart in groups
+        if metric_series.is_quality_metric(metric, directions=run.directions) or varies or joins_existing_chart:
             groups.setdefault(chart, {})[line] = metric
 
     return groups
@@ -255,7 +259,7 @@ def baseline_levels(run: SavedRun, metrics: Mapping[str, str]) -> dict[str, floa
     return get_baselines(tested, run.table("baselines"))
 
 
-def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], virtual: bool) -> str:
+def _render_curve(run: SavedRun, stem: str, metrics: Mapping[str, str], *, virtual: bool) -> str:
     """Render the chart named ``stem``, with a line for each of ``metrics``, over virtual time or else over rounds."""
 
     def get_x(record: RoundRecord) -> float:

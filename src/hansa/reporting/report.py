@@ -123,7 +123,7 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
         at: the URL prefix of its files and detail sections; empty for a static page stored in the run folder.
     """
     details_url = f"{at}details/" if at else ""
-    folded = "".join(render_details(run, details_url))
+    details = "".join(render_details(run, details_url))
     about = paragraph("Click a section to expand it. Only expanded sections are printed.", "faint screen")
 
     return {
@@ -134,7 +134,7 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, str]:
         "views": section("Data flows and privacy", render_disclosures(run)),
         "cost": section("Cost", _render_cost(run)),
         "models": section("Model", render_models(run, at)),
-        "engineers": section("Technical details", about, folded, kind="engineers") if folded else "",
+        "engineers": section("Technical details", about, details, kind="engineers") if details else "",
     }
 
 
@@ -159,7 +159,8 @@ def _render_header(run: SavedRun, live: bool) -> str:
     remedy = run.status.get("remedy")
     if remedy:
         html += paragraph(f"Hint: {remedy}")
-    if not (live or run.virtual or status in facts.ENDED):
+    is_snapshot_of_deployed_run = not (live or run.virtual or status in facts.ENDED)
+    if is_snapshot_of_deployed_run:
         html += paragraph("This report shows the run as it was when it was fetched.", "faint")
     return html
 
@@ -196,9 +197,10 @@ def _describe_progress(run: SavedRun, status: str, done: int) -> str:
             return f"{status} after {count(done, 'round')}"
         return f"{status} after {done:,} of at most {count(planned, 'round')}"
 
-    if facts.has_started(run) is False:
+    has_started = facts.has_started(run)  # None if it is unknown
+    if has_started is False:
         return f"{status} before it started"
-    if status == "running" and facts.has_started(run) is None:
+    if status == "running" and has_started is None:
         return "unfinished, with no round reported"
     if status == "completed" or not planned:
         return status
@@ -273,7 +275,8 @@ def _render_result(run: SavedRun, at: str) -> str:
 
     # The console draws the learning curves itself.
     charts = []
-    if baselines or (len(points) > 1 and not at):
+    needs_curve = len(points) > 1 and not at
+    if baselines or needs_curve:
         vertical = kind.layout == "vertical"
         charts.append(render_result_chart(metric, points, baselines, vertical, directions=run.directions))
     charts += classification.draw_classification(run)
@@ -358,7 +361,8 @@ def _render_configuration(run: SavedRun) -> str:
         if value is not None:
             rows[key.replace("_", " ").capitalize()] = answers.format_setting(value)
 
-    rows["Minimum cell size"] = protocol.get("least_rows", protocol.get("min_rows")) if query else ""
+    if query:  # `least_rows` is the canonical spelling of `min_rows`
+        rows["Minimum cell size"] = protocol.get("least_rows", protocol.get("min_rows"))
     rows["Data"] = facts.describe_data(run)
     rows["Rounds"] = _describe_rounds(run, protocol, query_settings)
     rows["Submitted by"] = run.table("settings").get("owner")
@@ -399,7 +403,7 @@ def _describe_rounds(run: SavedRun, protocol: Mapping[str, Any], query_settings:
         on_average = " on average" if sampling_name == "poisson" else ""
         parts.append(f"{count(cohort, 'party', 'parties')} per round{on_average}")
 
-    if query_settings.get("rounds"):
+    if query_settings.get("rounds"):  # an iterative query has a limit of its own
         parts.append(f"up to {query_settings['rounds']}")
     return ", ".join(parts)
 

@@ -162,16 +162,9 @@ def lines(title: str, series: Sequence[Series], x_label: str, whole: bool = Fals
     segments = [split_segments(curve.points) for curve in series]
     points = [point for pieces in segments for piece in pieces for point in piece]
     if not points:
-        return wrap_svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
+        return _render_empty(title)
 
-    xs = [x for x, _ in points]
-    if max(xs) > min(xs):
-        x_ticks = ticks(min(xs), max(xs), 6, whole)
-        x_range = Interval(min(xs), max(xs))
-    else:  # A single x value is centred.
-        x_ticks = [xs[0]]
-        margin = max(1.0, abs(xs[0]))
-        x_range = Interval(xs[0] - margin, xs[0] + margin)
+    x_ticks, x_range = _choose_x_axis([x for x, _ in points], whole)
 
     ys = [y for _, y in points]
     y_ticks = ticks(min(ys), max(ys), 5, whole=all(float(y).is_integer() for y in ys))
@@ -199,6 +192,28 @@ def lines(title: str, series: Sequence[Series], x_label: str, whole: bool = Fals
     return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(alt_text))
 
 
+def _render_empty(title: str) -> str:
+    """Render the note that replaces a chart without values."""
+    return wrap_svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
+
+
+def _choose_x_axis(xs: Sequence[float], whole: bool) -> tuple[list[float], Interval]:
+    """Return the ticks and the range of a line chart's x-axis. A single x value is centred."""
+    if max(xs) > min(xs):
+        return ticks(min(xs), max(xs), 6, whole), Interval(min(xs), max(xs))
+
+    margin = max(1.0, abs(xs[0]))
+    return [xs[0]], Interval(xs[0] - margin, xs[0] + margin)
+
+
+def _choose_bar_range(values: Iterable[float]) -> Interval:
+    """Return the range of a bar chart, which includes zero and all values, and is never empty."""
+    with_zero = [0.0, *values]
+    low = min(with_zero)
+    high = max(with_zero)
+    return Interval(low, low + 1 if high == low else high)
+
+
 def bars(
     title: str,
     values: Mapping[str, float],
@@ -214,14 +229,12 @@ def bars(
         format_value: formats a finite value.
     """
     finite = [value for value in values.values() if is_plottable(value)]
-    low = min([0.0, *finite])
-    high = max([0.0, *finite])
-    if high == low:
-        high = low + 1
+    x_range = _choose_bar_range(finite)
 
     # If any value has decimals, all get the same number of them.
     has_fractions = any(not float(value).is_integer() for value in finite)
-    shows_decimals = has_fractions and 1e-3 <= max(high, -low) < 1e4
+    largest_magnitude = max(x_range.high, -x_range.low)
+    shows_decimals = has_fractions and 1e-3 <= largest_magnitude < 1e4
 
     def label_value(value: float) -> str:
         if not is_plottable(value):
@@ -237,7 +250,7 @@ def bars(
         top=24,
         right=WIDTH - value_label_width,
         bottom=24 + row_height * len(values),
-        x=Interval(low, high),
+        x=x_range,
         y=Interval(0, 1),
     )
 
@@ -300,16 +313,10 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
         parts.append(_draw_row_name(name, left, middle))
 
         for column, cell in enumerate(cells):
-            x = left + cell_width * (column + 0.5) - mark_size / 2
-            y = middle - mark_size / 2
-            if cell:
-                parts.append(
-                    f'<rect class="bar" x="{x:.1f}" y="{y:.1f}" width="{mark_size:.1f}" height="{mark_size:.1f}"/>'
-                )
-            elif cell is not None:
-                parts.append(
-                    f'<path class="missed" d="M{x:.1f} {y:.1f}l{mark_size:.1f} {mark_size:.1f}m0 {-mark_size:.1f}l{-mark_size:.1f} {mark_size:.1f}"/>'
-                )
+            if cell is not None:
+                x = left + cell_width * (column + 0.5) - mark_size / 2
+                y = middle - mark_size / 2
+                parts.append(_draw_square(x, y, mark_size) if cell else _draw_cross(x, y, mark_size))
 
         if row < _MAX_ALT_ROWS:
             n_squares = sum(cell is True for cell in cells)
@@ -324,6 +331,15 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
         parts.append(f'<text class="minor" x="{WIDTH - 12:.1f}" y="{bottom}" text-anchor="end">{columns[-1]:,}</text>')
 
     return wrap_svg(title, bottom + 8, parts, "; ".join(alt_text))
+
+
+def _draw_square(x: float, y: float, size: float) -> str:
+    return f'<rect class="bar" x="{x:.1f}" y="{y:.1f}" width="{size:.1f}" height="{size:.1f}"/>'
+
+
+def _draw_cross(x: float, y: float, size: float) -> str:
+    """Draw the two diagonals of the square whose top left corner is at (x, y)."""
+    return f'<path class="missed" d="M{x:.1f} {y:.1f}l{size:.1f} {size:.1f}m0 {-size:.1f}l{-size:.1f} {size:.1f}"/>'
 
 
 def contrast(
@@ -428,7 +444,7 @@ def histogram(title: str, values: Sequence[float], marked: Sequence[float], x_la
     """
     finite = [value for value in values if is_plottable(value)]
     if not finite:
-        return wrap_svg(title, 60, ['<text x="0" y="44" class="minor">no finite values to plot</text>'])
+        return _render_empty(title)
 
     low = min(finite)
     high = max(finite)
@@ -676,17 +692,17 @@ def draw_x_axis(frame: Frame, values: Sequence[float], label: str) -> list[str]:
     return parts
 
 
-def draw_line(frame: Frame, pieces: Sequence[Sequence[tuple[float, float]]], colour: int) -> list[str]:
+def draw_line(frame: Frame, pieces: Sequence[Sequence[tuple[float, float]]], style: int) -> list[str]:
     """Draw the segments of a line; one of a single point is a dot."""
     parts = []
     for piece in pieces:
         coordinates = [frame.at(x, y) for x, y in piece]
         if len(coordinates) == 1:
             x, y = coordinates[0]
-            parts.append(f'<circle class="p{colour}" cx="{x:.1f}" cy="{y:.1f}" r="3.5"/>')
+            parts.append(f'<circle class="p{style}" cx="{x:.1f}" cy="{y:.1f}" r="3.5"/>')
         else:
             path = " ".join(f"{x:.1f},{y:.1f}" for x, y in coordinates)
-            parts.append(f'<polyline class="s{colour}" points="{path}"/>')
+            parts.append(f'<polyline class="s{style}" points="{path}"/>')
 
     return parts
 
