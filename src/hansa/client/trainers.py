@@ -1,7 +1,8 @@
 """``patch``: federate a Hugging Face, TRL or Lightning trainer without a loop in the script.
 
 One round is the training that the trainer was configured for. Optimizers, learning-rate schedules and the data order
-continue over rounds, also inside an epoch and on a stream, so R rounds of one party equal a plain training that is R times as long.
+continue over rounds, also inside an epoch and on a stream, so R rounds of one party equal a plain training that is R times
+as long.
 """
 
 from __future__ import annotations

@@ -292,6 +292,7 @@ for task in client.rounds({"w": weight}):
 """
 
 
+@pytest.mark.extended
 def test_script_applies_scaffold_over_a_hub(tmp_path):
     pytest.importorskip("torch")
     project = write(write_project(tmp_path, plan=PLAN.replace("fedavg", "scaffold")), {"train.py": QUADRATIC})

@@ -1,15 +1,18 @@
 """Algorithms that change local steps, in scripts: against the managed ``Torch`` learner, and what a script cannot apply."""
 
 import sys
+from dataclasses import dataclass
 
 import numpy as np
 import pytest
 
 import hansa as hs
 from hansa import client
+from hansa.algorithms import Algorithm, Feature, Requirements, Synchronous, fedavg_step
 from hansa.client import exchange
 from hansa.client.round_spec import UnsupportedTraining
 from hansa.core.examples import Examples, Shard
+from hansa.core.learner import LocalWork
 from tests.learners.script.in_thread import simulate_script
 
 torch = pytest.importorskip("torch")
@@ -84,6 +87,21 @@ def simulate_managed(protocol):
     return hs.simulate(hs.Plan(protocol, learner), hs.data.from_parties(shards), workers=1).raise_if_failed()
 
 
+@dataclass(frozen=True, kw_only=True)
+class CalibratedHead(Synchronous):
+    """Trains only the output layer, with offsets on its logits."""
+
+    def requirements(self):
+        return Requirements(features={Feature.FROZEN_TENSORS, Feature.LOGIT_OFFSETS})
+
+    def algorithm(self, learner):
+        def work(local):
+            head = frozenset({"2.weight", "2.bias"})
+            return LocalWork(local.round, trainable=head, logit_offsets=np.array([1.0, -0.5]))
+
+        return Algorithm(fedavg_step, work=work)
+
+
 SCAFFOLD = hs.Scaffold(rounds=3, cohort=2)
 FEDDYN = hs.FedDyn(rounds=3, cohort=2, alpha=0.5)
 FEDNOVA = hs.FedNova(rounds=3, cohort=2, mu=0.3)
@@ -99,6 +117,7 @@ FEDNOVA = hs.FedNova(rounds=3, cohort=2, mu=0.3)
         (FEDDYN, with_own_proximal_term),
         (FEDNOVA, with_receive),
         (hs.FedCM(rounds=3, cohort=2, alpha=0.4), with_rounds),
+        (CalibratedHead(rounds=2, cohort=2), with_rounds),
     ],
     ids=lambda value: getattr(value, "__name__", type(value).__name__),
 )
@@ -124,6 +143,7 @@ def with_manual_head(party):
     ("protocol", "script", "message"),
     [
         (FEDDYN, with_numpy, "request for a linear correction of the gradient .*torch.optim optimizer"),
+        (CalibratedHead(rounds=2, cohort=2), with_receive, r"offsets on the logits .*client.rounds\(model\)"),
         (FEDDYN, with_manual_head, "without the algorithm's corrections .*'2.bias'"),
         (
             hs.FedRep(rounds=2, cohort=1, head=("2.*",)),
@@ -131,7 +151,7 @@ def with_manual_head(party):
             r"number of local epochs .*client.patch\(trainer\)",
         ),
     ],
-    ids=["numpy", "manual", "epochs"],
+    ids=["numpy", "offsets", "manual", "epochs"],
 )
 def test_request_that_a_script_cannot_apply_fails_in_round_one(protocol, script, message, tmp_path):
     run = simulate_script(script, protocol, make_model, tmp_path, parties=BATCHES)
