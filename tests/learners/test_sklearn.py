@@ -27,7 +27,8 @@ from hansa.core.examples import Examples
 from hansa.core.learner import BatchLearner, LocalWork
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, DataError
-from hansa.learners.sklearn import Sklearn, seed
+from hansa.learners.sklearn import Sklearn
+from hansa.learners.sklearn_training import seed
 from hansa.plan import parse
 
 KEY = Key.root(3)

@@ -23,7 +23,8 @@ from hansa.core.privacy.events import (
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
 from hansa.privacy import account, noise_multiplier
-from hansa.privacy.accountant import _equivalent_gaussian_multiplier, account_replacement
+from hansa.privacy.accountant import account_replacement
+from hansa.privacy.event_conversion import equivalent_gaussian_multiplier
 
 # Noise multiplier, sampling rate, rounds, delta, PLD epsilon, RDP epsilon. The first two rows have a closed form (Balle
 # and Wang, ICML 2018).
@@ -98,7 +99,7 @@ def test_integer_noise_is_as_private_as_its_gaussian_equivalent(
         else np.exp(-((values / std) ** 2) / 2) / (std * np.sqrt(2 * np.pi))
         for values in (support, support - shift)
     )
-    multiplier = _equivalent_gaussian_multiplier(kind(std / shift, shift))
+    multiplier = equivalent_gaussian_multiplier(kind(std / shift, shift))
     for epsilon in np.linspace(0, 2 * shift / std, 9):
         exact = np.maximum(shifted - np.exp(epsilon) * masses, 0).sum()
         half, ratio = 1 / (2 * multiplier), epsilon * multiplier

@@ -19,12 +19,15 @@ Across parties, a metric equals its value on the pooled examples wherever possib
   from the sum of the parties' sufficient statistics;
 - ranks are not additive, so ``roc_auc``, ``average_precision`` and custom metrics are averaged, weighted by example
   count, over the parties where they are defined.
+
+A built-in metric is a function that the decorator ``_metric`` turns into a :class:`Metric`. If it declares ``sums``, the
+function receives those sufficient statistics instead of targets and scores. A learner uses the module in two steps:
+:func:`resolved` turns its settings into metrics by name, and :func:`measure` computes them.
 """
 
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias, final
@@ -36,12 +39,19 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.learners.metric_calls import call_metric
+from hansa.learners.metric_direction import guess_direction
 
 Better: TypeAlias = Literal["larger", "smaller"]
 Reads: TypeAlias = Literal["predictions", "scores", "probabilities", "numbers"]
 
 MOST_SUMS: Final = 4096
 """The maximum number of sufficient statistics reported per metric; beyond it, aggregation is a weighted mean."""
+
+
+def _check_choice(field: str, value: object, choices: Sequence[str | None]) -> None:
+    if value not in choices:
+        names = [choice for choice in choices if choice is not None]
+        raise ConfigError(f"Metric.{field} {value!r} is unknown; {nearest(str(value), names)}")
 
 
 @final
@@ -74,12 +84,8 @@ class Metric:
         if not (callable(self.function) or (isinstance(self.function, str) and ":" in self.function)):
             raise ConfigError(f"Metric.function must be a function or 'package.module:name', not {self.function!r}")
 
-        for name, value, choices in (
-            ("better", self.better, ("larger", "smaller", None)),
-            ("reads", self.reads, ("predictions", "scores", "probabilities", "numbers")),
-        ):
-            if value not in choices:
-                raise ConfigError(f"Metric.{name} {value!r} is unknown; {nearest(str(value), filter(None, choices))}")
+        _check_choice("better", self.better, ("larger", "smaller", None))
+        _check_choice("reads", self.reads, ("predictions", "scores", "probabilities", "numbers"))
 
         object.__setattr__(self, "__doc__", getattr(self.function, "__doc__", None))
 
@@ -111,7 +117,7 @@ class Metric:
         return self.value(self.sums(target, score))
 
     def value(self, *arguments: Array) -> float:
-        """Call the function as :func:`call_metric` does."""
+        """Call the function with targets and scores, or with their ``sums``, as :func:`call_metric` does."""
         return call_metric(self.name, self._load_function(), *arguments)
 
     def _load_function(self) -> Callable[..., Any]:
@@ -480,17 +486,6 @@ cross_entropy = log_loss
 
 # Names, directions, and the metrics of a learner's settings.
 
-# The words from which the direction of a custom metric is inferred. Those of _SMALLER_PARTS may be part of a word.
-_SMALLER_PARTS: Final = ("loss", "error", "mse", "mae")
-_SMALLER: Final = re.compile(
-    "mape|smape|perplexity|ppl|bpc|wer|cer|ter|brier|nll|deviance|distance|divergence|entropy|ece|fid|kl|cost|regret|risk"
-    "|false|miss|misses|disagreement|seconds|latency"
-)
-_LARGER: Final = re.compile(
-    "accuracy|acc|auc|auroc|auprc|ap|map|precision|recall|sensitivity|specificity|f1|f2|fbeta|score|r2|correlation|corr"
-    "|pearson|spearman|kappa|mcc|iou|jaccard|dice|bleu|rouge|meteor|ndcg|mrr|likelihood|similarity|reward|gain|lift|ks|ppv|npv"
-    "|true|agreement|hits|concordance"
-)
 _MODEL_PREFIXES: Final = ("common_", "tuned_", "prior_", "local_", "neighbours_", "own_", "other_")
 """The prefixes with which personalization baselines and cross-site evaluation name the model that a metric measures."""
 
@@ -512,25 +507,14 @@ def direction(name: str, known: Mapping[str, Metric | Better] | None = None) -> 
         candidates.append(stem)
     candidates += [stem.removeprefix(prefix) for prefix in _MODEL_PREFIXES]
 
+    # The learner's own metrics come first, then the registered ones, and last a guess from the name's words.
     known = known or {}
     metric = next((known[candidate] for candidate in candidates if candidate in known), None)
     if metric is None and stem in registry.names("metrics"):
         metric = registry.find("metrics", stem)
 
     declared = metric.better if isinstance(metric, Metric) else metric
-    return declared or _guess_direction(stem)
-
-
-def _guess_direction(stem: str) -> Better | None:
-    """Infer a metric's direction from the words of its name; None if none of them tells."""
-    words = stem.lower().replace("c_index", "concordance").split("_")
-    is_loss = any(part in stem.lower() for part in _SMALLER_PARTS) or any(map(_SMALLER.fullmatch, words))
-    if not is_loss and not any(map(_LARGER.fullmatch, words)):
-        return None
-
-    # A negated loss is better when larger, a negated likelihood when smaller.
-    negated = words[0] == "neg" or stem.startswith("negative_log")
-    return "smaller" if is_loss != negated else "larger"
+    return declared or guess_direction(stem)
 
 
 def resolved(
@@ -553,7 +537,7 @@ def resolved(
         if name in by_name or name == "loss":
             raise ConfigError(f"{place} lists {name!r} twice; names must be unique, and 'loss' is always reported")
 
-        _check_task(place, name, metric, numbers, sure)
+        _check_task(place, name, metric, is_regression=numbers, has_probabilities=sure)
         by_name[name] = metric
 
     return by_name
@@ -645,8 +629,8 @@ def measure(metrics: Mapping[str, Metric], target: Array, score: Array, *, numbe
         numbers: whether the scores are regression predictions.
     """
     results: dict[str, float] = {}
-    for name, given in metrics.items():
-        metric = _load_declaration(given)
+    for name, configured in metrics.items():
+        metric = _load_declaration(configured)
         if numbers and metric.reads == "scores":
             _require_binary_targets(name, target)
 
@@ -689,6 +673,8 @@ def split_count(metrics: Mapping[str, float], data: Examples) -> tuple[dict[str,
     >>> split_count({"loss": 0.5, "examples": 40.0}, LocalData(None))
     ({'loss': 0.5}, 40)
     """
+    # Only a learner that reads local data reports its own count, because Hansa cannot see those examples.
     quality = dict(metrics)
-    counted = quality.pop("examples", None) if isinstance(data, LocalData) else None
-    return quality, len(data) if counted is None else int(counted)
+    reported_count = quality.pop("examples", None) if isinstance(data, LocalData) else None
+    n_examples = len(data) if reported_count is None else int(reported_count)
+    return quality, n_examples

@@ -3,11 +3,9 @@
 A classifier's ``classes_`` are the indices 0 .. classes - 1. Coefficients are sent as float64.
 
 The learner holds no fitted estimator. Each call creates a new one from the stored import path and settings, and loads
-the received coefficients into it. The estimators form three families:
-
-- SGD models (``_SGD_MODELS``) train with ``partial_fit``, and have the tensors ``coef_`` and ``intercept_``.
-- Solver models (``_SOLVER_MODELS``) have the same tensors, but train with a single call of ``fit``.
-- Networks (``_NETWORKS``) train with ``partial_fit``, and have ``coefs_.i`` and ``intercepts_.i`` for each layer ``i``.
+the received coefficients into it. This module checks the settings and the examples. Training is in
+:mod:`hansa.learners.sklearn_training`, which also describes the three families of estimators, and scoring is in
+:mod:`hansa.learners.sklearn_evaluation`.
 
 Throughout the module, ``classes`` is the number of classes, or None for a regression.
 """
@@ -15,7 +13,6 @@ Throughout the module, ``classes`` is the number of classes, or None for a regre
 from __future__ import annotations
 
 import inspect
-import math
 import re
 import warnings
 from collections.abc import Mapping, Sequence
@@ -26,15 +23,10 @@ import numpy as np
 import sklearn.base
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.linear_model import (
-    LinearRegression,
     LogisticRegression,
-    Perceptron,
-    Ridge,
     SGDClassifier,
     SGDRegressor,
 )
-from sklearn.neural_network import MLPClassifier, MLPRegressor
-from sklearn.neural_network._stochastic_optimizers import SGDOptimizer
 
 from hansa.config import validation
 from hansa.config.schema import ASIDE
@@ -42,7 +34,7 @@ from hansa.config.settings import coerce_fields, plain_value, read_settings
 from hansa.core.capabilities import Capabilities, Feature, check_work
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
-from hansa.core.params import Layout, Params
+from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
@@ -51,15 +43,26 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.learners import metrics as measures
 from hansa.learners.numpy.inputs import check_labels
+from hansa.learners.sklearn_evaluation import (
+    has_probabilities,
+    measure_estimator,
+    predict_probabilities,
+)
+from hansa.learners.sklearn_training import (
+    AUTO_BATCH_SIZE,
+    NETWORKS,
+    SGD_MODELS,
+    SOLVER_MODELS,
+    fit_incrementally,
+    fit_with_solver,
+    flatten_coefficients,
+    load_coefficients,
+    make_initial_network,
+)
 
-_SGD_MODELS = (SGDClassifier, SGDRegressor, Perceptron)
-_NETWORKS = (MLPClassifier, MLPRegressor)
-_SOLVER_MODELS = (LogisticRegression, LinearRegression, Ridge)
 _TREES = re.compile("Tree|Forest|Boost|XGB|LGBM")
 """Matches the names of tree-based estimators, including XGBoost's, LightGBM's and CatBoost's."""
-_ESTIMATORS: dict[str, Any] = {kind.__name__: kind for kind in (*_SGD_MODELS, *_NETWORKS, *_SOLVER_MODELS)}
-_AUTO_BATCH_SIZE = 200
-"""The batch size of scikit-learn's MLPs with ``batch_size="auto"``."""
+_ESTIMATORS: dict[str, Any] = {kind.__name__: kind for kind in (*SGD_MODELS, *NETWORKS, *SOLVER_MODELS)}
 
 
 @final
@@ -75,8 +78,8 @@ class Sklearn:
     (trees, nearest neighbours, ``GaussianNB``, ...) are rejected.
 
     *Guarantees*: one local epoch is bit-identical to the estimator's ``partial_fit`` from the same coefficients with
-    ``random_state=seed(rng)``. A decaying learning rate continues across rounds, as if the party had trained in each.
-    Optimizer moments are reset every round. ``scalars["loss"]`` is the loss after local training.
+    ``random_state=sklearn_training.seed(rng)``. A decaying learning rate continues across rounds, as if the party had
+    trained in each. Optimizer moments are reset every round. ``scalars["loss"]`` is the loss after local training.
 
     ``class_weight`` is set on the estimator. ``"balanced"`` uses each party's local class counts; to balance the global
     distribution, pass explicit weights: ``class_weight={0: 0.6, 1: 3.0}``.
@@ -111,7 +114,7 @@ class Sklearn:
 
     def __post_init__(self) -> None:
         coerce_fields(self, "classes", "epochs")
-        _serialize_estimator(self)
+        _store_by_import_path(self)
         validation.count("Sklearn.epochs", self.epochs)
 
         if self.classes is not None:
@@ -127,9 +130,9 @@ class Sklearn:
     def minibatch_size(self) -> int | None:
         """The rows per gradient step; None for an estimator whose solver uses all rows."""
         estimator = _make_estimator(self)
-        if isinstance(estimator, _NETWORKS):
-            return _AUTO_BATCH_SIZE if estimator.batch_size == "auto" else int(estimator.batch_size)
-        return None if isinstance(estimator, _SOLVER_MODELS) else 1
+        if isinstance(estimator, NETWORKS):
+            return AUTO_BATCH_SIZE if estimator.batch_size == "auto" else int(estimator.batch_size)
+        return None if isinstance(estimator, SOLVER_MODELS) else 1
 
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
@@ -141,12 +144,14 @@ class Sklearn:
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros; for the networks, scikit-learn's own random weights from ``rng``."""
         estimator = _make_estimator(self)
-        features = int(np.prod(example.base[0].shape[1:], dtype=np.int64))
+        all_x, all_y = example.base
+        features = int(np.prod(all_x.shape[1:], dtype=np.int64))
         classes = _count_classes(self, example)
         _validate_examples(_estimator_name(self), example, features, classes)
-        y = _squeeze_column(example.base[1])
-        if isinstance(estimator, _NETWORKS):
-            return _initial_network(estimator, features, classes, y, rng)
+
+        y = _squeeze_column(all_y)
+        if isinstance(estimator, NETWORKS):
+            return make_initial_network(estimator, features, classes, y, rng)
 
         # The shapes are those that scikit-learn's own fit would give.
         if classes is not None:
@@ -154,7 +159,7 @@ class Sklearn:
             tensors = {"coef_": np.zeros((outputs, features)), "intercept_": np.zeros(outputs)}
         elif y.ndim == 1:
             tensors = {"coef_": np.zeros(features), "intercept_": np.zeros(1)}
-        elif isinstance(estimator, _SGD_MODELS):
+        elif isinstance(estimator, SGD_MODELS):
             raise DataError(
                 f"{_estimator_name(self)} has a single output, but the targets have shape {y.shape}; use shape (n,)"
             )
@@ -171,8 +176,9 @@ class Sklearn:
         classes, features = _read_dimensions(self, params)
         x, y = _validate_examples(name, data, features, classes)
         sample_weight = data.normalized_weights()
+
         epochs = self.epochs if work.epochs is None else work.epochs
-        if isinstance(estimator, _SOLVER_MODELS) and epochs > 1:
+        if isinstance(estimator, SOLVER_MODELS) and epochs > 1:
             raise ConfigError(
                 f"the algorithm requests {epochs} epochs, but {name} trains with a single call of fit; request 1"
             )
@@ -182,13 +188,13 @@ class Sklearn:
         with warnings.catch_warnings():
             # Local training stops before convergence by design.
             warnings.simplefilter("ignore", ConvergenceWarning)
-            if isinstance(estimator, _SOLVER_MODELS):
-                fitted = _fit_with_solver(estimator, params, x, y, classes, rng, sample_weight)
+            if isinstance(estimator, SOLVER_MODELS):
+                fitted = fit_with_solver(estimator, params, x, y, classes, rng, sample_weight)
                 steps = 1
             else:
                 earlier_rounds = 0 if self.restarts_schedule else max(work.round - 1, 0)
                 examples_seen = earlier_rounds * epochs * len(x)
-                fitted, steps = _fit_incrementally(
+                fitted, steps = fit_incrementally(
                     estimator,
                     params,
                     x,
@@ -200,8 +206,8 @@ class Sklearn:
                     sample_weight=sample_weight,
                 )
 
-        delta = _flatten_coefficients(fitted, params.layout) - params.flat
-        loss = _measure(fitted, x, y, classes, metrics={}, sample_weight=sample_weight)["loss"]
+        delta = flatten_coefficients(fitted, params.layout) - params.flat
+        loss = measure_estimator(fitted, x, y, classes, metrics={}, sample_weight=sample_weight)["loss"]
         return Update(Tensor(delta), data.total, {"loss": loss, "steps": float(steps)})
 
     def fit_many(
@@ -228,8 +234,8 @@ class Sklearn:
         x, y = _validate_examples(_estimator_name(self), data, features, classes)
         estimator = _make_estimator(self)
 
-        return _measure(
-            fitted=_load_coefficients(estimator, params, classes),
+        return measure_estimator(
+            fitted=load_coefficients(estimator, params, classes),
             x=x,
             y=y,
             classes=classes,
@@ -244,18 +250,19 @@ class Sklearn:
     def to_native(self, params: Params) -> Any:
         """Return an estimator with these coefficients, as if it had been fitted."""
         classes, _ = _read_dimensions(self, params)
-        return _load_coefficients(_make_estimator(self), params, classes)
+        return load_coefficients(_make_estimator(self), params, classes)
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the predicted values; for a classifier log-probabilities of the classes, or its scores."""
         classes, features = _read_dimensions(self, params)
-        fitted = _load_coefficients(_make_estimator(self), params, classes)
+        fitted = load_coefficients(_make_estimator(self), params, classes)
         x = _validate_features(_estimator_name(self), x, features)
         if classes is None:
             return fitted.predict(x)
-        if _has_probabilities(fitted):
-            return np.log(np.maximum(_probabilities(fitted, x), np.finfo(np.float64).tiny))
+        if has_probabilities(fitted):
+            return np.log(np.maximum(predict_probabilities(fitted, x), np.finfo(np.float64).tiny))
 
+        # A binary classifier gives only the score of class 1.
         scores: Array = fitted.decision_function(x)
         return scores if scores.ndim == 2 else np.stack([-scores, scores], axis=1)
 
@@ -264,7 +271,7 @@ class Sklearn:
         estimator = _make_estimator(self)
         if not sklearn.base.is_classifier(estimator):
             return "numbers"
-        if _has_probabilities(estimator):
+        if has_probabilities(estimator):
             return "logits"
         return "scores"
 
@@ -276,7 +283,7 @@ class Sklearn:
             )
 
         estimator = _make_estimator(self)
-        train = estimator.fit if isinstance(estimator, _SOLVER_MODELS) else estimator.partial_fit
+        train = estimator.fit if isinstance(estimator, SOLVER_MODELS) else estimator.partial_fit
         if "sample_weight" not in inspect.signature(train).parameters:
             raise ConfigError(
                 f"{_estimator_name(self)} does not support sample weights in scikit-learn {sklearn.__version__}; install 1.7 or later, or use MLP"
@@ -287,12 +294,6 @@ class Sklearn:
         return 4
 
 
-def seed(rng: Key, epoch: int = 0) -> int:
-    """Return the ``random_state`` of the local ``epoch`` in a training with ``rng``."""
-    key = rng if epoch == 0 else rng.child("epoch", epoch)
-    return int.from_bytes(key.digest[:4], "little")
-
-
 def _check_estimator(estimator: Any, name: str, epochs: int) -> None:
     """Reject invalid settings, and those with which training cannot continue from received coefficients."""
     try:
@@ -300,16 +301,16 @@ def _check_estimator(estimator: Any, name: str, epochs: int) -> None:
     except ValueError as error:
         raise ConfigError(f"invalid parameter for scikit-learn's {name}: {error}") from error
 
-    if isinstance(estimator, _SOLVER_MODELS) and epochs != 1:
+    if isinstance(estimator, SOLVER_MODELS) and epochs != 1:
         raise ConfigError(f"{name} trains with a single call of fit; set Sklearn.epochs to 1")
-    if isinstance(estimator, _NETWORKS) and estimator.solver == "lbfgs":
+    if isinstance(estimator, NETWORKS) and estimator.solver == "lbfgs":
         raise ConfigError(f"{name} has no partial_fit with solver 'lbfgs'; use 'sgd' or 'adam'")
-    if isinstance(estimator, _NETWORKS) and estimator.solver == "sgd" and estimator.learning_rate == "adaptive":
+    if isinstance(estimator, NETWORKS) and estimator.solver == "sgd" and estimator.learning_rate == "adaptive":
         raise ConfigError(
             f"{name}(learning_rate='adaptive') tracks the loss across epochs, which is not kept"
             " between rounds; use 'invscaling' or 'constant'"
         )
-    if isinstance(estimator, (*_SGD_MODELS, *_NETWORKS)) and estimator.early_stopping:
+    if isinstance(estimator, (*SGD_MODELS, *NETWORKS)) and estimator.early_stopping:
         raise ConfigError(f"{name} has no partial_fit with early_stopping; disable it")
     if isinstance(estimator, SGDClassifier | SGDRegressor) and estimator.average:
         raise ConfigError(f"{name}(average=...) keeps a running mean that cannot be aggregated; remove it")
@@ -328,7 +329,7 @@ def _import_path(kind: type) -> str:
     return f"{public_module}:{kind.__name__}"
 
 
-def _serialize_estimator(learner: Sklearn) -> None:
+def _store_by_import_path(learner: Sklearn) -> None:
     """Replace an instance by its name and its settings, so that a plan holds them and its digest covers them."""
     estimator = learner.estimator
     params = dict(learner.params)
@@ -379,7 +380,7 @@ def _make_estimator(learner: Sklearn) -> Any:
 
 def _list_accepted_paths(kind: type) -> list[str]:
     """Return the import paths by which a plan may name this estimator class."""
-    if kind in _NETWORKS:
+    if kind in NETWORKS:
         return [_import_path(kind)]
 
     # 0.1.0 stored an instance by its private module, without settings. A linear model predicts without them.
@@ -427,7 +428,7 @@ def _read_dimensions(learner: Sklearn, params: Params) -> tuple[int | None, int]
     estimator = _make_estimator(learner)
     names = params.layout.names
     shapes = params.layout.shapes
-    is_mlp = isinstance(estimator, _NETWORKS)
+    is_mlp = isinstance(estimator, NETWORKS)
     first_name = "coefs_.0" if is_mlp else "coef_"
     if not names or names[0] != first_name:
         raise ConfigError(f"the parameters do not match {_estimator_name(learner)}: {', '.join(names)}")
@@ -480,163 +481,6 @@ def _validate_features(name: str, raw: Array, features: int) -> Array:
     return x.astype(np.float64, copy=False)
 
 
-def _classes_keyword(classes: int | None) -> dict[str, Array]:
-    """Return the keyword by which a classifier's ``partial_fit`` learns of all classes."""
-    return {} if classes is None else {"classes": np.arange(classes)}
-
-
-def _initialize_mlp(estimator: Any, features: int, outputs: int, classes: int | None, random_state: int) -> Any:
-    """Initialize an MLP with scikit-learn's random weights, by a ``partial_fit`` with a negligible learning rate."""
-    settings = estimator.get_params(deep=False)
-    estimator.set_params(learning_rate_init=1e-300, alpha=0.0, random_state=random_state, batch_size="auto")
-
-    # The targets are placeholders, from which scikit-learn takes the size of the output layer.
-    y: Array
-    if classes is not None:
-        y = np.arange(classes)
-    elif outputs > 1:
-        y = np.zeros((2, outputs))
-    else:
-        y = np.zeros(2)
-    estimator.partial_fit(np.zeros((len(y), features)), y, **_classes_keyword(classes))
-    estimator.set_params(**settings)
-
-    # Force the next partial_fit to create a new optimizer over the weights that are loaded by then.
-    del estimator._optimizer
-    estimator.t_ = 0
-    estimator._no_improvement_count = 0
-    estimator.best_loss_ = np.inf
-
-    return estimator
-
-
-def _initial_network(estimator: Any, features: int, classes: int | None, y: Array, rng: Key) -> Params:
-    """Return an MLP's random initial parameters: the weights of all layers, followed by their biases."""
-    outputs = int(np.prod(y.shape[1:], dtype=np.int64))
-    estimator = _initialize_mlp(estimator, features, outputs, classes, seed(rng))
-    weights = {f"coefs_.{layer}": weight for layer, weight in enumerate(estimator.coefs_)}
-    biases = {f"intercepts_.{layer}": bias for layer, bias in enumerate(estimator.intercepts_)}
-    return Params.of(weights | biases, dtype="float64")
-
-
-def _load_coefficients(estimator: Any, params: Params, classes: int | None) -> Any:
-    """Return the estimator with the coefficients of ``params``, as if it had been fitted."""
-    tensors = {name: tensor.astype(np.float64) for name, tensor in params.tensors().items()}
-    if isinstance(estimator, _NETWORKS):
-        features = params.layout.shapes[0][0]
-        outputs = params.layout.shapes[-1][0]
-        estimator = _initialize_mlp(estimator, features, outputs, classes, random_state=0)
-        expected_shapes = [part.shape for part in (*estimator.coefs_, *estimator.intercepts_)]
-        if expected_shapes != list(params.layout.shapes):
-            raise ConfigError(f"the parameters do not match {estimator}: their shapes are {params.layout.shapes}")
-
-        estimator.coefs_ = [tensors[f"coefs_.{i}"] for i in range(len(estimator.coefs_))]
-        estimator.intercepts_ = [tensors[f"intercepts_.{i}"] for i in range(len(estimator.intercepts_))]
-        return estimator
-
-    estimator.coef_ = tensors["coef_"]
-    estimator.intercept_ = tensors["intercept_"]
-    estimator.n_features_in_ = estimator.coef_.shape[-1]
-    if classes is not None:
-        estimator.classes_ = np.arange(classes)
-    if isinstance(estimator, _SGD_MODELS):
-        estimator.t_ = 1.0  # the count of weight updates, which drives the learning-rate schedule, starts at 1
-
-    return estimator
-
-
-def _fit_incrementally(
-    estimator: Any,
-    params: Params,
-    x: Array,
-    y: Array,
-    classes: int | None,
-    epochs: int,
-    rng: Key,
-    examples_seen: int,
-    sample_weight: Array | None,
-) -> tuple[Any, int]:
-    """Run the local epochs; return the estimator and its step count. ``examples_seen`` advances the rate schedule."""
-    estimator = _resolve_balanced_weights(_load_coefficients(estimator, params, classes), y)
-    estimator.t_ += examples_seen
-
-    batch_size = 1
-    if isinstance(estimator, _NETWORKS):
-        batch_size = _AUTO_BATCH_SIZE if estimator.batch_size == "auto" else estimator.batch_size
-        batch_size = min(batch_size, len(x))
-        estimator.set_params(batch_size=batch_size)
-        if estimator.solver == "sgd" and estimator.learning_rate == "invscaling" and examples_seen:
-            _resume_rate_decay(estimator)
-
-    keywords = _classes_keyword(classes)
-    if sample_weight is not None:
-        keywords["sample_weight"] = sample_weight
-
-    for epoch in range(epochs):
-        estimator.set_params(random_state=seed(rng, epoch))
-        estimator.partial_fit(x, y, **keywords)
-
-    return estimator, epochs * math.ceil(len(x) / batch_size)
-
-
-def _resume_rate_decay(network: Any) -> None:
-    """Give an MLP an optimizer whose learning rate has decayed for the ``t_`` examples that it has seen."""
-    network._optimizer = SGDOptimizer(
-        [*network.coefs_, *network.intercepts_],
-        network.learning_rate_init,
-        network.learning_rate,
-        network.momentum,
-        network.nesterovs_momentum,
-        network.power_t,
-    )
-    network._optimizer.iteration_ends(network.t_)
-
-
-def _fit_with_solver(
-    estimator: Any, params: Params, x: Array, y: Array, classes: int | None, rng: Key, sample_weight: Array | None
-) -> Any:
-    """Return the estimator after one call of ``fit``. Only logistic regression starts from ``params``."""
-    if not isinstance(estimator, LogisticRegression):
-        return estimator.fit(x, y, sample_weight)
-
-    estimator = _resolve_balanced_weights(_load_coefficients(estimator, params, classes), y)
-    estimator.set_params(warm_start=True, random_state=seed(rng))
-
-    # The solver needs an example of every class, so absent classes are padded with rows of weight 0.
-    absent = np.setdiff1d(estimator.classes_, y)
-    if len(absent):
-        weights = np.ones(len(y)) if sample_weight is None else sample_weight
-        sample_weight = np.concatenate([weights, np.zeros(len(absent))])
-        x = np.concatenate([x, np.zeros((len(absent), x.shape[1]))])
-        y = np.concatenate([y, absent])
-
-    return estimator.fit(x, y, sample_weight)
-
-
-def _resolve_balanced_weights(estimator: Any, y: Array) -> Any:
-    """Replace ``class_weight="balanced"``, which fails with ``partial_fit`` or absent classes, by explicit weights.
-
-    This is scikit-learn's formula over the classes present, so the example weights sum to the number of examples.
-    """
-    if estimator.get_params(deep=False).get("class_weight") != "balanced":
-        return estimator
-
-    present, counts = np.unique(y, return_counts=True)
-    weights = len(y) / (len(present) * counts)
-    class_weight = dict.fromkeys(estimator.classes_.tolist(), 1.0)
-    class_weight.update(zip(present.tolist(), weights.tolist(), strict=True))
-    estimator.set_params(class_weight=class_weight)
-    return estimator
-
-
-def _flatten_coefficients(fitted: Any, layout: Layout) -> Array:
-    """Return a fitted estimator's parameters as one vector, in the order of ``layout``."""
-    if isinstance(fitted, _NETWORKS):
-        return np.concatenate([np.ravel(part) for part in (*fitted.coefs_, *fitted.intercepts_)])
-    intercept = np.broadcast_to(np.ravel(fitted.intercept_), layout.shapes[1])
-    return np.concatenate([np.ravel(fitted.coef_), intercept])
-
-
 def _resolve_metrics(learner: Sklearn, estimator: Any) -> dict[str, measures.Metric]:
     """Return the learner's configured metrics, or the defaults."""
     is_regression = not sklearn.base.is_classifier(estimator)
@@ -644,68 +488,5 @@ def _resolve_metrics(learner: Sklearn, estimator: Any) -> dict[str, measures.Met
         return measures.resolved("", ("mse", "mae") if is_regression else ("accuracy",), numbers=is_regression)
 
     specs = (learner.metrics,) if isinstance(learner.metrics, str) else learner.metrics
-    is_calibrated = is_regression or _has_probabilities(estimator)
-    return measures.resolved("Sklearn.metrics", specs, numbers=is_regression, sure=is_calibrated)
-
-
-def _measure(
-    fitted: Any,
-    x: Array,
-    y: Array,
-    classes: int | None,
-    metrics: Mapping[str, measures.Metric],
-    sample_weight: Array | None,
-) -> Metrics:
-    """Return the loss and ``metrics``. With sample weights, the default metrics take the place of ``metrics``."""
-    if sample_weight is not None:
-        return _measure_weighted(fitted, x, y, classes, sample_weight)
-
-    if classes is None:
-        predictions = fitted.predict(x).reshape(y.shape)
-        return {"loss": measures.mse(y, predictions), **measures.measure(metrics, y, predictions, numbers=True)}
-
-    if _has_probabilities(fitted):
-        score = _probabilities(fitted, x)
-        score = score[:, 1] if classes == 2 else score
-        return {"loss": measures.log_loss(y, score), **measures.measure(metrics, y, score)}
-
-    # These scores only rank. Map a binary score monotonically so that its threshold moves from 0 to 0.5.
-    score = fitted.decision_function(x)
-    score = score if score.ndim == 2 else 0.5 + np.arctan(score) / np.pi
-    return {"loss": 1.0 - measures.accuracy(y, score), **measures.measure(metrics, y, score)}
-
-
-def _measure_weighted(fitted: Any, x: Array, y: Array, classes: int | None, sample_weight: Array) -> Metrics:
-    """Return the loss and the default metrics as sample-weighted means."""
-    predicted = fitted.predict(x)
-    if classes is None:
-        errors = (predicted.reshape(y.shape) - y).reshape(len(y), -1)
-        mse = float(np.average(np.square(errors).mean(axis=1), weights=sample_weight))
-        return {"loss": mse, "mse": mse, "mae": float(np.average(np.abs(errors).mean(axis=1), weights=sample_weight))}
-
-    accuracy = float(np.average(predicted == y, weights=sample_weight))
-    if not _has_probabilities(fitted):
-        return {"loss": 1.0 - accuracy, "accuracy": accuracy}
-
-    eps = np.finfo(np.float64).eps
-    label_probs = np.clip(fitted.predict_proba(x)[np.arange(len(y)), y], eps, 1.0 - eps)
-    cross_entropy = float(np.average(-np.log(label_probs), weights=sample_weight))
-    return {"loss": cross_entropy, "accuracy": accuracy}
-
-
-def _probabilities(fitted: Any, x: Array) -> Array:
-    """Return class probabilities whose argmax agrees with ``predict``.
-
-    Far from the decision boundary, an SGDClassifier's probabilities saturate and tie although its scores differ.
-    """
-    probs: Array = fitted.predict_proba(x)
-    predicted = fitted.predict(x)
-    tied = np.flatnonzero(probs.argmax(axis=1) != predicted)
-    probs[tied, predicted[tied]] = probs[tied].max(axis=1) * (1 + 1e-12)
-    return probs
-
-
-def _has_probabilities(fitted: Any) -> bool:
-    if isinstance(fitted, SGDClassifier):
-        return fitted.loss in ("log_loss", "modified_huber")
-    return isinstance(fitted, LogisticRegression | MLPClassifier)
+    allows_probability_metrics = is_regression or has_probabilities(estimator)
+    return measures.resolved("Sklearn.metrics", specs, numbers=is_regression, sure=allows_probability_metrics)

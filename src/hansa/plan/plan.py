@@ -114,19 +114,24 @@ class Plan:
         if errors:
             raise PlanError(errors)
 
+        errors = self._adapt_and_check_parts()
+        if errors:
+            raise PlanError(errors)
+
+    def _adapt_and_check_parts(self) -> list[str]:
+        """Adapt the parts and check the result. Return the plan's own errors, and raise the parts' as ``PlanError``."""
         try:
             self._adapt_parts()
-            errors = self._check_adapted_parts()
+            return self._check_adapted_parts()
         except ConfigError as error:
+            # The stand-in for a bundle's model, which holds only its table, supports less than the model itself would.
             is_bundled_model = self.code and hasattr(self.learner, "table")
             if isinstance(error, PlanError) and not is_bundled_model:
                 raise
+
             note = _BUNDLE_LIMITS if is_bundled_model else ""
             mistakes = error.mistakes if isinstance(error, PlanError) else [str(error)]
             raise PlanError([f"{mistake}{note}" for mistake in mistakes]) from error
-
-        if errors:
-            raise PlanError(errors)
 
     def _set(self, **fields: Any) -> None:
         """Replace fields of the frozen plan while it is being constructed."""
@@ -134,6 +139,7 @@ class Plan:
             object.__setattr__(self, name, value)
 
     def _check_types(self) -> list[str]:
+        """Return an error for each part that is not an instance of its interface."""
         errors = checks.check_type("protocol", self.protocol, Protocol, "FedAvg(...)")
         errors += checks.check_type("learner", self.learner, Learner, "Softmax(...)")
         if self.privacy is not None:
@@ -141,6 +147,7 @@ class Plan:
         return errors + checks.check_aggregation_type(self.aggregation)
 
     def _check_parts(self) -> list[str]:
+        """Return the errors in the learner and the aggregation that show before the parts are adapted."""
         errors = checks.check_learner(self.protocol, self.learner)
         if self.sends_histograms and (self.privacy is not None or self.dp_unit):
             errors.append("pooled_roc_auc sends exact counts, which differential privacy does not cover; use roc_auc")
@@ -221,7 +228,8 @@ class Plan:
         Raises:
             PlanError: the plan is invalid; the error lists every fault with its line.
         """
-        return load(path, tables or {})[0]
+        plan, _ = load(path, tables or {})
+        return plan
 
     def to_toml(self, *, spelling: Spelling = "canonical") -> str:
         """Return the plan as TOML text; loading it gives an equal plan, with the same digest.
@@ -253,7 +261,8 @@ class Plan:
     @property
     def hides_rows(self) -> bool:
         """Whether the plan gives row-level DP, which requires that no row affects the features of another."""
-        return bool(self.protocol.promise) or ("learner" in self.protocol.uses and uses_dp_sgd(self.learner))
+        has_record_level_dp = bool(self.protocol.promise)  # the protocol's own DP guarantee, in prose
+        return has_record_level_dp or ("learner" in self.protocol.uses and uses_dp_sgd(self.learner))
 
     @property
     def dp_unit(self) -> str:

@@ -6,7 +6,7 @@ from Google's ``dp_accounting``.
 
 An *event* (:mod:`hansa.core.privacy.events`) describes a whole run in layers: a noise mechanism, optionally inside
 ``LocalDPEvent``, inside a kind of sampling, inside ``SelfComposed`` for the rounds. A *release* is one output of the
-mechanism. :func:`_to_dp_event` translates an event for the library, whose module the helpers receive as ``dp``.
+mechanism. :mod:`hansa.privacy.event_conversion` takes events apart, and translates them for the library.
 
 References:
     [1] Koskela, Jälkö and Honkela, AISTATS 2020.
@@ -29,15 +29,22 @@ from hansa.core.privacy.events import (
     DPSGDEvent,
     Event,
     GaussianEvent,
-    Laplace,
     LocalDPEvent,
     PoissonSampled,
     PureDPEvent,
-    SampledWithoutReplacement,
     SelfComposed,
     SkellamEvent,
 )
 from hansa.errors import ConfigError, MissingExtra
+from hansa.privacy.event_conversion import (
+    count_releases,
+    equivalent_gaussian_multiplier,
+    remove_sampling,
+    samples_without_replacement,
+    to_dp_event,
+    to_rdp_event,
+    unwrap_release,
+)
 
 _MAX_PLD_EPSILON: Final = 25.0
 """The RDP epsilon from which the PLD accountant is skipped."""
@@ -111,30 +118,31 @@ def account(event: Event, delta: float = 1e-5, method: Literal["pld", "rdp"] = "
 
     dp = _import_dp_accounting()
 
-    release = _unwrap_mechanism(event)
+    # `release` is the event of one round without its sampling, and `mechanism` the noise inside any local DP.
+    release = unwrap_release(event)
     mechanism = release.event if isinstance(release, LocalDPEvent) else release
 
     # Pure DP and some Skellam noise have bounds of their own.
     if isinstance(mechanism, PureDPEvent) and method == "pld":
-        epsilon = _compose_pure(mechanism.epsilon, _count_releases(event), delta)
+        epsilon = _compose_pure(mechanism.epsilon, count_releases(event), delta)
         return Guarantee(epsilon, delta, "replace")
     if isinstance(mechanism, SkellamEvent) and mechanism.rdp_only:
         return Guarantee(_compute_skellam_epsilon(event, delta), delta, "add or remove")
 
     # The bound for sampling without replacement exists only for RDP, under replace-one adjacency.
-    if _samples_without_replacement(event):
+    if samples_without_replacement(event):
         accountant = dp.rdp.RdpAccountant(neighboring_relation=dp.NeighboringRelation.REPLACE_ONE)
-        rdp_event = _to_rdp_event(event, accountant, dp, _REPLACE_ONE_SCALE)
+        rdp_event = to_rdp_event(event, accountant, dp, _REPLACE_ONE_SCALE)
         return Guarantee(_compute_epsilon(accountant, rdp_event, delta), delta, "replace")
 
     # Under local DP everybody sees who takes part, so the guarantee compares two values of one party's update.
     is_local = isinstance(release, LocalDPEvent | PureDPEvent)
     scale = _REPLACE_ONE_SCALE if is_local else _ADD_OR_REMOVE_SCALE
 
-    epsilon = _compute_tightest_epsilon(event, _to_dp_event(event, dp, scale), delta, method)
+    epsilon = _compute_tightest_epsilon(event, to_dp_event(event, dp, scale), delta, method)
     if delta < _MIN_PLD_DELTA:
         accountant = dp.rdp.RdpAccountant()
-        rdp_epsilon = _compute_epsilon(accountant, _to_rdp_event(event, accountant, dp, scale), delta)
+        rdp_epsilon = _compute_epsilon(accountant, to_rdp_event(event, accountant, dp, scale), delta)
         epsilon = min(epsilon, rdp_epsilon)
 
     return Guarantee(
@@ -163,22 +171,22 @@ def account_replacement(event: Event, delta: float = 1e-5) -> Guarantee:
         return guarantee
 
     # ``steps`` is the sensitivity in integer units. Doubling it halves the multiplier, and leaves the noise the same.
-    noise = _unwrap_mechanism(event)
+    noise = unwrap_release(event)
     if isinstance(noise, SkellamEvent) and noise.rdp_only:
         doubled = replace(noise, multiplier=noise.multiplier / 2, steps=2 * noise.steps)
-        guarantee = account(SelfComposed(doubled, _count_releases(event)), delta)
+        guarantee = account(SelfComposed(doubled, count_releases(event)), delta)
         return replace(guarantee, relation="replace")
 
     dp = _import_dp_accounting()
-    unamplified = _to_dp_event(remove_sampling(event), dp, _REPLACE_ONE_SCALE)
+    unamplified = to_dp_event(remove_sampling(event), dp, _REPLACE_ONE_SCALE)
 
     release = event.event if isinstance(event, SelfComposed) else event
     is_sampled_gaussian = isinstance(release, PoissonSampled) and isinstance(release.event, GaussianEvent)
     if is_sampled_gaussian and guarantee.epsilon < _MAX_PLD_EPSILON:
         # This accountant uses the dominating pair above, so the multiplier is not scaled.
-        interval = _choose_interval(_count_releases(event))
+        interval = _choose_interval(count_releases(event))
         accountant = dp.pld.PLDAccountant(dp.NeighboringRelation.REPLACE_ONE, interval)
-        epsilon = _compute_epsilon(accountant, _to_dp_event(event, dp, scale=1.0), delta)
+        epsilon = _compute_epsilon(accountant, to_dp_event(event, dp, scale=1.0), delta)
     else:  # the bound without amplification by sampling always holds
         epsilon = _compute_tightest_epsilon(event, unamplified, delta, "pld")
 
@@ -203,6 +211,7 @@ def reduce_to_gaussian(event: Event) -> GaussianReleases | None:
     probability = 1.0
     rdp_only = isinstance(release, SkellamEvent) and release.rdp_only
 
+    # The patterns bind `multiplier`, and under Poisson sampling also `probability`.
     match release:
         case GaussianEvent(multiplier):
             pass
@@ -211,7 +220,7 @@ def reduce_to_gaussian(event: Event) -> GaussianReleases | None:
         case LocalDPEvent(GaussianEvent(multiplier)):
             multiplier *= _REPLACE_ONE_SCALE
         case SkellamEvent() | DiscreteGaussianEvent():
-            multiplier = _equivalent_gaussian_multiplier(release)
+            multiplier = equivalent_gaussian_multiplier(release)
         case Correlated():
             multiplier = release.multiplier / release.correlation.sensitivity(count, release.separation)
             count = 1
@@ -252,19 +261,6 @@ def account_sampled(releases: Sequence[tuple[float, float, int]], delta: float, 
     return _compute_epsilon(dp.pld.PLDAccountant(relation, interval), composed, delta)
 
 
-def remove_sampling(event: Event) -> Event:
-    """Return the event of a party that is known to be in every sampled cohort.
-
-    >>> print(remove_sampling(SelfComposed(PoissonSampled(GaussianEvent(1.0), 0.01), 3)))
-    Gaussian noise with multiplier 1, 3 times
-    """
-    if isinstance(event, SelfComposed):
-        return SelfComposed(remove_sampling(event.event), event.times)
-    if isinstance(event, PoissonSampled | SampledWithoutReplacement):
-        return remove_sampling(event.event)
-    return event
-
-
 def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
     """Return an upper bound on the event's Rényi divergence at each order. RDP composes by addition.
 
@@ -273,14 +269,14 @@ def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
     """
     dp = _import_dp_accounting()
 
-    release = _unwrap_mechanism(event)
+    release = unwrap_release(event)
     mechanism = release.event if isinstance(release, LocalDPEvent) else release
     if isinstance(mechanism, PureDPEvent):
         # Bun and Steinke, "Concentrated Differential Privacy", TCC 2016.
         epsilon = mechanism.epsilon
-        return tuple(_count_releases(event) * min(epsilon, order * epsilon**2 / 2) for order in orders)
+        return tuple(count_releases(event) * min(epsilon, order * epsilon**2 / 2) for order in orders)
 
-    without_replacement = _samples_without_replacement(event)
+    without_replacement = samples_without_replacement(event)
     if without_replacement:
         relation = dp.NeighboringRelation.REPLACE_ONE
     else:
@@ -290,7 +286,7 @@ def divergences(event: Event, orders: Sequence[int]) -> tuple[float, ...]:
     scale = _REPLACE_ONE_SCALE if uses_replace_one else _ADD_OR_REMOVE_SCALE
 
     accountant = dp.rdp.RdpAccountant(orders, relation)
-    accountant.compose(_to_rdp_event(event, accountant, dp, scale))
+    accountant.compose(to_rdp_event(event, accountant, dp, scale))
     return tuple(float(divergence) for divergence in accountant.rdp)
 
 
@@ -311,13 +307,13 @@ def _compute_skellam_epsilon(event: Event, delta: float) -> float:
 
         RDP(a) <= a D_2^2 / (2 mu) + ((2a - 1) D_2^2 + 6 D_1) / (4 mu^2) <= a D_2^2 / (2 mu) * (1 + 2.25 / mu)
 
-    The Gaussian mechanism of :func:`_equivalent_gaussian_multiplier` has a larger RDP than that, so its curve bounds
+    The Gaussian mechanism of :func:`equivalent_gaussian_multiplier` has a larger RDP than that, so its curve bounds
     this one at integer orders. The parties know the cohort, so sampling amplifies nothing.
     """
     from dp_accounting import rdp
 
-    per_release = divergences(_unwrap_mechanism(event), INTEGER_ORDERS)
-    curve = [_count_releases(event) * divergence for divergence in per_release]
+    per_release = divergences(unwrap_release(event), INTEGER_ORDERS)
+    curve = [count_releases(event) * divergence for divergence in per_release]
     epsilon, _ = rdp.compute_epsilon(INTEGER_ORDERS, curve, delta)
     return float(epsilon)
 
@@ -339,7 +335,7 @@ def _compute_tightest_epsilon(event: Event, dp_event: Any, delta: float, method:
         if rdp_epsilon >= _MAX_PLD_EPSILON:
             return rdp_epsilon
 
-    accountant = pld.PLDAccountant(value_discretization_interval=_choose_interval(_count_releases(event)))
+    accountant = pld.PLDAccountant(value_discretization_interval=_choose_interval(count_releases(event)))
     return _compute_epsilon(accountant, dp_event, delta)
 
 
@@ -372,74 +368,3 @@ def _choose_interval(releases: int) -> float:
     """Return the PLD discretization interval. The error grows with its square and with the number of releases."""
     interval = 0.01 / math.sqrt(releases)
     return min(_MAX_INTERVAL, max(_MIN_INTERVAL, interval))
-
-
-def _count_releases(event: Event) -> int:
-    """Return the number of releases in ``event``."""
-    if isinstance(event, SelfComposed):
-        return event.times * _count_releases(event.event)
-    return event.steps if isinstance(event, DPSGDEvent) else 1
-
-
-def _samples_without_replacement(event: Event) -> bool:
-    """Return whether ``event`` samples without replacement, whose amplification bound needs replace-one adjacency."""
-    if isinstance(event, SelfComposed | PoissonSampled):
-        return _samples_without_replacement(event.event)
-    return isinstance(event, SampledWithoutReplacement)
-
-
-def _unwrap_mechanism(event: Event) -> Event:
-    """Return the base mechanism of ``event``, without subsampling and composition."""
-    if isinstance(event, SelfComposed | PoissonSampled | SampledWithoutReplacement):
-        return _unwrap_mechanism(event.event)
-    return event
-
-
-def _to_rdp_event(event: Event, accountant: Any, dp: Any, scale: float) -> Any:
-    """Convert ``event`` for an RDP accountant, giving up amplification by sampling where it has no bound, as for Laplace."""
-    dp_event = _to_dp_event(event, dp, scale)
-    if accountant.supports(dp_event):
-        return dp_event
-    return _to_dp_event(remove_sampling(event), dp, scale)
-
-
-def _to_dp_event(event: Event, dp: Any, scale: float) -> Any:
-    """Convert ``event`` to a ``dp_accounting`` event, multiplying each noise multiplier by ``scale``."""
-    match event:
-        case GaussianEvent(multiplier):
-            return dp.GaussianDpEvent(scale * multiplier)
-        case SkellamEvent() | DiscreteGaussianEvent():
-            return dp.GaussianDpEvent(scale * _equivalent_gaussian_multiplier(event))
-        case PureDPEvent(epsilon):
-            # Bun and Steinke, "Concentrated Differential Privacy", TCC 2016. Already stated for replacement: no factor.
-            return dp.ZCDpEvent(epsilon**2 / 2)
-        case LocalDPEvent(inner):
-            return _to_dp_event(inner, dp, scale)
-        case DPSGDEvent(multiplier, probability, steps):
-            noise = dp.GaussianDpEvent(scale * multiplier)
-            return dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(probability, noise), steps)
-        case Laplace(multiplier):
-            return dp.LaplaceDpEvent(scale * multiplier)
-        case PoissonSampled(inner, probability):
-            return dp.PoissonSampledDpEvent(probability, _to_dp_event(inner, dp, scale))
-        case SampledWithoutReplacement(inner, cohort, population):
-            return dp.SampledWithoutReplacementDpEvent(population, cohort, _to_dp_event(inner, dp, scale))
-        case SelfComposed(Correlated(multiplier, correlation, separation), times):
-            # The whole run is a single Gaussian mechanism on C x (Denisov et al., NeurIPS 2022).
-            return dp.GaussianDpEvent(scale * multiplier / correlation.sensitivity(times, separation))
-        case Correlated():
-            return _to_dp_event(SelfComposed(event, 1), dp, scale)
-        case SelfComposed(inner, times):
-            return dp.SelfComposedDpEvent(_to_dp_event(inner, dp, scale), times)
-
-
-def _equivalent_gaussian_multiplier(noise: SkellamEvent | DiscreteGaussianEvent) -> float:
-    """Return the multiplier of a Gaussian mechanism that is no more private than this Skellam or discrete Gaussian one.
-
-    Up to a statistical distance of 10^-32 per coordinate, either noise with standard deviation sigma equals Gaussian
-    noise of variance sigma^2 - 7 sigma followed by randomized rounding to integers. The input is an integer, so the
-    rounding is post-processing. The rounding kernel's characteristic function is the quotient of those of the two
-    noises; the tests compute it.
-    """
-    sigma = noise.multiplier * noise.steps  # in integer units
-    return noise.multiplier * math.sqrt(max(1 - 7 / sigma, 0.0))

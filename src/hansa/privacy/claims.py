@@ -23,9 +23,10 @@ from hansa.core.terms import Terms
 from hansa.errors import MissingExtra
 from hansa.plan import Plan
 from hansa.privacy import phrases
-from hansa.privacy.accountant import account, account_replacement, reduce_to_gaussian, remove_sampling
+from hansa.privacy.accountant import account, account_replacement, reduce_to_gaussian
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.dp_sgd import DPSGDConfig
+from hansa.privacy.event_conversion import remove_sampling
 
 _DEFAULT_DELTA: Final = 1e-5
 _REAL_PEERS: Final = (

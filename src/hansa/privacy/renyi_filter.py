@@ -36,7 +36,8 @@ from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import Adjacency
 from hansa.core.privacy.events import Correlated, DiscreteGaussianEvent, LocalDPEvent, PureDPEvent, SkellamEvent
 from hansa.core.privacy.relation import Relation, apply_group_privacy, count_steps
-from hansa.privacy.accountant import account, divergences, remove_sampling
+from hansa.privacy.accountant import account, divergences
+from hansa.privacy.event_conversion import remove_sampling
 
 ORDERS: Final = (*range(2, 65), 80, 96, 128, 192, 256, 512)
 """The RDP orders of an :class:`Expense`."""

@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, final
+from typing import Any, Literal, NamedTuple, TypeAlias, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -49,6 +49,18 @@ from hansa.plan import Plan
 
 OpenState: TypeAlias = Callable[[], Path]
 """Returns the folder for the app's new state, and creates it on the first call."""
+
+
+class _StateFolders(NamedTuple):
+    """Where one call of the app reads and writes its ``context.state``.
+
+    Args:
+        previous: the folder of its earlier state; None if it has none.
+        open_new: gives the folder for its new state; None discards that state.
+    """
+
+    previous: Path | None = None
+    open_new: OpenState | None = None
 
 
 @final
@@ -112,9 +124,16 @@ class Flower:
     def __post_init__(self) -> None:
         coerce_fields(self, "program", "round_keys", "buffers")
         check_roles("Flower.roles", self.roles)
-        if (self.app is not None) == bool(self.program):  # both or neither
+        self._check_code_settings()
+        self._check_configs()
+
+    def _check_code_settings(self) -> None:
+        """Check the settings that name the user's code: ``app``, ``program`` and ``initial``."""
+        has_app = self.app is not None
+        has_program = bool(self.program)
+        if has_app == has_program:
             raise ConfigError("Flower needs either app, to run in Hansa's process, or program, for its own environment")
-        if self.program and not self.program.replace("-", "_").isidentifier():
+        if has_program and not self.program.replace("-", "_").isidentifier():
             raise ConfigError(f"Flower.program must name a [programs.NAME] table, not {self.program!r}")
 
         for name in ("app", "initial"):
@@ -123,6 +142,8 @@ class Flower:
             if not (value is None or callable(value) or is_reference):
                 raise ConfigError(f"Flower.{name} must be callable or named as 'package.module:name', not {value!r}")
 
+    def _check_configs(self) -> None:
+        """Check that the configs hold only values that Flower's messages can carry, and that schedules are lists."""
         for name in ("run_config", "train_config", "evaluate_config"):
             for key, value in getattr(self, name).items():
                 if not isinstance(value, int | float | str | list):
@@ -214,7 +235,8 @@ class Flower:
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the model that ``initial`` builds; without it an empty one, which :meth:`adopt` replaces."""
-        if self.initial is None or (self.code is not None and self.code.bundle is None):
+        lacks_bundle_files = self.code is not None and self.code.bundle is None  # as in a plan that was received
+        if self.initial is None or lacks_bundle_files:
             return Params.of({})
 
         with importing(self.code):
@@ -269,12 +291,15 @@ class Flower:
             check_work(self, replace(work, initial_params=None))
 
         start = params if work.initial_params is None else params.replaced(work.initial_params)
-        before = unpack_arrays(start)
+        sent = unpack_arrays(start)
         request = self._make_request("train", params, data, work.round, _draw_seed(rng))
-        reply = self._call_and_commit(request, data, before)
+        reply = self._call_and_commit(request, data, sent)
+
+        # Some algorithms ask for the trained model itself instead of its change.
+        origin = None if work.returns_model else sent
+        delta = _compute_delta(start, origin, reply.arrays)
 
         # The trainable parameters come first in the vector, and the running statistics after them.
-        delta = _compute_delta(start, None if work.returns_model else before, reply.arrays)
         if statistics_only:
             delta[: params.layout.trained] = 0
         if self.keeps_statistics and not work.statistics:
@@ -293,12 +318,13 @@ class Flower:
         if round == 0:  # Flower never has clients evaluate the initial model, so an app may rely on its state
             return {"examples": 0.0}
 
-        state = None
-        if site is not None:  # the state after this round's training
-            state = site.find_state(before=None if round is None else round + 1)
+        state = _StateFolders()
+        if site is not None:  # the app reads its state from after this round's training
+            next_round = None if round is None else round + 1
+            state = _StateFolders(previous=site.find_state(before=next_round))
 
         request = self._make_request("evaluate", params, data, round or 0, seed=0)
-        reply = self._call(request, data, unpack_arrays(params), state, open_state=None)
+        reply = self._call(request, data, unpack_arrays(params), state)
         return _strip_prefix("eval_", reply.metrics) | {"examples": reply.weight}
 
     def fit_many(
@@ -362,28 +388,18 @@ class Flower:
         """Call the app with its state from before the round, and commit its new state unless the call fails."""
         site = data.site
         if site is None:
-            return self._call(request, data, arrays, state=None, open_state=None)
+            return self._call(request, data, arrays, _StateFolders())
 
         # Round 0 is training outside any round, which starts from the latest state.
-        state = site.find_state(before=request.round or None)
+        previous = site.find_state(before=request.round or None)
         with ExitStack() as stack:
-            open_state = _open_state_lazily(stack, site, request.round)
-            return self._call(request, data, arrays, state, open_state)
+            state = _StateFolders(previous, open_new=_open_state_lazily(stack, site, request.round))
+            return self._call(request, data, arrays, state)
 
-    def _call(
-        self,
-        request: Request,
-        data: Examples,
-        arrays: dict[str, Array],
-        state: Path | None,
-        open_state: OpenState | None,
-    ) -> Reply:
-        """Send the app a request with the model's ``arrays``, and return its checked reply.
-
-        ``state`` is the folder of its earlier state, if any. Without ``open_state``, its new state is discarded.
-        """
+    def _call(self, request: Request, data: Examples, arrays: dict[str, Array], state: _StateFolders) -> Reply:
+        """Send the app a request with the model's ``arrays``, and return its checked reply."""
         if self.programs:
-            return self._call_program(request, data, arrays, state, open_state)
+            return self._call_program(request, data, arrays, state)
         if importlib.util.find_spec("flwr") is None:
             raise ConfigError(
                 "Flower.app needs flwr in Hansa's environment (see docs/migrate.md); install it, or set program to run"
@@ -391,19 +407,12 @@ class Flower:
             )
 
         try:
-            reply = call_app(_load("app", self.app), request, arrays, state, open_state)
+            reply = call_app(_load("app", self.app), request, arrays, state.previous, state.open_new)
             return _check_reply(request, arrays, reply)
         except ClientAppError as error:
             raise RunError(str(error)) from None
 
-    def _call_program(
-        self,
-        request: Request,
-        data: Examples,
-        arrays: dict[str, Array],
-        state: Path | None,
-        open_state: OpenState | None,
-    ) -> Reply:
+    def _call_program(self, request: Request, data: Examples, arrays: dict[str, Array], state: _StateFolders) -> Reply:
         """Do as :meth:`_call` does, for an app that runs in the party's subprocess."""
         site = data.site
         if site is None or (self.code is None and self.program not in site.run.programs):
@@ -423,7 +432,7 @@ class Flower:
             "options": {},
             "flower": asdict(request),
         }
-        with self._processes[site.folder].request(header, arrays, state) as answer:
+        with self._processes[site.folder].request(header, arrays, state.previous) as answer:
             returned = {name: answer.file.get_tensor(name) for name in answer.header["dtypes"]}
             reply = Reply(returned, answer.header["examples"], answer.header["metrics"])
             try:
@@ -431,8 +440,8 @@ class Flower:
             except ClientAppError as error:
                 raise Fault("sent an invalid reply", str(error)) from None
 
-            if open_state is not None and any(answer.state.iterdir()):
-                shutil.copytree(answer.state, open_state(), dirs_exist_ok=True)
+            if state.open_new is not None and any(answer.state.iterdir()):
+                shutil.copytree(answer.state, state.open_new(), dirs_exist_ok=True)
 
         return reply
 
@@ -472,8 +481,10 @@ def _load(setting: str, reference: Any) -> Any:
     if not isinstance(reference, str):
         return reference
     try:
-        attributes = reference.partition(":")[2].split(".")
-        return functools.reduce(getattr, attributes, registry.module_of(reference))
+        value: Any = registry.module_of(reference)
+        for attribute in reference.partition(":")[2].split("."):
+            value = getattr(value, attribute)
+        return value
     except (ImportError, AttributeError) as error:
         raise ConfigError(f"Flower.{setting} {reference!r} cannot be imported: {error}") from error
 

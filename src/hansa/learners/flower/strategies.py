@@ -155,6 +155,22 @@ def map_strategy(start: Start, parties: int, ignore_overrides: bool) -> Tables:
     notes = _check_built_in(strategy, ignore_overrides)
     if wrapper is not None:
         notes += _check_built_in(wrapper, ignore_overrides)
+    _require_supported(start, wrapper)
+
+    tables = Tables(_map_rounds(start, parties), _map_configs(start), notes=notes)
+    _MAPPERS[strategy.base](start, tables)
+    if wrapper is not None:
+        _map_dp(start, tables)
+    if start.secagg_max_weight is not None:
+        _map_secagg(start.secagg_max_weight, tables)
+
+    tables.notes += _list_app_notes(start)
+    return tables
+
+
+def _require_supported(start: Start, wrapper: Strategy | None) -> None:
+    """Check that the app has no server components of its own, and a known strategy inside at most one known wrapper."""
+    strategy = start.core
     if start.custom:
         raise ConfigError(
             f"the ServerApp uses its own {' and '.join(start.custom)}, which Hansa cannot run; remove it and import"
@@ -165,26 +181,22 @@ def map_strategy(start: Start, parties: int, ignore_overrides: bool) -> Tables:
     if wrapper is not None and (wrapper.base not in _WRAPPERS or wrapper.inner is not strategy):
         raise _make_unsupported_error(wrapper)
 
-    tables = Tables(_map_rounds(start, parties), _map_configs(start), notes=notes)
-    _MAPPERS[strategy.base](start, tables)
-    if wrapper is not None:
-        _map_dp(start, tables)
-    if start.secagg_max_weight is not None:
-        _map_secagg(start.secagg_max_weight, tables)
 
+def _list_app_notes(start: Start) -> list[str]:
+    """Return the notes on the app's central evaluation, its mods and its model's running statistics."""
+    notes = []
     if start.evaluates_centrally:
-        tables.notes.append(_CALLBACK_NOTES["evaluate_fn"])
+        notes.append(_CALLBACK_NOTES["evaluate_fn"])
     for mod in start.mods:
         if mod.startswith("secagg"):
-            tables.notes.append(
+            notes.append(
                 f"remove {mod} from the ClientApp: it expects Flower's SecAgg messages, and secure_sum replaces it"
             )
-    if start.has_statistics and strategy.base not in _IGNORES_ROLES:
-        tables.notes.append(
-            f"Flower's {strategy.base} treats running statistics as weights; Hansa aggregates them separately"
-        )
 
-    return tables
+    base = start.core.base
+    if start.has_statistics and base not in _IGNORES_ROLES:
+        notes.append(f"Flower's {base} treats running statistics as weights; Hansa aggregates them separately")
+    return notes
 
 
 def _check_built_in(strategy: Strategy, ignore_overrides: bool) -> list[str]:
@@ -244,11 +256,13 @@ def _map_rounds(start: Start, parties: int) -> dict[str, Any]:
         "deadline": float(start.timeout or _DEFAULT_TIMEOUT),
     }
 
+    # A quorum of 0 stands for a strategy that accepts any number of failures, and leaves the protocol's default.
     default_quorum = 0 if strategy.settings.get("accept_failures", True) else 1
     quorum = strategy.settings.get("completion_rate_fit", default_quorum)
     if quorum:
         protocol["quorum"] = float(quorum)
 
+    # `every` = 0 switches off the evaluation on a central test set. Flower's clients evaluate after every round.
     if evaluate_fraction:
         protocol["evaluation"] = {"every": 0, "parties": evaluators, "parties_every": 1}
     else:
@@ -344,6 +358,7 @@ def _map_krum(start: Start, tables: Tables) -> None:
     if not byzantine:
         raise ConfigError(f"{strategy.name} is set to tolerate 0 malicious nodes; set at least 1, or use FedAvg")
 
+    # The number of updates that Krum keeps has a different name in each API.
     selected = strategy.settings.get("num_nodes_to_select", strategy.settings.get("num_clients_to_keep", 0))
     if strategy.base == "Bulyan":
         name = "bulyan"
@@ -452,3 +467,4 @@ _IGNORES_ROLES: Final = frozenset({"FedAvg", "FaultTolerantFedAvg", "FedProx", "
 _WRAPPERS: Final = frozenset(
     f"DifferentialPrivacy{side}Side{kind}Clipping" for side in ("Server", "Client") for kind in ("Fixed", "Adaptive")
 )
+"""Flower's four DP strategies, each of which wraps another strategy."""
