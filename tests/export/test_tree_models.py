@@ -21,7 +21,7 @@ from hansa.errors import ConfigError
 from hansa.export import export, to_lightgbm, to_xgboost
 from hansa.learners import BoostedTrees, Softmax
 from hansa.learners.boosting.binning import Bins
-from hansa.learners.boosting.boosted_trees import encode_trees
+from hansa.learners.boosting.encoding import encode_trees
 from hansa.learners.boosting.gradient_boosting import GradientBoosting, Trees
 
 RNG = np.random.default_rng(3)

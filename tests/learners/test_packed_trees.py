@@ -9,7 +9,7 @@ from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.errors import ConfigError
 from hansa.learners import BoostedTrees, GradientBoosting
-from hansa.learners.boosting.boosted_trees import append_trees, decode_trees, encode_trees
+from hansa.learners.boosting.encoding import append_trees, decode_trees, encode_trees
 from hansa.learners.boosting.grower import Tree
 from hansa.learners.boosting.packed_trees import ScoreCache
 

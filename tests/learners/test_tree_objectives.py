@@ -15,8 +15,8 @@ from hansa.core.examples import Examples
 from hansa.errors import HansaError
 from hansa.export import to_lightgbm, to_xgboost
 from hansa.learners import BoostedTrees, GradientBoosting, LightGBM, XGBoost
-from hansa.learners.boosting.boosted_trees import encode_trees
 from hansa.learners.boosting.concordance import compute_c_index
+from hansa.learners.boosting.encoding import encode_trees
 from hansa.learners.boosting.losses import LOSSES
 
 RNG, ROWS = np.random.default_rng(1), 600

@@ -9,7 +9,7 @@ import hansa as hs
 from hansa.aggregation.secure import secagg
 from hansa.aggregation.secure.messages import Masked
 from hansa.aggregation.statistics.exact_sum import ExactSum
-from hansa.horizontal.gbdt import client, server
+from hansa.horizontal.gbdt import client, summation
 from hansa.horizontal.gbdt.tasks import make_exact_sum
 from hansa.simulation import FaultPlan
 from hansa.testing import laws
@@ -33,7 +33,7 @@ def train(plan, data, **settings):
 
 
 def use_limbs(monkeypatch):
-    for module in (client, server):
+    for module in (client, summation):
         monkeypatch.setattr(module, "make_exact_sum", lambda *args: replace(make_exact_sum(*args), integers=False))
 
 
@@ -81,8 +81,8 @@ def test_value_out_of_range_is_rejected(value, monkeypatch):
 
 
 def test_client_rejects_quorum_below_the_plan(monkeypatch):
-    make_header = server._Server._make_task_header
-    monkeypatch.setattr(server._Server, "_make_task_header", lambda *args: make_header(*args)._replace(quorum=3))
+    make_header = summation.Summation.make_task_header
+    monkeypatch.setattr(summation.Summation, "make_task_header", lambda *args: make_header(*args)._replace(quorum=3))
     run = hs.simulate(make_plan(), make_data())
     assert run.status == "failed" and "MessageRefused" in run.cause
 

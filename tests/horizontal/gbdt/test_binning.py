@@ -13,7 +13,7 @@ from hansa.horizontal.gbdt.tasks import BinTask
 from hansa.horizontal.gbdt.value_grid import make_first_thresholds
 from hansa.learners import BoostedTrees, GradientBoosting
 from hansa.learners.boosting.binning import Bins
-from hansa.learners.boosting.boosted_trees import encode_trees
+from hansa.learners.boosting.encoding import encode_trees
 
 RNG, ROWS = np.random.default_rng(0), 3000
 NORMAL, UNIFORM, WEEK = RNG.normal(size=ROWS), RNG.random(ROWS), RNG.integers(0, 7, ROWS)

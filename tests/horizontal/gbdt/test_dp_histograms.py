@@ -20,7 +20,7 @@ from hansa.horizontal.gbdt.dp_histograms import HistogramNoise
 from hansa.horizontal.gbdt.server import FederatedGBDT
 from hansa.horizontal.gbdt.tasks import LeafTask
 from hansa.learners import BoostedTrees
-from hansa.learners.boosting.boosted_trees import encode_trees
+from hansa.learners.boosting.encoding import encode_trees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import PRECISION, Tree
 from hansa.privacy.statement import statement

@@ -19,7 +19,7 @@ from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask
 from hansa.horizontal.gbdt.server import FederatedGBDT
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask
 from hansa.learners import BoostedTrees, GradientBoosting
-from hansa.learners.boosting.boosted_trees import decode_trees as read
+from hansa.learners.boosting.encoding import decode_trees as read
 from hansa.privacy.statement import statement
 from hansa.simulation import Crash, FaultPlan, Run
 from hansa.testing import FakeParty, laws, regression

@@ -28,7 +28,7 @@ from hansa.deployment.process.spool import Spool
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.worker_messages import Result
 from hansa.deployment.worker import binding, signatures
-from hansa.deployment.worker.setup import add_dp_unit
+from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import ConfigError
 from hansa.plan import Plan
 
@@ -215,7 +215,7 @@ def _build_personal_model(stored: owner_messages.KeptList, folder: Path, spool: 
             f"{name} fine-tunes the global model on the party's data, but node.toml no longer binds that dataset"
         )
 
-    shard = binding.load_serialized(add_dp_unit(stored.data, plan), many=True)
+    shard = binding.load_serialized(add_plan_entries(stored.data, plan), many=True)
     return role.tuned(global_model, shard.train, public_rng(plan.seed, stored.party, "tune", global_model.round))
 
 

@@ -102,9 +102,10 @@ INHERITED_ENV: Final = (
 """Patterns of the environment variables that a worker inherits. Others may hold secrets."""
 _SECRET_NAME: Final = re.compile(r"(TOKEN|KEY|SECRET|PASSWORD|CREDENTIALS?)(_|$)")
 _URL_WITH_PASSWORD: Final = re.compile(r"[^/@]*(//[^/@]*)?:[^/@]*@")
+"""Matches the start of ``[scheme://]user:password@host``."""
 LOAD_TIMEOUT: Final = 120.0
 """Timeout in seconds for parsing a plan, which may import a large library."""
-_BUFFER: Final = 1 << 20
+_READ_BUFFER_BYTES: Final = 1 << 20
 _MESSAGES_PER_YIELD: Final = 64
 """Messages handled before yielding to the event loop. The read buffer can hold thousands."""
 _EXIT_GRACE: Final = 0.5
@@ -187,7 +188,7 @@ class Workers:
             DataError: the data cannot be used; the message gives the reason.
             StoreError: no process can be started.
         """
-        reply = await self._request(Measure(dict(data)), Measured, None)
+        reply = await self._request(Measure(dict(data)), Measured, seconds=None)
         if isinstance(reply, Measured):
             return reply
         raise DataError(reply)
@@ -212,7 +213,7 @@ class Workers:
             return reply
 
         child.discard()
-        await child.ended()
+        await child.reap()
         if isinstance(reply, Unusable):
             return reply.reason
 
@@ -230,15 +231,17 @@ class Workers:
             StoreError: no process can be started.
         """
         child = await self._take_child()
-        if self._groups is not None and setup.memory and self._groups.limit(child.process.pid, setup.memory):
-            setup = replace(setup, memory=0)  # the cgroup enforces the limit, so the worker need not
+        if self._groups is not None and setup.memory:
+            is_limited = self._groups.limit(child.process.pid, setup.memory)
+            if is_limited:
+                setup = replace(setup, memory=0)  # the cgroup enforces the limit, so the worker need not
 
-        worker = Worker(child, setup, receive, self._ended)
+        worker = Worker(child, setup, receive, forget=self._forget_worker)
         self._started.add(worker)
         self.warm()
         return worker
 
-    def _ended(self, worker: Worker) -> None:
+    def _forget_worker(self, worker: Worker) -> None:
         """Forget a worker whose process has ended, and its cgroup."""
         self._started.discard(worker)
         if self._groups is not None:
@@ -246,15 +249,15 @@ class Workers:
 
     async def close(self) -> None:
         """Kill all workers."""
-        waiting = self._spare_tasks
+        spare_tasks = self._spare_tasks
         self._spare_tasks = []
         for worker in list(self._started):
-            await worker.stop(0.0)
+            await worker.stop(grace=0.0)
 
-        for child in await asyncio.gather(*waiting, return_exceptions=True):
+        for child in await asyncio.gather(*spare_tasks, return_exceptions=True):
             if isinstance(child, _Child):
                 child.kill()
-                await child.ended()
+                await child.reap()
                 child.writer.close()
 
     async def _take_child(self) -> _Child:
@@ -278,7 +281,7 @@ class Workers:
                 start_new_session=True,
                 env=self._environment,
             )
-            reader, writer = await asyncio.open_connection(sock=parent_socket, limit=_BUFFER)
+            reader, writer = await asyncio.open_connection(sock=parent_socket, limit=_READ_BUFFER_BYTES)
         except OSError as error:
             parent_socket.close()
             raise StoreError(f"cannot start a worker: {error.strerror or error}") from None
@@ -307,7 +310,7 @@ class _Child:
         self.kill()
         self.writer.close()
 
-    async def ended(self) -> int:
+    async def reap(self) -> int:
         """Wait for the end of the process and kill its children, which would hold the pipe open; return its status."""
         status = await self.process.wait()
         self.kill()
@@ -322,8 +325,8 @@ class Worker:
         self._child = child
         self._receive: Receiver | None = receive  # None once the worker is stopped
         self._forget = forget  # tells the pool that the process has ended
-        self._failure_reason = ""
-        self._grace = _EXIT_GRACE
+        self._failure_reason = ""  # why this handle killed the process, if it did
+        self._grace = _EXIT_GRACE  # how long ``_listen`` lets the process outlive its pipe; ``stop`` sets it too
         pipe.write(child.writer, setup)
         self._listening = asyncio.get_running_loop().create_task(self._listen(), name=f"worker {setup.party}")
 
@@ -365,7 +368,7 @@ class Worker:
 
     async def _listen(self) -> None:
         """Pass on the worker's reports until its pipe ends. Then reap the process, and report its loss."""
-        ended = asyncio.get_running_loop().create_task(self._child.ended())
+        reaping = asyncio.get_running_loop().create_task(self._child.reap())
         since_yield = 0
         try:
             while (frame := await pipe.read(self._child.reader)) is not None:
@@ -381,10 +384,10 @@ class Worker:
             self._child.kill()
         finally:
             # The pipe normally ends just before the process; a process that closed its pipe and runs on is killed.
-            await asyncio.wait([ended], timeout=self._grace)
-            if not ended.done():
+            await asyncio.wait([reaping], timeout=self._grace)
+            if not reaping.done():
                 self._child.kill()
-            status = await ended
+            status = await reaping
             self._child.writer.close()
             self._forget(self)
 

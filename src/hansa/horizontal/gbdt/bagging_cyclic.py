@@ -22,7 +22,8 @@ from hansa.core.protocol import Numbered
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
-from hansa.learners.boosting.boosted_trees import BoostedTrees, encode_without_covers
+from hansa.learners.boosting.boosted_trees import BoostedTrees
+from hansa.learners.boosting.encoding import encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree

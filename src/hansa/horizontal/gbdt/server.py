@@ -3,8 +3,8 @@
 1. Setup. Clients count their values up to the server's thresholds until these resolve each feature's bins; see
    :mod:`hansa.horizontal.gbdt.value_grid`.
 2. Boosting. For each new leaf, every client builds a histogram of (gradient, Hessian, count) per feature and bin. The
-   server aggregates the histograms and picks splits as a centralized booster would. With the Cox loss, a round starts
-   with the risk-set sums on a grid of times; with the absolute error, it ends with a search for each leaf's median.
+   server aggregates the histograms and picks splits as a centralized booster would; see
+   :mod:`hansa.horizontal.gbdt.histogram_round`.
 
 :mod:`hansa.horizontal.gbdt.client` has the client side.
 
@@ -15,18 +15,14 @@ Breiman, "Random forests", Machine Learning 45, 2001 (row subsampling per tree, 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, Final, NamedTuple, final
+from typing import Any, ClassVar, Final, final
 
-import numpy as np
 from msgspec.structs import replace as replaced
 
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import is_noisy, require_linear
-from hansa.aggregation.statistics.quantile_search import QuantileSearch
-from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
@@ -34,11 +30,10 @@ from hansa.core.capabilities import TRAINING_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import Party, broadcast, get_initial_model
+from hansa.core.party import Party, get_initial_model
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
-from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
@@ -53,20 +48,14 @@ from hansa.horizontal.engine.evaluation import (
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, gather_trees
 from hansa.horizontal.gbdt.client import RowScores, run_histogram_client, run_tree_client
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, require_histograms_only, require_unweighted
-from hansa.horizontal.gbdt.setup import SETUP_KEYS, TIME_BINS, BinSearch, Setup
-from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask, SumTask, make_exact_sum
-from hansa.learners.boosting.boosted_trees import (
-    BoostedTrees,
-    append_trees,
-    encode_trees,
-    encode_without_covers,
-    make_column_sampler,
-)
+from hansa.horizontal.gbdt.histogram_round import HistogramRound
+from hansa.horizontal.gbdt.setup import TIME_BINS, BinSearch
+from hansa.horizontal.gbdt.summation import GroveState, Summation
+from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RiskTask
+from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.covers import estimate_cover
+from hansa.learners.boosting.encoding import append_trees, encode_trees, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
-from hansa.learners.boosting.gradient_boosting import Trees
-from hansa.learners.boosting.grower import PRECISION, Frontier, Tree
-from hansa.learners.boosting.losses import accumulate_hazards
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, plus the assumptions of the plan's aggregation. The server sees the row count and the"
@@ -82,61 +71,8 @@ THREAT_MODEL: Final = ThreatModel(
     " An XGBoost leaf may cover a single row: ``min_child_weight`` sets only its minimum weight."
 )
 
-_RESOLUTION_ULPS: Final = 1 << 12
-"""The resolution of a leaf's median in float32 ULPs, about 0.05%."""
-_MAX_ENTRIES: Final = 1 << 20
-"""The maximum number of histogram entries per request, which keeps client messages small."""
-_SUMS_PER_BIN: Final = 3
-"""A bin of a histogram holds the gradient sum, the Hessian sum and the row count."""
 _LOSS_TASKS: Final[Mapping[str, tuple[type[Message], ...]]] = {"cox": (RiskTask,), "absolute_error": (MedianTask,)}
 """The further requests that some losses need."""
-_ROOT: Final = Tree(
-    column=np.full(1, -1, np.int32),
-    left=np.zeros((1, 1), np.bool_),
-    child=np.zeros(1, np.int32),
-    value=np.zeros(1),
-    gain=np.zeros(1),
-)
-"""A tree before its first split."""
-
-
-class GroveState(Message, frozen=True):
-    """The server's checkpoint after a boosting round.
-
-    Args:
-        round: the boosting round.
-        params: the model.
-        best: the best result so far.
-        sums: the sequence number of the last aggregation request.
-        parties: the clients that have answered every request so far.
-        step: the fixed-point unit of the gradients, as in :class:`LeafTask`.
-        memory: the state of the aggregation's stages, and :attr:`setup`.
-        agreement: identifies the run and the attempt.
-        binned: whether the bin edges have been computed.
-    """
-
-    tag = "hansa.grove-state/1"
-    discloses = "nothing: it stays with the server"
-
-    round: int
-    params: Params
-    best: Best
-    sums: int
-    parties: list[str]
-    step: float = 2.0**-PRECISION
-    memory: dict[str, Tensor] = {}
-    agreement: bytes = b""
-    binned: bool = False
-
-    @property
-    def setup(self) -> Setup | None:
-        """The other results of the setup; None with DP, and in a checkpoint of 0.2.0."""
-        return Setup.from_tensors(self.memory)
-
-    @property
-    def stage_memory(self) -> dict[str, Tensor]:
-        """The state of the aggregation's stages."""
-        return {key: tensor for key, tensor in self.memory.items() if key not in SETUP_KEYS}
 
 
 @final
@@ -164,6 +100,7 @@ class FederatedGBDT(Protocol):
     that it has there, whichever client holds it. The bins come from counts against the server's thresholds instead of a
     quantile sketch.
 
+    >>> import numpy as np
     >>> import hansa as hs
     >>> x = np.random.default_rng(0).normal(size=(300, 2)).astype(np.float32)
     >>> data = hs.data.arrays(x, (x.sum(axis=1) > 0).astype(int)).partition(hs.data.IID(), parties=3)
@@ -346,27 +283,12 @@ def _require_exact_sums(aggregation: Aggregation[Any, Any]) -> None:
         )
 
 
-class _TaskHeader(NamedTuple):
-    """The leading fields of every request: those of :class:`SumTask`, in their order."""
-
-    round: int
-    seconds: float
-    quorum: int
-    parties: int
-    told: dict[str, Tensor]
-
-
 @final
 @dataclass(frozen=True)
 class _Server:
-    """The server's program.
+    """The server's program: the setup, and then the boosting rounds, with a checkpoint after each.
 
-    A boosting round consists of many sums over the clients, about one per level of its trees. Messages are therefore
-    numbered by sum: a request's ``round`` is its sequence number, ``state.sums + 1``, and its ``number`` is the
-    boosting round. Each step takes the state and returns the next one, because every sum advances that count.
-
-    Any sum may lose a client. The step that asked for it then returns None in place of its result, with a state that
-    lacks the client, and the setup or the boosting round starts again.
+    :mod:`hansa.horizontal.gbdt.summation` explains why each step returns a state, and None after a dropout.
     """
 
     protocol: FederatedGBDT
@@ -374,6 +296,11 @@ class _Server:
     aggregation: Aggregation[Any, Any]
     noise: HistogramNoise | None
     me: Party
+
+    @property
+    def summation(self) -> Summation:
+        """The sum over the clients, under the protocol's deadline and quorum."""
+        return Summation(self.me, self.aggregation, deadline=self.protocol.deadline, quorum=self.protocol.quorum)
 
     async def run(self) -> Params:
         """Grow the trees, and return the model."""
@@ -471,9 +398,9 @@ class _Server:
 
         search = BinSearch(self.learner, model)
         while not search.done:
-            task = BinTask(*self._make_task_header(state), *search.make_task_fields())
-            total, state = await self._aggregate(state, task, search.size)
-            if total is None:
+            task = BinTask(*self.summation.make_task_header(state), *search.make_task_fields())
+            total, state = await self.summation.aggregate(state, task, search.size)
+            if total is None:  # the counts so far include a client that has dropped out
                 search = BinSearch(self.learner, model)
             else:
                 search.update(total)
@@ -497,6 +424,7 @@ class _Server:
             earlier_trees = model.trees
             total_weight = None
         else:
+            # Every client took part in the last round, so it lacks only the trees of that round.
             invited = active
             trees_per_round = len(active) * self.learner.num_parallel_tree * len(model.start)
             earlier_trees = model.trees[-trees_per_round:]
@@ -519,17 +447,17 @@ class _Server:
         if state.setup is not None:
             trees = [estimate_cover(tree, state.setup.bin_rows.array) for tree in trees]
 
-        parties = [party for party in active if party in arrived.parties or party not in invited]
-        if len(parties) < quorum:
+        remaining = [party for party in active if party in arrived.parties or party not in invited]
+        if len(remaining) < quorum:
             missing = "; ".join([*arrived.silent, *(f"{party}: {reason}" for party, reason in arrived.refused.items())])
             raise QuorumNotReached(
-                f"{len(parties)} parties are left to grow trees, the quorum is {quorum}; missing: {missing}",
+                f"{len(remaining)} parties are left to grow trees, the quorum is {quorum}; missing: {missing}",
                 party=self.me.name,
                 round=state.round + 1,
                 missing={**dict.fromkeys(arrived.silent, ""), **arrived.refused},
             )
 
-        state = replaced(state, sums=task.round, parties=parties)
+        state = replaced(state, sums=task.round, parties=remaining)
         if not trees:
             return None, state
         return append_trees(state.params, model, trees), state
@@ -539,225 +467,4 @@ class _Server:
         if self.protocol.apart:
             return await self._collect_local_trees(state)
 
-        learner = self.learner
-        model = learner.trees(state.params)
-        n_trees = len(model.start) * learner.num_parallel_tree  # ``start`` has a base score for each output
-        previous_trees = encode_without_covers(model, model.trees[-n_trees:])
-        if self.noise is not None:
-            self.noise.require_left(state.sums)
-
-        hazards = None
-        if model.loss == "cox":
-            hazards, state = await self._compute_hazards(state, previous_trees)
-            if hazards is None:
-                return None, state
-
-        trees, state = await self._grow_trees(state, model, n_trees, previous_trees, hazards)
-        if trees is None:
-            return None, state
-
-        if model.loss == "absolute_error":
-            return await self._refit_medians(state, model, trees)
-        return append_trees(state.params, model, trees), state
-
-    async def _grow_trees(
-        self, state: GroveState, model: Trees, n_trees: int, previous_trees: Params, hazards: Tensor | None
-    ) -> tuple[list[Tree] | None, GroveState]:
-        """Grow a round's trees side by side; return them (None after a dropout), and the new state.
-
-        Each pass sums the histograms of the pending leaves of all trees, and then splits the leaves. The first request
-        also carries ``previous_trees``, the last round's, which the clients have yet to add to their scores.
-        """
-        shrinkage = self.learner.learning_rate / self.learner.num_parallel_tree
-        frontiers: list[Frontier] = []
-        growing = [_ROOT] * n_trees
-
-        # Each row is the (tree, node) of a leaf that needs a histogram.
-        leaves = np.array([(number, 0) for number in range(n_trees)], np.int32)
-        while len(leaves):
-            is_root_level = not frontiers
-            grown = previous_trees if is_root_level else None
-            histograms, state = await self._sum_histograms(state, model, growing, leaves, grown, hazards)
-            if histograms is None:
-                return None, state
-
-            if is_root_level:
-                frontiers = [self._start_tree(state, number, n_trees, root) for number, root in enumerate(histograms)]
-            for number, frontier in enumerate(frontiers):
-                if frontier.pending:
-                    is_in_tree = leaves[:, 0] == number
-                    frontier.find_splits(histograms[is_in_tree])
-
-            leaves = _split_leaves(frontiers)
-            growing = [frontier.tree(shrinkage) for frontier in frontiers]
-
-        return growing, state
-
-    async def _sum_histograms(
-        self,
-        state: GroveState,
-        model: Trees,
-        growing: Sequence[Tree],
-        leaves: Array,
-        grown: Params | None,
-        hazards: Tensor | None,
-    ) -> tuple[Array | None, GroveState]:
-        """Return the pooled histograms of ``leaves`` (None after a dropout), and the new state.
-
-        The histograms have the shape (leaves, columns, bins, 3). ``growing``, ``leaves``, ``grown`` and ``hazards`` are
-        as in :class:`LeafTask`.
-        """
-        entries_per_leaf = len(model.bins.edges) * model.bins.count * _SUMS_PER_BIN
-        hessian_step = 2.0**-PRECISION if state.setup is None else state.setup.hessian_step
-
-        # With DP a level is never split across requests: the budget covers one release per level.
-        n_batches = 1
-        if self.noise is None:
-            n_batches = math.ceil(len(leaves) * entries_per_leaf / _MAX_ENTRIES)
-
-        histograms = []
-        for batch in np.array_split(leaves, n_batches):
-            task = LeafTask(
-                *self._make_task_header(state),
-                number=state.round + 1,
-                growing=encode_without_covers(model, growing),
-                grown=grown,
-                leaves=Tensor(batch),
-                step=state.step,
-                hessian_step=hessian_step,
-                hazards=hazards,
-            )
-            total, state = await self._aggregate(state, task, len(batch) * entries_per_leaf)
-            if total is None:
-                return None, state
-
-            fixed_point = np.rint(total).reshape(len(batch), -1, model.bins.count, _SUMS_PER_BIN)
-            histograms.append(fixed_point * task.units)
-            grown = None  # the clients have now added these trees to their scores
-
-        return np.concatenate(histograms), state
-
-    async def _compute_hazards(self, state: GroveState, grown: Params) -> tuple[Tensor | None, GroveState]:
-        """Return the ``hazards`` of a :class:`LeafTask` (None after a dropout), and the new state."""
-        assert state.setup is not None
-        times = state.setup.times
-        task = RiskTask(*self._make_task_header(state), number=state.round + 1, grown=grown, times=times)
-
-        # Each time bin has two sums, of the events and of the risks, and each sum is sent as several limbs.
-        total, state = await self._aggregate(state, task, 2 * len(times.array) * LIMBS)
-        if total is None:
-            return None, state
-
-        events_and_risks = from_limbs(total).reshape(2, -1).T
-        hazards = np.column_stack([times.array, accumulate_hazards(events_and_risks)])
-        return Tensor(hazards), state
-
-    async def _refit_medians(
-        self, state: GroveState, model: Trees, trees: Sequence[Tree]
-    ) -> tuple[Params | None, GroveState]:
-        """Set each leaf to its pooled median residual; return the new model (None after a dropout) and state.
-
-        No client sends its residuals. The server instead keeps an interval per leaf, asks for the weight of the rows
-        up to some thresholds in it, and narrows it to the part that holds the median. ``trees`` is changed in place.
-        """
-        setup = state.setup
-        assert setup is not None
-        growing = encode_without_covers(model, trees)
-        leaves = _list_leaves(trees)
-        search = QuantileSearch.begin(len(leaves), 1)
-        is_filled = np.ones((len(leaves), 1), np.bool_)
-        while not search.ended(_RESOLUTION_ULPS):
-            task = MedianTask(
-                *self._make_task_header(state),
-                number=state.round + 1,
-                growing=growing,
-                leaves=Tensor(leaves),
-                low=Tensor(search.low),
-                high=Tensor(search.high),
-                scale=setup.spread,
-                weight_step=setup.hessian_step,
-            )
-            total, state = await self._aggregate(state, task, len(leaves) * (search.shape[-1] + 1))
-            if total is None:
-                return None, state
-
-            # A leaf's weight up to each threshold is followed by its total weight.
-            weights = np.rint(total).reshape(len(leaves), 1, -1)
-            leaf_weights = weights[..., -1]
-            search = search.narrowed(weights[..., :-1], np.ceil(leaf_weights / 2))
-            is_filled = leaf_weights > 0
-
-        medians = (search.found * is_filled)[:, 0] * setup.spread  # 0 in a leaf without rows
-        values = medians * self.learner.learning_rate / self.learner.num_parallel_tree
-        for (index, node), value in zip(leaves.tolist(), values.tolist(), strict=True):
-            trees[index].value[node] = value
-
-        return append_trees(state.params, model, trees), state
-
-    def _start_tree(self, state: GroveState, number: int, n_trees: int, root: Array) -> Frontier:
-        """Start tree ``number`` of the round's ``n_trees`` from its root histogram, of shape (columns, bins, 3)."""
-        column_sampler = make_column_sampler(
-            self.me.rng("columns", state.round, number), len(root), self.learner.colsample_bynode
-        )
-
-        # Each row is in one bin of the first column, so those bins add up to the root's totals.
-        total = root[0].sum(axis=0)
-        limits = self.learner.limits
-        if self.noise is not None:  # each column's total has independent noise, so average them
-            total = root.sum(axis=1).mean(axis=0)
-            limits = self.noise.limits(len(root), n_trees, len(state.parties))
-
-        return Frontier(total, limits, categorical=np.zeros(len(root), np.bool_), sample_columns=column_sampler)
-
-    def _make_task_header(self, state: GroveState) -> _TaskHeader:
-        """Return the leading fields of the next request."""
-        quorum = share_of(len(self.me.roster["client"]), self.protocol.quorum)
-        if state.sums and self.aggregation.is_secure:
-            # A sum that lacks a client of an earlier sum would reveal that client's values by differencing.
-            quorum = len(state.parties)
-
-        return _TaskHeader(
-            round=state.sums + 1,
-            seconds=self.protocol.deadline,
-            quorum=quorum,
-            parties=len(state.parties),
-            told=dict(self.aggregation.get_broadcast_settings(state.stage_memory)),
-        )
-
-    async def _aggregate(self, state: GroveState, task: SumTask, size: int) -> tuple[Array | None, GroveState]:
-        """Return the sum of the answers to ``task`` (None after a dropout), and the state with the responders."""
-        await broadcast(self.me, state.parties, task)
-        exact_sum = make_exact_sum(self.aggregation, task, size)
-        total, responders, memory = await exact_sum.collect(self.me, state.parties, state.stage_memory)
-
-        setup = {key: tensor for key, tensor in state.memory.items() if key in SETUP_KEYS}
-        after = replaced(state, sums=task.round, parties=responders, memory={**memory, **setup})
-
-        if len(responders) != len(state.parties):
-            return None, after
-        return total, after
-
-
-def _list_leaves(trees: Sequence[Tree]) -> Array:
-    """Return the (tree, node) of every leaf, shape (leaves, 2)."""
-    leaves = []
-    for number, tree in enumerate(trees):
-        leaves += [(number, node) for node in np.flatnonzero(tree.column < 0)]
-    return np.array(leaves, np.int32)
-
-
-def _split_leaves(frontiers: Sequence[Frontier]) -> Array:
-    """Apply the worthwhile splits, and return the (tree, node) of each leaf whose histogram is needed next."""
-    # A split whose children cannot be split again needs no histogram, so go on until one is needed or no split is left.
-    needed: list[tuple[int, int]] = []
-    while not needed:
-        splits = [(frontier, split) for frontier in frontiers for split in frontier.select_splits()]
-        if not splits:
-            break
-
-        for frontier, split in splits:
-            frontier.apply_split(split)
-        for number, frontier in enumerate(frontiers):
-            needed += [(number, node) for node in frontier.pending]
-
-    return np.array(needed, np.int32).reshape(-1, 2)
+        return await HistogramRound(self.learner, self.summation, self.noise).run(state)

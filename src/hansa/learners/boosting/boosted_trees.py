@@ -1,8 +1,7 @@
-"""The GBDT learner: it encodes an ensemble as parameters, which are saved, sent and evaluated like any other model's."""
+"""The GBDT learner. Its parameters are an ensemble in the format of :mod:`hansa.learners.boosting.encoding`."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
@@ -15,7 +14,7 @@ from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Capabilities
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale
-from hansa.core.params import Layout, Params
+from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
@@ -24,6 +23,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
 from hansa.learners import metrics as measures
 from hansa.learners.boosting.binning import Bins
+from hansa.learners.boosting.encoding import decode_trees, encode_trees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize, refit_medians
 from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, check_numeric_targets, get_max_step
@@ -32,9 +32,6 @@ from hansa.learners.boosting.weighted_metrics import measure_weighted, require_w
 from hansa.learners.loss_checks import infer_class_count
 
 _SCORES: Final = ScoreCache()
-_INVALID_PARAMS: Final = "these parameters do not encode a model of boosted trees"
-_TENSOR_NAMES: Final = ("edges", "start", "ends", "column", "child", "value", "gain", "left")
-"""The tensors of every encoded ensemble, in order; see :func:`encode_trees`."""
 
 
 @final
@@ -308,129 +305,3 @@ def make_column_sampler(rng: Key, columns: int, fraction: float) -> Callable[[in
         return order < max(1, round(fraction * columns))
 
     return sample_columns if fraction < 1 else None
-
-
-def encode_trees(trees: Trees) -> Params:
-    """Encode an ensemble as parameters, with one row per node and all trees concatenated.
-
-    The tensors are:
-
-    - ``edges``, shape (columns, bins - 2): each feature's bin edges. One bin lies above the last edge, and one more holds
-      the missing values.
-    - ``start``, shape (outputs,): the base score.
-    - ``ends``, shape (trees,): the index after each tree's last node.
-    - ``column``, ``child``, ``value`` and ``gain``, shape (nodes,), and ``cover``, shape (nodes, 2): as in :class:`Tree`.
-    - ``left``, shape (nodes, ceil(bins / 8)): a bit per bin that says whether its rows go to the left child.
-
-    Args:
-        trees: the ensemble; every feature is numeric. One with fewer than ``bins.count - 2`` edges repeats its last.
-    """
-    count = trees.bins.count
-    ensemble = trees.trees
-    last_bins = np.array([len(edges) for edges in trees.bins.edges])
-    left = [_pad_directions(tree, last_bins, count) for tree in ensemble]
-
-    tensors = {
-        "edges": np.stack([_pad_edges(edges, count - 2) for edges in trees.bins.edges]),
-        "start": trees.start,
-        "ends": np.cumsum([len(tree.column) for tree in ensemble]),
-        "column": _concatenate([tree.column for tree in ensemble]),
-        "child": _concatenate([tree.child for tree in ensemble]),
-        "value": _concatenate([tree.value for tree in ensemble]),
-        "gain": _concatenate([tree.gain for tree in ensemble]),
-        "left": np.packbits(np.concatenate([np.zeros((0, count), np.bool_), *left]), axis=1),
-    }
-    if not trees.bins.float32:  # a model of 0.2.0 keeps its layout, which marks its inputs as float32
-        covers = [np.zeros((len(tree.column), 2)) if tree.cover is None else tree.cover for tree in ensemble]
-        tensors["cover"] = np.concatenate([np.zeros((0, 2)), *covers])
-
-    return Params.of(tensors, dtype="float64")
-
-
-def append_trees(params: Params, model: Trees, trees: Sequence[Tree]) -> Params:
-    """Return the encoded ensemble ``params``, which decodes to ``model``, with more trees."""
-    added = encode_trees(replace(model, trees=trees))
-    per_tree_names = [name for name in params.layout.names if name not in ("edges", "start")]
-    tensors = {name: np.concatenate([params[name], added[name]]) for name in per_tree_names}
-    tensors["ends"][len(model.trees) :] += len(params["column"])  # the new nodes follow the existing ones
-    return Params.of({"edges": params["edges"], "start": params["start"], **tensors}, dtype="float64")
-
-
-def encode_without_covers(model: Trees, trees: Sequence[Tree]) -> Params:
-    """Encode some of a model's trees for another party, without the row counts and Hessian sums of their nodes."""
-    return encode_trees(replace(model, trees=[replace(tree, cover=None) for tree in trees]))
-
-
-def _pad_directions(tree: Tree, last_bins: Array, count: int) -> Array:
-    """Return ``tree.left`` for ``count`` bins per feature; ``last_bins`` holds each feature's last bin before padding."""
-    padded = np.zeros((len(tree.column), count), np.bool_)
-    padded[:, : tree.left.shape[1]] = tree.left  # a tree without a split has no bins
-
-    # Padding moves a feature's largest values to the last bin before that of missing values, so every added bin goes
-    # the same way as the feature's last.
-    source_bins = np.minimum(np.arange(count - 1), last_bins[tree.column][:, None])
-    padded[:, :-1] = np.take_along_axis(padded, source_bins, axis=1)
-    return padded
-
-
-def _pad_edges(edges: Array, count: int) -> Array:
-    """Repeat a feature's last edge until it has ``count`` of them."""
-    last_edge = edges[-1] if len(edges) else 0.0
-    return np.append(edges, np.full(count - len(edges), last_edge))
-
-
-def _concatenate(parts: Sequence[Array]) -> Array:
-    """Concatenate vectors as float64, even if there are none."""
-    return np.concatenate([np.zeros(0), *parts])
-
-
-def decode_trees(params: Params, loss: LossName) -> Trees:
-    """Decode the result of :func:`encode_trees`.
-
-    Raises:
-        ConfigError: the parameters do not encode an ensemble, or a path in one of its trees reaches no leaf.
-    """
-    if not _has_valid_layout(params.layout) or not np.isfinite(params.flat).all():
-        raise ConfigError(_INVALID_PARAMS)
-
-    edges = params["edges"]
-    start = params["start"]
-    has_covers = "cover" in params.layout.names
-    bins = Bins(edges.shape[1] + 2, tuple(edges), float32=not has_covers)
-    trees = PackedTrees(params, bins.count)
-    if not trees.is_well_formed(len(edges)):
-        raise ConfigError(_INVALID_PARAMS)
-
-    name: str
-    if loss != "log_loss":
-        name = loss
-    elif len(start) == 1:
-        name = "logistic"
-    else:
-        name = "softmax"
-
-    return Trees(name, bins, start, trees)
-
-
-def _has_valid_layout(layout: Layout) -> bool:
-    """Return whether a layout has the names and shapes that :func:`encode_trees` writes."""
-    if layout.names not in (_TENSOR_NAMES, (*_TENSOR_NAMES, "cover")):
-        return False
-
-    shapes = dict(zip(layout.names, layout.shapes, strict=True))
-    for name, shape in shapes.items():
-        expected_ndim = 2 if name in ("edges", "left", "cover") else 1
-        if len(shape) != expected_ndim:
-            return False
-
-    columns, edges = shapes["edges"]
-    (outputs,) = shapes["start"]
-    (nodes,) = shapes["column"]
-    _, bytes_per_node = shapes["left"]
-    bins = edges + 2
-    return (
-        bool(columns and outputs)
-        and shapes["child"] == shapes["value"] == shapes["gain"] == (nodes,)
-        and shapes.get("cover", (nodes, 2)) == (nodes, 2)
-        and bytes_per_node == math.ceil(bins / 8)
-    )

@@ -150,9 +150,10 @@ def quantization_step(grad_hess: Array) -> Array:
     Gradients and Hessians have separate steps, because only the gradients carry the target's unit.
     """
     mantissa, exponent = np.frexp([np.abs(values).max(initial=0.0) for values in grad_hess.T])
-    bits = min(GRADIENT_BITS, 53 - len(grad_hess).bit_length())  # the sum over all rows must be exact in float64
+    # The sum over all rows must be exact in float64, whose significand has 53 bits.
+    bits = min(GRADIENT_BITS, 53 - len(grad_hess).bit_length())
 
-    # A maximum that was rounded up to a power of 2 must keep its step.
+    # A maximum that was rounded up to a power of 2 must keep its step. For a power of 2, frexp returns the mantissa 0.5.
     exponent = np.where(mantissa == 0.5, exponent - 1, exponent)
     steps: Array = np.ldexp(1.0, np.maximum(exponent - bits, -1022))  # 2^-1022 is the smallest normal float64
     return steps
@@ -242,10 +243,10 @@ class Frontier:
 
         nodes = [node for node in histograms if self._may_split(node)]
         if nodes:
-            sums = np.stack([histograms[node] for node in nodes])
+            candidates = np.stack([histograms[node] for node in nodes])
             totals = np.stack([self._totals[node] for node in nodes])
             allowed = None if self._sample_columns is None else np.stack([self._sample_columns(node) for node in nodes])
-            best = find_best_splits(nodes, sums, totals, self.limits, self.categorical, allowed)
+            best = find_best_splits(nodes, candidates, totals, self.limits, self.categorical, allowed)
             self._splits |= {split.node: split for split in best}
             self._histograms |= {split.node: histograms[split.node] for split in best}
 
@@ -312,7 +313,7 @@ class Frontier:
             child=np.array(self._children, np.int32),
             value=value,
             gain=gain,
-            cover=np.stack(self._totals)[:, _HESSIAN:],
+            cover=np.stack(self._totals)[:, _HESSIAN:],  # the Hessian sum and the row count
         )
 
     def _may_split(self, node: int) -> bool:
@@ -373,10 +374,11 @@ class Growth:
             splits: from :meth:`select_splits`.
             directions: for each split, whether each row of ``rows[split.node]`` goes left.
         """
-        for split, left in zip(splits, directions, strict=True):
+        for split, goes_left in zip(splits, directions, strict=True):
             rows = self.rows.pop(split.node)
-            child = self._frontier.apply_split(split)
-            self.rows |= {child: rows[left], child + 1: rows[~left]}
+            left_child = self._frontier.apply_split(split)
+            self.rows[left_child] = rows[goes_left]
+            self.rows[left_child + 1] = rows[~goes_left]
 
     def tree(self, learning_rate: float) -> Tree:
         """Return the tree, with the leaf values -G / (H + l2) scaled by ``learning_rate``."""
@@ -421,7 +423,7 @@ def find_best_splits(
     # A split cuts the bins in two, in their natural order for a numeric feature. The last bin holds the missing values.
     bins = sums[:, :, :-1]
     missing = sums[:, :, -1:]
-    order = np.broadcast_to(np.arange(bins.shape[2]), bins.shape[:3])
+    order = np.broadcast_to(np.arange(bins.shape[2]), bins.shape[:3])  # shape (nodes, columns, bins - 1)
     if categorical.any():
         order = np.where(categorical[:, None], _order_categories(bins, totals), order)
         bins = np.take_along_axis(bins, order[..., None], axis=2)
@@ -429,11 +431,11 @@ def find_best_splits(
     # The left child's sums for every candidate, shape (nodes, columns, directions of missing values, cuts, 3).
     cumulative = bins.cumsum(axis=2)
     if missing.any():
-        left = np.stack([cumulative, cumulative + missing], axis=2)
+        candidate_sums = np.stack([cumulative, cumulative + missing], axis=2)
     else:
-        left = cumulative[:, :, None]
+        candidate_sums = cumulative[:, :, None]
 
-    gains = _split_gains(left, totals[:, None, None, None], limits)
+    gains = _split_gains(candidate_sums, totals[:, None, None, None], limits)
     if allowed is not None:
         gains[~allowed] = -np.inf
 
@@ -448,7 +450,7 @@ def find_best_splits(
         goes_left = np.zeros(sums.shape[2], np.bool_)
         goes_left[order[index, column, : cut + 1]] = True
         goes_left[-1] = missing_left == 1
-        left_sums = left[index, column, missing_left, cut].copy()
+        left_sums = candidate_sums[index, column, missing_left, cut].copy()
         splits.append(Split(node=nodes[index], gain=gain, column=column, left=goes_left, sums=left_sums))
 
     return splits

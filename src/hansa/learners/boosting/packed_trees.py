@@ -20,7 +20,7 @@ _CACHE_ENTRIES: Final = 1024
 
 @final
 class PackedTrees(Sequence[Tree]):
-    """A view of the trees in the result of :func:`~hansa.learners.boosting.boosted_trees.encode_trees`."""
+    """A view of the trees in the result of :func:`~hansa.learners.boosting.encoding.encode_trees`."""
 
     def __init__(self, params: Params, bins: int) -> None:
         self._bins = bins

@@ -1,0 +1,125 @@
+"""The server's state in horizontal GBDT, and the sum over the clients from which all its steps are built.
+
+A boosting round consists of many sums, about one per level of its trees. Messages are therefore numbered by sum: a
+request's ``round`` is its sequence number, ``state.sums + 1``, and its ``number`` is the boosting round. Each step of the
+server takes the state and returns the next one, because every sum advances that count.
+
+Any sum may lose a client. The step that asked for it then returns None in place of its result, with a state that lacks
+the client, and the setup or the boosting round starts again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, NamedTuple, final
+
+from msgspec.structs import replace as replaced
+
+from hansa.core.message import Message
+from hansa.core.params import Params
+from hansa.core.party import Party, broadcast
+from hansa.core.protocol import Aggregation
+from hansa.core.tensor import Array, Tensor
+from hansa.core.terms import share_of
+from hansa.horizontal.engine.early_stopping import Best
+from hansa.horizontal.gbdt.setup import SETUP_KEYS, Setup
+from hansa.horizontal.gbdt.tasks import SumTask, make_exact_sum
+from hansa.learners.boosting.grower import PRECISION
+
+
+class GroveState(Message, frozen=True):
+    """The server's checkpoint after a boosting round.
+
+    Args:
+        round: the boosting round.
+        params: the model.
+        best: the best result so far.
+        sums: the sequence number of the last aggregation request.
+        parties: the clients that have answered every request so far.
+        step: the fixed-point unit of the gradients, as in :class:`LeafTask`.
+        memory: the state of the aggregation's stages, and :attr:`setup`.
+        agreement: identifies the run and the attempt.
+        binned: whether the bin edges have been computed.
+    """
+
+    tag = "hansa.grove-state/1"
+    discloses = "nothing: it stays with the server"
+
+    round: int
+    params: Params
+    best: Best
+    sums: int
+    parties: list[str]
+    step: float = 2.0**-PRECISION
+    memory: dict[str, Tensor] = {}
+    agreement: bytes = b""
+    binned: bool = False
+
+    @property
+    def setup(self) -> Setup | None:
+        """The other results of the setup; None with DP, and in a checkpoint of 0.2.0."""
+        return Setup.from_tensors(self.memory)
+
+    @property
+    def stage_memory(self) -> dict[str, Tensor]:
+        """The state of the aggregation's stages."""
+        return {key: tensor for key, tensor in self.memory.items() if key not in SETUP_KEYS}
+
+
+class TaskHeader(NamedTuple):
+    """The leading fields of every request: those of :class:`SumTask`, in their order."""
+
+    round: int
+    seconds: float
+    quorum: int
+    parties: int
+    told: dict[str, Tensor]
+
+
+@final
+@dataclass(frozen=True)
+class Summation:
+    """Sends a request to the remaining clients, and sums their answers exactly.
+
+    Args:
+        me: the server.
+        aggregation: the plan's aggregation, which may be secure.
+        deadline: the timeout of each sum, in seconds.
+        quorum: the minimum fraction of all clients that must answer.
+    """
+
+    me: Party
+    aggregation: Aggregation[Any, Any]
+    deadline: float
+    quorum: float
+
+    def make_task_header(self, state: GroveState) -> TaskHeader:
+        """Return the leading fields of the next request."""
+        quorum = share_of(len(self.me.roster["client"]), self.quorum)
+        if state.sums and self.aggregation.is_secure:
+            # A sum that lacks a client of an earlier sum would reveal that client's values by differencing.
+            quorum = len(state.parties)
+
+        return TaskHeader(
+            round=state.sums + 1,
+            seconds=self.deadline,
+            quorum=quorum,
+            parties=len(state.parties),
+            told=dict(self.aggregation.get_broadcast_settings(state.stage_memory)),
+        )
+
+    async def aggregate(self, state: GroveState, task: SumTask, size: int) -> tuple[Array | None, GroveState]:
+        """Return the sum of the answers to ``task`` (None after a dropout), and the state with the responders.
+
+        ``size`` is the number of values in each answer.
+        """
+        await broadcast(self.me, state.parties, task)
+        exact_sum = make_exact_sum(self.aggregation, task, size)
+        total, responders, memory = await exact_sum.collect(self.me, state.parties, state.stage_memory)
+
+        setup = {key: tensor for key, tensor in state.memory.items() if key in SETUP_KEYS}
+        after = replaced(state, sums=task.round, parties=responders, memory={**memory, **setup})
+
+        if len(responders) != len(state.parties):
+            return None, after
+        return total, after
