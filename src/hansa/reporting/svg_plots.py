@@ -33,7 +33,13 @@ from hansa.reporting.svg_charts import (
 
 MAX_ROWS: Final = 40
 """The maximum number of rows in an interval plot or a heat map, and of columns in the latter."""
-_NOTHING: Final = '<text x="0" y="44" class="minor">no values to plot</text>'
+_MAX_LOG_MAGNITUDE: Final = 200.0
+"""On a logarithmic axis, larger values do not widen the range, which keeps its exponentials finite."""
+
+
+def _render_empty(title: str) -> str:
+    """Render the note that replaces a plot without values."""
+    return wrap_svg(title, 60, ['<text x="0" y="44" class="minor">no values to plot</text>'])
 
 
 def draw_columns(title: str, labels: Sequence[str], values: Sequence[float], x_label: str) -> str:
@@ -45,7 +51,7 @@ def draw_columns(title: str, labels: Sequence[str], values: Sequence[float], x_l
     """
     finite = [value for value in values if is_plottable(value)]
     if not finite:
-        return wrap_svg(title, 60, [_NOTHING])
+        return _render_empty(title)
 
     y_ticks = ticks(min(0.0, *finite), max(1.0, *finite), 5, whole=True)
     names = [number(value, y_ticks) for value in y_ticks]
@@ -104,10 +110,10 @@ def draw_intervals(
     1
     """
     rows = dict(list(rows.items())[:MAX_ROWS])
-    limit = 200.0 if log else math.inf  # keeps exp() finite
+    limit = _MAX_LOG_MAGNITUDE if log else math.inf
     values = [value for row in rows.values() for value in row if is_plottable(value) and abs(value) < limit]
     if not values:
-        return wrap_svg(title, 60, [_NOTHING])
+        return _render_empty(title)
 
     if reference is not None:
         values.append(reference)
@@ -122,12 +128,7 @@ def draw_intervals(
         y=Interval(0, 1),
     )
 
-    if log:
-        parts = draw_x_axis(frame, (), x_label)
-        for tick, label in _list_log_ticks(frame.x.low, frame.x.high):
-            parts.append(_draw_text(frame.scale_x(tick), frame.bottom + 16, label, "middle"))
-    else:
-        parts = draw_x_axis(frame, x_ticks, x_label)
+    parts = _draw_log_axis(frame, x_label) if log else draw_x_axis(frame, x_ticks, x_label)
 
     if reference is not None:
         x = frame.scale_x(reference)
@@ -144,7 +145,7 @@ def draw_intervals(
             value = math.exp(min(value, 700.0))  # A larger exponent would overflow.
         return _format(value)
 
-    described = []
+    descriptions = []
     for index, (name, (low, estimate, high)) in enumerate(rows.items()):
         y = 37 + 22 * index
         parts.append(_draw_text(frame.left - 14, y + 4, shorten(name, 22), "end"))
@@ -153,11 +154,19 @@ def draw_intervals(
 
         if is_plottable(estimate):
             description = f"{name}: {show(estimate)} ({show(low)} to {show(high)})"
-            described.append(description)
+            descriptions.append(description)
             tooltip = f"<title>{text(description)}</title>"
             parts.append(f'<circle class="bar" cx="{place(estimate):.1f}" cy="{y}" r="4">{tooltip}</circle>')
 
-    return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(described[:10]))
+    return wrap_svg(title, int(frame.bottom + 40), parts, "; ".join(descriptions[:10]))
+
+
+def _draw_log_axis(frame: Frame, label: str) -> list[str]:
+    """Draw an x-axis whose values are natural logarithms, labelled with their exponentials."""
+    parts = draw_x_axis(frame, (), label)
+    for position, tick_label in _list_log_ticks(frame.x.low, frame.x.high):
+        parts.append(_draw_text(frame.scale_x(position), frame.bottom + 16, tick_label, "middle"))
+    return parts
 
 
 def _list_log_ticks(low: float, high: float) -> list[tuple[float, str]]:
@@ -205,7 +214,7 @@ def draw_heatmap(
     rows = rows[:MAX_ROWS]
     columns = columns[:MAX_ROWS]
     if not rows or not columns:
-        return wrap_svg(title, 60, [_NOTHING])
+        return _render_empty(title)
 
     if not full:
         magnitudes = [abs(value) for row in cells for value in row if is_plottable(value)]
@@ -308,7 +317,7 @@ def draw_probabilities(
     segments = [split_segments(curve.points) for curve in series]
     xs = [x for pieces in segments for piece in pieces for x, _ in piece]
     if not xs:
-        return wrap_svg(title, 60, [_NOTHING])
+        return _render_empty(title)
 
     x_ticks = ticks(min(xs), max(xs), 6)
     y_ticks = ticks(0.0, 1.0, 5)

@@ -51,7 +51,7 @@ class Job:
         self.arguments = arguments
         self.batch = batch
 
-        # Whether to deliver this result only after the messages triggered by the previous batch.
+        # Whether to deliver this result only after the messages that the results of the previous, full batch trigger.
         self.deferred = False
 
         # For a batched call, its result or exception once the batch is done. For an unbatched call that was offloaded
@@ -165,12 +165,12 @@ class Batching:
         self._supports_batch_fit: dict[type, bool] = {}
 
         # Pure functions classified by the duration of their first call, and the calls awaiting that measurement.
-        self._slow: set[Callable[..., Any]] = set()
-        self._fast: set[Callable[..., Any]] = set()
-        self._untimed: list[Job] = []
+        self._slow_functions: set[Callable[..., Any]] = set()
+        self._fast_functions: set[Callable[..., Any]] = set()
+        self._untimed_jobs: list[Job] = []
 
         # The most recent full batch, until its first result is consumed.
-        self._full: Batch | None = None
+        self._undelivered_batch: Batch | None = None
 
     def submit(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Job:
         """Queue a call and return its job, without waiting for it to run."""
@@ -189,8 +189,8 @@ class Batching:
             self.open_batches[batch.key] = batch
 
         job = Job(function, arguments, batch)
-        full = self._full  # if a full batch of the same calls still awaits delivery, this job comes after it
-        if full is not None and full.params is params and full.name == batch.name:
+        previous = self._undelivered_batch  # if it holds the same kind of calls, this job comes after it
+        if previous is not None and previous.params is params and previous.name == batch.name:
             job.deferred = True
 
         batch.jobs.append(job)
@@ -198,7 +198,7 @@ class Batching:
         # Dispatch a full batch immediately, so that workers start before the whole cohort has been invited.
         if len(batch.jobs) >= batch.capacity:
             self._close_batch(batch, is_alone=False)
-            self._full = batch
+            self._undelivered_batch = batch
 
         return job
 
@@ -256,8 +256,8 @@ class Batching:
 
         if not batch.done:
             self.run(batch)
-        if batch is self._full:
-            self._full = None
+        if batch is self._undelivered_batch:
+            self._undelivered_batch = None
 
         outcome = job.outcome
         if isinstance(outcome, Exception):
@@ -290,7 +290,8 @@ class Batching:
             return
 
         if not batch.closed:
-            self._close_batch(batch, is_alone=not batch.jobs[0].deferred)
+            follows_full_batch = batch.jobs[0].deferred
+            self._close_batch(batch, is_alone=not follows_full_batch)
 
         start = time_ns()
         count = len(batch.calls)
@@ -324,16 +325,16 @@ class Batching:
 
     def _offload(self, job: Job, pool: Pool) -> None:
         """Offload a call to a slow function; defer a call to an untimed function until its first call has been timed."""
-        if job.function in self._slow:
+        if job.function in self._slow_functions:
             job.outcome = pool.call(job.function, job.arguments)
-        elif job.function not in self._fast:
-            self._untimed.append(job)
+        elif job.function not in self._fast_functions:
+            self._untimed_jobs.append(job)
 
     def _call(self, job: Job) -> Any:
         """Return the result of a pure function. Timing decides only where it runs, never its result."""
-        if job.outcome is not None:
+        if job.outcome is not None:  # it was offloaded, and this waits for the worker
             return job.outcome()
-        if self.pool is None or job not in self._untimed:
+        if self.pool is None or job not in self._untimed_jobs:
             return job.function(*job.arguments)
 
         start = perf_counter()
@@ -345,12 +346,12 @@ class Batching:
     def _record_duration(self, job: Job, seconds: float, pool: Pool) -> None:
         """Classify a job's function as slow or fast, and reconsider the other calls that awaited a measurement."""
         if seconds > MIN_OFFLOAD_SECONDS:
-            self._slow.add(job.function)
+            self._slow_functions.add(job.function)
         else:
-            self._fast.add(job.function)
+            self._fast_functions.add(job.function)
 
-        untimed = self._untimed
-        self._untimed = []
+        untimed = self._untimed_jobs
+        self._untimed_jobs = []
         for pending in untimed:
             if pending is not job:
                 self._offload(pending, pool)
@@ -399,13 +400,18 @@ def run_batch(learner: SupportsBatchFit, name: str, params: Params, calls: list[
     except Exception as error:
         if len(calls) == 1:
             return [error]
+        return _run_separately(learner, name, params, calls)
 
-        # Isolate the failing call by running each separately, so that the other parties still finish the round.
-        outcomes = [outcome for call in calls for outcome in run_batch(learner, name, params, [call])]
-        if name == "fit":  # the updates that succeeded must again be the rows of one batch
-            restacked = iter(_stack_updates([outcome for outcome in outcomes if isinstance(outcome, Update)]))
-            outcomes = [next(restacked) if isinstance(outcome, Update) else outcome for outcome in outcomes]
+
+def _run_separately(learner: SupportsBatchFit, name: str, params: Params, calls: list[tuple[Any, ...]]) -> list[Any]:
+    """Run each call of a failed batch alone, so that the parties other than the failing one still finish the round."""
+    outcomes = [outcome for call in calls for outcome in run_batch(learner, name, params, [call])]
+    if name != "fit":
         return outcomes
+
+    # The updates that succeeded must again be the rows of one batch.
+    restacked = iter(_stack_updates([outcome for outcome in outcomes if isinstance(outcome, Update)]))
+    return [next(restacked) if isinstance(outcome, Update) else outcome for outcome in outcomes]
 
 
 def _detach_update(update: Update) -> Update:

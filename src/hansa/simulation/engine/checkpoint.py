@@ -140,27 +140,26 @@ class Ended(Message, frozen=True):
 
 
 @final
-class _MessageTable:
-    """A table of message frames. A message that several parties share is written once, and is shared again when read."""
+class _TableWriter:
+    """The message table of a snapshot that is being taken. A message that several parties share is written once.
 
-    def __init__(self, frames: Sequence[memoryview] = ()) -> None:
-        # For writing: the encoded buffers, each message's size, and its index by object id. The messages are kept alive,
-        # since Python may reuse the id of a freed object.
+    Attributes:
+        pieces: the buffers of all frames, in order.
+        sizes: the size of each frame.
+    """
+
+    def __init__(self) -> None:
         self.pieces: list[Piece] = []
         self.sizes: list[int] = []
-        self._indices: dict[int, int] = {}
-        self._referenced: list[Message] = []
-
-        # For reading: the frames, the messages decoded so far, and their models by digest.
-        self.frames = frames
-        self._decoded: dict[int, Message] = {}
-        self._models: dict[bytes, Params] = {}
+        self._indices: dict[int, int] = {}  # by the message's object id
+        self._referenced: list[Message] = []  # kept alive, since Python may reuse the id of a freed object
 
     def put(self, message: Message) -> int:
         """Add a message and return its index."""
         index = self._indices.get(id(message))
         if index is None:
-            index = self._indices[id(message)] = len(self.sizes)
+            index = len(self.sizes)
+            self._indices[id(message)] = index
             pieces = parts(message)
             self.pieces += pieces
             self.sizes.append(sum(map(len, pieces)))
@@ -168,19 +167,29 @@ class _MessageTable:
 
         return index
 
-    def get(self, index: int, kinds: Iterable[type[Message]]) -> Message:
-        """Decode the message at an index."""
-        if index not in self._decoded:
-            self._decoded[index] = self._intern_models(decode(self.frames[index], kinds))
-        return self._decoded[index]
-
     def put_computed(self, outcome: object) -> int:
         """Store a computed value. Types that :class:`~hansa.core.replay.Computed` cannot hold are recomputed instead."""
         computed = Computed.of(outcome)
         return self.put(computed) if isinstance(computed, Computed) else _NONE
 
+
+@final
+class _TableReader:
+    """The message table of a snapshot that is being restored. Each frame is decoded once, so messages are shared again."""
+
+    def __init__(self, frames: Sequence[memoryview]) -> None:
+        self._frames = frames
+        self._decoded: dict[int, Message] = {}  # by index
+        self._models: dict[bytes, Params] = {}  # by digest
+
+    def get(self, index: int, kinds: Iterable[type[Message]]) -> Message:
+        """Decode the message at an index."""
+        if index not in self._decoded:
+            self._decoded[index] = self._intern_models(decode(self._frames[index], kinds))
+        return self._decoded[index]
+
     def get_computed(self, index: int) -> Any:
-        """Return what :meth:`put_computed` stored."""
+        """Return what :meth:`_TableWriter.put_computed` stored."""
         return RECOMPUTE if index == _NONE else Computed.value(self.get(index, [Computed]))
 
     def _intern_models(self, message: Message) -> Message:
@@ -204,7 +213,7 @@ def take(scheduler: Scheduler, starter: str, digest: str) -> list[Piece]:
         digest: the run's fingerprint, checked on restore.
     """
     runtime = scheduler.runtime
-    messages = _MessageTable()
+    messages = _TableWriter()
     saving = scheduler.parties[starter]
 
     # Programs are replayed in the stored order, so this order lets their compute calls form the same batches again.
@@ -270,13 +279,13 @@ def restore(
             raise ResumeError(mismatch_message)
 
         offsets = accumulate(snapshot.sizes, initial=header_end)
-        messages = _MessageTable([view[start:end] for start, end in pairwise(offsets)])
+        messages = _TableReader([view[start:end] for start, end in pairwise(offsets)])
         _restore(scheduler, snapshot, messages)
     except MessageError as error:
         raise ResumeError(f"the checkpoint is damaged: {error}; restart the run from scratch") from None
 
 
-def _restore(scheduler: Scheduler, snapshot: Snapshot, messages: _MessageTable) -> None:
+def _restore(scheduler: Scheduler, snapshot: Snapshot, messages: _TableReader) -> None:
     """Replay the running programs, and then restore the states, counters and events, in this order."""
     for name, index in snapshot.finished.items():
         ended = messages.get(index, [Ended])
@@ -286,7 +295,7 @@ def _restore(scheduler: Scheduler, snapshot: Snapshot, messages: _MessageTable) 
 
     dropped = []
     for program_state in snapshot.standing:
-        if not _recover(scheduler, program_state, messages):
+        if not _replay_or_drop(scheduler, program_state, messages):
             dropped.append(program_state)
     if dropped:
         snapshot = _drop_programs(snapshot, dropped)
@@ -318,7 +327,7 @@ def _restore_counters(scheduler: Scheduler, snapshot: Snapshot) -> None:
     runtime.refused.update({(sender, kind, to): count for sender, kind, to, count in snapshot.refused})
 
 
-def _restore_events(scheduler: Scheduler, snapshot: Snapshot, messages: _MessageTable) -> None:
+def _restore_events(scheduler: Scheduler, snapshot: Snapshot, messages: _TableReader) -> None:
     """Replace the three event queues by the snapshot's. The events refer to programs, which must have been replayed."""
     runtime = scheduler.runtime
     runtime.ready.clear()
@@ -332,7 +341,7 @@ def _restore_events(scheduler: Scheduler, snapshot: Snapshot, messages: _Message
         heapq.heappush(runtime.heap, (event.time, event.order, *_deserialize_event(scheduler, event, messages)))
 
 
-def _serialize_program(scheduler: Scheduler, party: SimulatedParty, messages: _MessageTable) -> Standing:
+def _serialize_program(scheduler: Scheduler, party: SimulatedParty, messages: _TableWriter) -> Standing:
     """Return the stored form of a running program."""
     journal = party.journal
     assert journal is not None
@@ -360,7 +369,7 @@ def _serialize_program(scheduler: Scheduler, party: SimulatedParty, messages: _M
     )
 
 
-def _serialize_step(step: Step, messages: _MessageTable) -> StoredStep:
+def _serialize_step(step: Step, messages: _TableWriter) -> StoredStep:
     """Return the stored form of a journal step, and add its message or value to the table."""
     if step.kind == "took":
         sender, message = step.value
@@ -370,7 +379,7 @@ def _serialize_step(step: Step, messages: _MessageTable) -> StoredStep:
     return StoredStep(step.time, step.kind)
 
 
-def _deserialize_step(step: StoredStep, kinds: Iterable[type[Message]], messages: _MessageTable) -> Step:
+def _deserialize_step(step: StoredStep, kinds: Iterable[type[Message]], messages: _TableReader) -> Step:
     """Return a journal step; ``kinds`` are the message classes that its party receives."""
     if step.kind == "took":
         return Step(step.time, step.kind, (step.sender, messages.get(step.value, kinds)))
@@ -379,12 +388,12 @@ def _deserialize_step(step: StoredStep, kinds: Iterable[type[Message]], messages
     return Step(step.time, step.kind)
 
 
-def _serialize_due_events(queue: Iterable[DueEvent], now: float, messages: _MessageTable) -> list[Event]:
+def _serialize_due_events(queue: Iterable[DueEvent], now: float, messages: _TableWriter) -> list[Event]:
     """Return the stored form of a queue's events, without those that would have no effect any more."""
     return [_serialize_event(now, 0, event, messages) for event in queue if not is_stale(*event)]
 
 
-def _serialize_future_events(heap: Iterable[FutureEvent], messages: _MessageTable) -> list[Event]:
+def _serialize_future_events(heap: Iterable[FutureEvent], messages: _TableWriter) -> list[Event]:
     """Like :func:`_serialize_due_events`, for the heap. The events are sorted by time and order."""
     events = []
     for time, order, code, target, payload in sorted(heap, key=itemgetter(0, 1)):
@@ -393,7 +402,7 @@ def _serialize_future_events(heap: Iterable[FutureEvent], messages: _MessageTabl
     return events
 
 
-def _serialize_event(time: float, order: int, event: DueEvent, messages: _MessageTable) -> Event:
+def _serialize_event(time: float, order: int, event: DueEvent, messages: _TableWriter) -> Event:
     """Return the stored form of an event, which names its party instead of referring to its program."""
     code, target, payload = event
     if code in (DELIVER, REDELIVER):
@@ -406,7 +415,7 @@ def _serialize_event(time: float, order: int, event: DueEvent, messages: _Messag
     return Event(time, order, code, target.name)
 
 
-def _deserialize_event(scheduler: Scheduler, event: Event, messages: _MessageTable) -> DueEvent:
+def _deserialize_event(scheduler: Scheduler, event: Event, messages: _TableReader) -> DueEvent:
     """Return an event that refers to the restored programs."""
     if event.code in (DELIVER, REDELIVER):
         seat = scheduler.runtime.find(event.party)
@@ -422,7 +431,7 @@ def _deserialize_event(scheduler: Scheduler, event: Event, messages: _MessageTab
     return event.code, event.party, event.restart  # a crash or a restart
 
 
-def _recover(scheduler: Scheduler, program_state: Standing, messages: _MessageTable) -> bool:
+def _replay_or_drop(scheduler: Scheduler, program_state: Standing, messages: _TableReader) -> bool:
     """Restore a program; return False if it is dropped instead.
 
     A program that diverges from its journal is an error, with one exception. A snapshot of an earlier release may hold
@@ -431,7 +440,8 @@ def _recover(scheduler: Scheduler, program_state: Standing, messages: _MessageTa
     try:
         _replay_program(scheduler, program_state, messages)
     except RunError:
-        if not scheduler.runtime.former_secure_sums or scheduler.parties[program_state.name].role.starts:
+        is_invited = not scheduler.parties[program_state.name].role.starts
+        if not (scheduler.runtime.former_secure_sums and is_invited):
             raise
         scheduler.parties.pop(program_state.name).release()
         return False
@@ -458,7 +468,7 @@ def _drop_programs(snapshot: Snapshot, dropped: Sequence[Standing]) -> Snapshot:
     )
 
 
-def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _MessageTable) -> None:
+def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _TableReader) -> None:
     """Replay one program to its snapshot position, reusing recorded results and suppressing recorded sends."""
     party = scheduler.create(scheduler.runtime.find(program_state.name), program_state.number)
     kinds = party.role.receives
@@ -483,9 +493,15 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Me
     if program_state.waits not in ("", current_wait, former_wait):
         raise divergence_error(party.name, f"it waited for {program_state.waits}, but now waits for {current_wait}")
 
-    # The program has caught up. Restore what its journal does not hold: unread messages, the timer and a pending result.
     journal.resent.clear()
-    unread = [(sender, messages.get(index, kinds)) for sender, index in program_state.unread]
+    _restore_pending(scheduler, party, program_state, messages)
+
+
+def _restore_pending(
+    scheduler: Scheduler, party: SimulatedParty, program_state: Standing, messages: _TableReader
+) -> None:
+    """Give a replayed program what its journal does not hold: its unread messages, its timer and a pending result."""
+    unread = [(sender, messages.get(index, party.role.receives)) for sender, index in program_state.unread]
     party.invitation = unread.pop(0) if program_state.first else None
     for incoming in unread:
         party.put(incoming)
@@ -496,7 +512,7 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Me
         scheduler.batching.set_outcome(party.job, messages.get_computed(program_state.outcome))
 
 
-def _load_state(scheduler: Scheduler, name: str, index: int, messages: _MessageTable) -> Message:
+def _load_state(scheduler: Scheduler, name: str, index: int, messages: _TableReader) -> Message:
     """Decode a party's saved state from the table."""
     kind = _get_role(scheduler, name).saves
     assert kind is not None

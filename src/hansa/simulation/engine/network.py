@@ -226,7 +226,8 @@ class Network:
         """Return the device of a party, drawn once."""
         device = self._assigned_devices.get(name)
         if device is None:
-            device = self._assigned_devices[name] = self.devices.of(name, self.key)
+            device = self.devices.of(name, self.key)
+            self._assigned_devices[name] = device
         return device
 
     def arrivals(
@@ -249,22 +250,31 @@ class Network:
                 return self._drop_message()
 
         times = [arrival]
-        low, high = faults.delay
+        _, max_delay = faults.delay
         is_affected = not faults.only or kind.__name__ in faults.only
-        if is_affected and (faults.drop or faults.duplicate or high):
-            draws = self.key.child("message", sequence).generator().random(4).tolist()
-            drop_draw, duplicate_draw, delay_draw, duplicate_delay_draw = draws
-            if drop_draw < faults.drop:
+        if is_affected and (faults.drop or faults.duplicate or max_delay):
+            times = self._inject_faults(arrival, sequence)
+            if not times:
                 return self._drop_message()
-
-            times = [arrival + low + (high - low) * delay_draw]
-            if duplicate_draw < faults.duplicate:
-                times.append(arrival + low + (high - low) * duplicate_delay_draw)
 
         # A message that arrives outside the receiver's windows is lost.
         delivered = [time for time in times if target.next_available(time) == time]
         self.dropped += len(times) - len(delivered)
         return delivered
+
+    def _inject_faults(self, arrival: float, sequence: int) -> list[float]:
+        """Randomly drop, delay or duplicate the message with this sequence number, and return its arrival times."""
+        faults = self.faults
+        draws = self.key.child("message", sequence).generator().random(4).tolist()
+        drop_draw, duplicate_draw, delay_draw, duplicate_delay_draw = draws
+        if drop_draw < faults.drop:
+            return []
+
+        low, high = faults.delay
+        times = [arrival + low + (high - low) * delay_draw]
+        if duplicate_draw < faults.duplicate:
+            times.append(arrival + low + (high - low) * duplicate_delay_draw)
+        return times
 
     def compute_seconds(self, name: str, arguments: tuple[object, ...]) -> float:
         """Return the virtual duration of a compute call: the examples processed divided by the device's throughput.

@@ -75,6 +75,7 @@ class _Pending:
     __slots__ = ("mark",)
 
     def __init__(self, mark: object = None) -> None:
+        """``mark`` is what the program yields to the scheduler: None, or :data:`RESTART_PROGRAM`."""
         self.mark = mark
 
     def __await__(self) -> Generator[Any, Any, Any]:
@@ -105,7 +106,7 @@ class Inbox:
         self, kind: type[Message] | tuple[type[Message], ...], sender: Senders, until: int | None = None
     ) -> Incoming | None:
         """Remove and return the oldest matching message, or None; see :meth:`hansa.core.party.Party.recv`."""
-        # Find the oldest among the first matches of each class.
+        # Find the oldest among the first matches of each class: its arrival number, its queue and its position there.
         oldest = self.arrived + 1
         position = 0
         best_kind = None
@@ -333,16 +334,14 @@ class SimulatedParty(Party):
             return _failed(self._timeout_error(kind, sender))
 
         # Take a message that has already arrived. The invitation is the oldest.
-        incoming = self.invitation
-        if (
-            incoming is not None
-            and isinstance(incoming[1], kind)
-            and accepts(sender, incoming[0])
-            and is_due(until, incoming[1])
-        ):
-            self.invitation = None
-        else:
-            incoming = None if self.inbox is None else self.inbox.take(kind, sender, until)
+        incoming = None
+        if self.invitation is not None:
+            inviter, invitation = self.invitation
+            if isinstance(invitation, kind) and accepts(sender, inviter) and is_due(until, invitation):
+                incoming = self.invitation
+                self.invitation = None
+        if incoming is None and self.inbox is not None:
+            incoming = self.inbox.take(kind, sender, until)
 
         if incoming is not None:
             if journal is not None:
@@ -366,10 +365,13 @@ class SimulatedParty(Party):
             self.order = runtime.order
 
             # A timer that is due no later stays in the heap. When it fires, the scheduler sets it to this deadline.
-            if self.timer is None or self.timer[0] > deadline:
-                if self.timer is not None:
-                    runtime.count_stale_timer()
+            if self.timer is None:
                 self.arm_timer(deadline)
+            else:
+                timer_deadline, _ = self.timer
+                if timer_deadline > deadline:
+                    runtime.count_stale_timer()
+                    self.arm_timer(deadline)
 
         return _PENDING
 
@@ -402,7 +404,7 @@ class SimulatedParty(Party):
 
     def save(self, state: Message) -> Awaitable[None]:
         runtime = self.runtime
-        if runtime.amnesia:
+        if runtime.amnesia:  # the program restarts after each save, from no more than its encoded state
             state = decode(encode(state), type(state))
 
         journal = self.journal

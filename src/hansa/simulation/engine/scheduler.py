@@ -282,6 +282,7 @@ class Scheduler:
                 return
 
             # The deliveries of a broadcast share one payload, so this is one if the last queued event has it too.
+            # The payload is the third element of an event.
             ready = self.runtime.ready
             is_broadcast = ready and ready[-1][2] is incoming
             if is_broadcast and self._run_cohort(seat, incoming):
@@ -331,6 +332,7 @@ class Scheduler:
             start = self._reply_for_batch(round, batches.popleft(), start, first_number, invitation)
 
             # Memory holds one batch of updates at a time, so its replies are delivered before the next one is taken.
+            # Each event here is (DELIVER, seat, incoming).
             while batches and self.runtime.ready:  # the main loop delivers the last batch, which ends the round
                 self._deliver(*self.runtime.ready.popleft()[1:])  # a variable would keep the last reply alive
 
@@ -452,7 +454,8 @@ class Scheduler:
 
         if party.inbox is not None:
             for incoming in party.inbox:
-                if type(incoming[1]) in party.role.invitations:
+                _, message = incoming
+                if type(message) in party.role.invitations:
                     self.runtime.ready.append((REDELIVER, party.seat, incoming))
                 else:
                     self.stale += 1
