@@ -189,6 +189,13 @@ def _read_overrides(work: LocalWork) -> dict[str, object]:
     return {name: value for name, value in values.items() if value is not None}
 
 
+def _describe_failure(run: Run) -> str:
+    """Return why the run or one of its parties failed; empty if none did."""
+    if run.status == "failed":
+        return run.cause
+    return str(run.failures[0]) if run.failures else ""
+
+
 def _read_models(run: Run) -> Array:
     """Return the final models and the parties' states as one vector, or the losses if the run keeps neither."""
     owners = [*sorted(run.results.items()), *sorted(run.states.items())]
@@ -216,17 +223,19 @@ class _AlgorithmTrial:
         self.required = list_requirements(protocol)
         self.name = self.required[0].name
         self.features = {feature for record in self.required for feature in record.features}
-        self.baseline = self._train(protocol, learner)
+        self.baseline = self._train(learner)
 
     def _simulate(self, protocol: Protocol, learner: Learner) -> Run:
         with warnings.catch_warnings(action="ignore"):  # the checks read the conflicts behind them
             return simulate(Plan(protocol, learner), self.data, workers=1, progress=False, **self.settings)
 
-    def _train(self, protocol: Protocol, learner: Learner) -> Array:
-        run = self._simulate(protocol, learner)
-        if run.status != "completed" or run.failures:
-            cause = run.cause or run.failures[0]
-            raise AssertionError(f"{self.name} was accepted before round 1, but then failed with {learner}: {cause}")
+    def _train(self, learner: Learner) -> Array:
+        run = self._simulate(self.protocol, learner)
+        failure = _describe_failure(run)
+        if failure:
+            raise AssertionError(
+                f"{self.name} accepts {type(learner).__name__} before round 1, but then fails: {failure}"
+            )
         return _read_models(run)
 
     def check_missing_features(self) -> None:
@@ -245,13 +254,12 @@ class _AlgorithmTrial:
         # An algorithm may use more where a learner offers more, so the learner offers only what is declared.
         offered = get_capabilities(self.learner)
         waivers = {record.optimizer.waived_by for record in self.required if record.optimizer is not None}
-        features = self.features | (waivers & set(offered.features)) - {None}
+        features = self.features | {feature for feature in offered.features if feature in waivers}
         remedy = "Add what is missing to Requirements.features in its method requirements()."
 
         with _offering_only(self.learner, features), _recording_works(self.learner) as works:
             try:
-                run = self._simulate(self.protocol, self.learner)
-                cause = str(run.failures[0]) if run.failures else run.cause if run.status != "completed" else ""
+                cause = _describe_failure(self._simulate(self.protocol, self.learner))
             except ConfigError as error:
                 cause = str(error)
 
@@ -295,13 +303,19 @@ class _AlgorithmTrial:
             if self._is_reported(variant):
                 continue
 
-            change = _measure_change(self.baseline, self._train(self.protocol, variant.learner))
-            if change <= _ROUNDING and self._matters_to_fedavg(variant):
-                raise AssertionError(
-                    f"{self.name} ignores the setting {variant.setting} = {variant.value} of {type(self.learner).__name__},"
-                    " and the user is not told. Let the learner run the training, or declare the setting in"
-                    " Requirements.overrides or Requirements.optimizer."
-                )
+            run = self._simulate(self.protocol, variant.learner)
+            failure = _describe_failure(run)
+            has_effect = not failure and _measure_change(self.baseline, _read_models(run)) > _ROUNDING
+            if has_effect or not self._matters_to_fedavg(variant):
+                continue
+
+            setting = f"the setting {variant.setting} = {variant.value} of {type(self.learner).__name__}"
+            if failure:
+                raise AssertionError(f"{self.name} accepts {setting} before round 1, but then fails: {failure}")
+            raise AssertionError(
+                f"{self.name} ignores {setting}, and the user is not told. Let the learner run the training, or declare"
+                " the setting in Requirements.overrides or Requirements.optimizer."
+            )
 
     def _is_reported(self, variant: Variant) -> bool:
         """Return whether the user is told that the variant's setting cannot take effect."""
@@ -309,7 +323,7 @@ class _AlgorithmTrial:
             return True
 
         overrides = list_overridden_settings(self.required, get_capabilities(variant.learner))
-        if variant.setting in overrides:
+        if variant.setting.partition(".")[0] in overrides:
             return True  # also if the value happens to equal the algorithm's, so that there is no conflict
         if variant.setting == "drop_last" and "steps" in overrides:
             return True  # it concerns the end of an epoch, which the declared steps need not reach
@@ -318,10 +332,10 @@ class _AlgorithmTrial:
         return any(conflict.setting.startswith(f"learner.{variant.setting}") for conflict in conflicts)
 
     def _matters_to_fedavg(self, variant: Variant) -> bool:
-        """Return whether the setting can have an effect on this model and data at all."""
+        """Return whether FedAvg runs with the setting and is changed by it, on this model and data."""
         fedavg = FedAvg(rounds=min(2, self.protocol.terms().rounds or 2), cohort=len(self.data))
-        before, after = (self._simulate(fedavg, learner).params for learner in (self.learner, variant.learner))
-        return before is not None and after is not None and _measure_change(before.flat, after.flat) > _ROUNDING
+        before, after = (self._simulate(fedavg, learner) for learner in (self.learner, variant.learner))
+        return not _describe_failure(after) and _measure_change(_read_models(before), _read_models(after)) > _ROUNDING
 
     def check_small_weight_decay(self) -> None:
         """Check that weight decay acts on the model alone, and not on values that the algorithm has hidden in it."""
@@ -333,7 +347,7 @@ class _AlgorithmTrial:
         if _find_rejection(self.protocol, decayed) is not None:
             return
 
-        change = _measure_change(self.baseline, self._train(self.protocol, decayed))
+        change = _measure_change(self.baseline, self._train(decayed))
         if not change <= _SMALL_CHANGE:
             raise AssertionError(
                 f"A weight decay of {_SMALL_DECAY:g} changes the result of {self.name} by {change:.0%}. That happens if an"

@@ -9,7 +9,7 @@ import numpy as np
 
 from hansa.core.capabilities import Feature
 from hansa.core.examples import Examples
-from hansa.core.learner import SupportsPredict, SupportsRepresentations
+from hansa.core.learner import SupportsPredict, SupportsRepresentations, SupportsSplit
 from hansa.core.local_step import StepContext, TrainingBatch
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
@@ -124,7 +124,7 @@ def _check_frozen_tensors(trial: LearnerTrial) -> None:
     correction = trial.draw_vector("correction", 0.2) if trial.offers(Feature.GRADIENT_CORRECTION) else None
     descent = trial.descend(is_trained=is_trained, correction=0.0 if correction is None else correction)
     meaning = f"Only the named tensors may move, and {names[0]!r} is not among them."
-    request = {} if correction is None else {"gradient_correction": correction}
+    request: dict[str, Any] = {} if correction is None else {"gradient_correction": correction}
     trial.expect_update(descent.model - trial.params.flat, meaning, trainable=trainable, **request)
 
 
@@ -181,11 +181,15 @@ def _expect_gradient_of(trial: LearnerTrial, function: Callable[[Array], float],
     trial.expect_close(np.array(slopes), np.array(differences), fault, _DIFFERENCE_TOLERANCE)
 
 
-def _check_representations(trial: LearnerTrial) -> None:
-    if not isinstance(trial.learner, SupportsRepresentations):
-        raise AssertionError(f"{trial.name} needs the methods represent and representation_vjp.")  # noqa: TRY004
+def _require_methods(trial: LearnerTrial, interface: type, methods: str) -> Any:
+    """Return the learner, with the standard names of its methods, if it implements an interface."""
+    if isinstance(trial.learner, interface):
+        return with_standard_names(trial.learner_without_dp)
+    raise AssertionError(f"{trial.name} needs the methods {methods}.")
 
-    learner = with_standard_names(trial.learner)
+
+def _check_representations(trial: LearnerTrial) -> None:
+    learner = _require_methods(trial, SupportsRepresentations, "represent and representation_vjp")
     x = trial.batch.x
 
     # Half the squared norm has the representation as its cotangent, so the order of the examples does not matter.
@@ -267,7 +271,7 @@ def _shift_output_bias(trial: LearnerTrial, offsets: Array) -> Array:
 
 
 def _check_split_training(trial: LearnerTrial) -> None:
-    learner: Any = trial.learner
+    learner = _require_methods(trial, SupportsSplit, "forward, backward and loss_and_grad")
     batch = Examples(trial.batch.x, trial.batch.y)
     model = trial.params.flat + trial.draw_vector("split", 0.5)
     params = trial.to_params(model)

@@ -70,7 +70,9 @@ def check_learner(
             folder = Path(cleanup.enter_context(TemporaryDirectory()))
             cleanup.callback(learner.close)
             context = RunContext(programs=programs or {}, logs=folder / "logs")
-            site = Site(data.names[0], folder / "state", rounds=1, partition=(0, 1), run=context)
+
+            # Every training is round 1. A script would exit after each if that were the last round.
+            site = Site(data.names[0], folder / "state", rounds=2, partition=(0, 1), run=context)
 
         trial = LearnerTrial(
             learner,

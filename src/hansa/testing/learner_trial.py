@@ -17,6 +17,7 @@ from hansa.core.site import Site
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.errors import ConfigError
+from hansa.testing.learner_variants import replace_setting
 from hansa.testing.reference_sgd import Descent, Gradient, ReferenceSGD
 
 GradientFunction: TypeAlias = Callable[[Params, Examples], Array]
@@ -61,6 +62,9 @@ class LearnerTrial:
         self._given_gradient = gradient
         self._given_learning_rate = learning_rate
 
+        # A model of zeros would make the update and the trained model equal.
+        self.params = params.replaced(params.flat + self.draw_vector("received", 0.05))
+
         self.batch = examples
         if not isinstance(examples, LocalData):
             batch_size = self.capabilities.get_setting("batch_size") or 1
@@ -69,6 +73,11 @@ class LearnerTrial:
     def offers(self, feature: Feature) -> bool:
         """Return whether the learner declares a feature."""
         return feature in self.capabilities.features
+
+    @cached_property
+    def learner_without_dp(self) -> Any:
+        """The learner with DP-SGD switched off, because only then does it hand out gradients."""
+        return replace_setting(self.learner, "dp_sgd", None) if self.capabilities.uses_dp_sgd else self.learner
 
     @cached_property
     def sgd(self) -> ReferenceSGD:
@@ -141,8 +150,8 @@ class LearnerTrial:
         one_step = self.request_steps(1)
         if one_step:
             return -self.fit(batch, params, **one_step).delta.array / self.sgd.learning_rate
-        if isinstance(self.learner, SupportsGradients):
-            return self.learner.gradient(params, batch)
+        if isinstance(self.learner_without_dp, SupportsGradients):
+            return self.learner_without_dp.gradient(params, batch)
 
         raise ConfigError(
             f"check_learner: {self.name} can neither take a single step nor return a gradient; pass the gradient of its"
@@ -154,7 +163,7 @@ class LearnerTrial:
         """The number of steps in a training on :attr:`batch`, with ``request_steps(STEPS)``."""
         if self.request_steps(STEPS):
             return STEPS
-        return int(self.capabilities.get_setting("epochs") or self.fit(self.batch).scalars["steps"])
+        return int(self.capabilities.get_setting("epochs") or self.fit(self.batch).scalars.get("steps", 1))
 
     def descend(self, gradient: Gradient | None = None, **options: Any) -> Descent:
         """Run the reference for :attr:`steps` steps, by default on :attr:`batch`."""

@@ -12,6 +12,7 @@ from hansa.aggregation import Contribution
 from hansa.attacks import invert_first_layer
 from hansa.auditing import audit_leak
 from hansa.errors import ConfigError
+from hansa.testing import LeastSquares, regression
 
 LEARNER = hs.learners.MLP(hidden=(6,), classes=3)
 
@@ -57,3 +58,8 @@ def test_invalid_settings_are_rejected() -> None:
             hs.soteria(fraction)
     with pytest.raises(ConfigError, match="before all other stages"):
         hs.Plan(hs.FedAvg(rounds=1, cohort=1), LEARNER, hs.clip(1.0) | hs.soteria() | hs.mean())  # type: ignore[operator]
+
+
+def test_unknown_layer_is_named() -> None:
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), LeastSquares(), hs.soteria(layer="head.weight") | hs.mean())
+    assert "soteria: the model has no layer 'head.weight'" in hs.simulate(plan, regression((6,))).cause

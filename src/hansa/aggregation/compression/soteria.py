@@ -29,7 +29,7 @@ from hansa.core.protocol import StageState
 from hansa.core.tensor import Tensor
 from hansa.core.terms import share_of
 from hansa.core.update import Update
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, nearest
 
 THREAT_MODEL: Final = ThreatModel(
     "A heuristic defence against known reconstruction attacks, with no guarantee. The pruned update still leaks the"
@@ -69,6 +69,9 @@ class Soteria(ClientStage[Update, Update]):
         layout = context.occasion.params.layout
         pruned = np.concatenate([trainable, statistics])
         name = self.layer or find_first_dense_layer(layout)
+        if name not in layout.names:
+            raise ConfigError(f"soteria: the model has no layer {name!r}; {nearest(name, layout.names)}")
+
         columns = layout.views(pruned)[name]  # a view, so that writing to it prunes the update
         if columns.ndim != 2:
             raise ConfigError(

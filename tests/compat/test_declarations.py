@@ -1,0 +1,194 @@
+"""Learners and protocols of other packages that declare their support as in release 0.3.0, or not at all."""
+
+import warnings
+from dataclasses import dataclass, field
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.core.capabilities import (
+    PARTIAL_TRAINING,
+    Capabilities,
+    DataDescription,
+    Feature,
+    TrainingSetting,
+    compare_components,
+    get_capabilities,
+    list_requirements,
+)
+from hansa.errors import PlanError
+from hansa.horizontal import Ditto
+from hansa.testing import LeastSquares, regression
+
+DATA = regression((6, 9))
+FEDPROX = hs.FedProx(rounds=2, cohort=2, mu=1.0)
+
+
+@dataclass(frozen=True)
+class Undeclared:
+    """A learner with only the three methods."""
+
+    def init(self, rng, example):
+        return LeastSquares().init(rng, example)
+
+    def fit(self, params, data, work, rng):
+        return LeastSquares().fit(params, data, work, rng)
+
+    def evaluate(self, params, data):
+        return LeastSquares().evaluate(params, data)
+
+
+def declare(base=Undeclared, **attributes):
+    """Return a subclass with these class attributes, as another package would define it."""
+    return type("Outside", (base,), {"__module__": "other_package", **attributes})
+
+
+@dataclass(frozen=True)
+class Wrapper(Undeclared):
+    """A learner that forwards every attribute that it lacks."""
+
+    wrapped: object = field(default_factory=LeastSquares)
+
+    def __getattr__(self, name):
+        return getattr(object.__getattribute__(self, "wrapped"), name)
+
+
+def list_codes(protocol, learner, **data):
+    return [conflict.code for conflict in compare_components(protocol, learner, data=DataDescription(**data))]
+
+
+def test_learner_that_declares_nothing_runs_as_before_with_a_warning():
+    with pytest.warns(UserWarning, match="FedProx needs a proximal term, but the learner Undeclared does not declare"):
+        run = hs.simulate(hs.Plan(FEDPROX, Undeclared()), DATA)
+
+    expected = hs.simulate(hs.Plan(FEDPROX, LeastSquares()), DATA)
+    np.testing.assert_allclose(run.params.flat, expected.params.flat)
+
+
+def test_fedavg_asks_nothing_of_a_learner_that_declares_nothing():
+    with warnings.catch_warnings(action="error"):
+        hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), Undeclared()), DATA).raise_if_failed()
+
+
+def test_features_that_0_3_did_not_assume_are_still_rejected():
+    with pytest.raises(PlanError, match="a custom starting point"):
+        hs.Plan(Ditto(rounds=1, cohort=2), Undeclared())
+
+
+@pytest.mark.parametrize(
+    ("name", "feature"),
+    [
+        ("proximal", Feature.PROXIMAL_TERM),
+        ("linear", Feature.GRADIENT_CORRECTION),
+        ("gradient_correction", Feature.GRADIENT_CORRECTION),
+        ("epochs", Feature.EPOCHS),
+        ("steps", Feature.STEPS),
+        ("full_batch", Feature.FULL_BATCH),
+        ("learning_rate", Feature.LR_SCALE),
+        ("lr_scale", Feature.LR_SCALE),
+        ("traces_sgd", Feature.STEP_SIZES),
+        ("reports_gradient", Feature.MEAN_GRADIENT),
+    ],
+)
+def test_supported_work_becomes_features(name, feature):
+    learner = declare(supported_work=frozenset({name}), chooses_evaluation_data=True)()
+    assert set(get_capabilities(learner).features) == {feature}
+
+
+def test_supported_work_is_binding():
+    assert list_codes(FEDPROX, declare(supported_work={"proximal"})()) == []
+    assert list_codes(FEDPROX, declare(supported_work=frozenset())()) == ["feature.unsupported"]
+
+
+def test_flags_become_features():
+    assert set(get_capabilities(Undeclared()).features) == {Feature.TRAINING_LOSS}
+
+    capabilities = get_capabilities(declare(trains_parts=True, chooses_evaluation_data=True, reads_local_data=True)())
+    assert set(capabilities.features) == PARTIAL_TRAINING
+    assert capabilities.lazy_data == "preferred"
+
+
+def test_returning_the_model_is_not_inherited():
+    parent = declare(can_return_model=True)
+    assert Feature.RETURNS_MODEL in get_capabilities(parent()).features
+    assert Feature.RETURNS_MODEL not in get_capabilities(declare(parent)()).features
+
+
+def test_data_options_of_a_learner():
+    fedavg = hs.FedAvg(rounds=1, cohort=2)
+    assert list_codes(fedavg, Undeclared(), options={"event"}) == ["option.undeclared"]
+    assert list_codes(fedavg, declare(supported_options=("event",))(), options={"event"}) == []
+    assert list_codes(fedavg, declare(supported_options=())(), options={"event"}) == ["option.unsupported"]
+
+    # Sample weights were always declared by a method.
+    assert list_codes(fedavg, Undeclared(), options={"weight"}) == ["option.unsupported"]
+    assert list_codes(fedavg, declare(check_weights=lambda self: None)(), options={"weight"}) == []
+
+
+def test_optimizer_and_settings_are_read_from_their_usual_names():
+    @dataclass(frozen=True)
+    class Configured(Undeclared):
+        optimizer: object = hs.SGD(0.2, momentum=0.5)
+        epochs: int = 1
+
+    capabilities = get_capabilities(Configured(epochs=3))
+    assert (capabilities.optimizer.learning_rate, capabilities.optimizer.momentum) == (0.2, 0.5)
+    assert capabilities.settings["epochs"] == TrainingSetting(3, is_default=False)
+    assert capabilities.settings["optimizer"].is_default
+    assert get_capabilities(Configured(optimizer="adam")).optimizer is None
+
+
+def test_unrelated_attribute_named_capabilities_is_not_a_declaration():
+    for attribute in (("gpu",), lambda self: {"gpu": True}):
+        assert Feature.PROXIMAL_TERM in get_capabilities(declare(capabilities=attribute)()).assumed
+
+
+def test_method_capabilities_replaces_the_attributes():
+    learner = declare(supported_work={"proximal"}, capabilities=lambda self: Capabilities())()
+    assert list_codes(FEDPROX, learner) == ["feature.unsupported"]
+
+
+def test_wrapper_keeps_what_the_wrapped_learner_declared_in_0_3():
+    protocol = Ditto(rounds=2, cohort=2)
+    run = hs.simulate(hs.Plan(protocol, Wrapper()), DATA).raise_if_failed()
+    assert run.metrics["party_loss"] == hs.simulate(hs.Plan(protocol, LeastSquares()), DATA).metrics["party_loss"]
+    assert get_capabilities(Wrapper()).optimizer == LeastSquares().capabilities().optimizer
+
+
+def test_wrapper_does_not_gain_features_that_its_own_fit_may_drop():
+    assert Feature.BATCH_SIZE not in get_capabilities(Wrapper(hs.learners.MLP())).features
+
+
+def test_wrapper_keeps_the_limits_of_the_wrapped_learner():
+    private = hs.learners.Softmax(dp_sgd=hs.learners.DPSGDConfig(noise_multiplier=1.0))
+    with pytest.raises(PlanError, match="a custom starting point"):
+        hs.Plan(Ditto(rounds=1, cohort=2), Wrapper(private))
+
+    sklearn = hs.learners.Sklearn("sklearn.linear_model:SGDRegressor")
+    assert list_codes(FEDPROX, Wrapper(sklearn)) == ["feature.unsupported"]
+
+
+def make_protocol(**attributes):
+    return declare(hs.horizontal.Synchronous, algorithm=hs.FedAvg.algorithm, **attributes)(rounds=1, cohort=2)
+
+
+def test_supported_options_of_a_protocol_replace_those_of_its_base():
+    learner = hs.learners.Softmax()
+    assert list_codes(make_protocol(), learner, options={"weight"}) == []
+    assert list_codes(make_protocol(supported_options=()), learner, options={"weight"}) == ["option.unsupported"]
+
+    assert list_codes(make_protocol(), learner, options={"inputs.columns"}) == ["option.undeclared"]
+    assert list_codes(make_protocol(supported_options=("inputs.columns",)), learner, options={"inputs.columns"}) == []
+
+
+def test_reads_rows_of_a_protocol_rejects_lazy_data():
+    reader = declare(reads_local_data=True)()
+    assert list_codes(make_protocol(reads_rows="counts labels"), reader, is_lazy=True) == ["data.lazy"]
+    assert list_codes(make_protocol(), reader, is_lazy=True) == []
+    assert "lazy" in list_requirements(make_protocol())[0].assumed
+
+
+def test_subclass_of_a_built_in_protocol_keeps_its_requirements():
+    subclass = declare(hs.FedProx)(rounds=1, cohort=2, mu=1.0)
+    assert list_codes(subclass, declare(supported_work=frozenset())()) == ["feature.unsupported"]
