@@ -31,8 +31,8 @@ from hansa.vertical.secureboost.model import OwnSplits as OwnSplits
 from hansa.vertical.secureboost.protocol import SecureBoost as SecureBoost
 from hansa.vertical.split_learning.protocol import NetworkPart as NetworkPart
 from hansa.vertical.split_learning.protocol import SplitLearning as SplitLearning
+from hansa.vertical.transfer_learning.part import TransferPart as TransferPart
 from hansa.vertical.transfer_learning.protocol import TransferLearning as TransferLearning
-from hansa.vertical.transfer_learning.protocol import TransferPart as TransferPart
 
 # Names of 0.2.0
 Align = PSI

@@ -26,19 +26,21 @@ from hansa.vertical.linear.he_gradients import TERM_FRAC_BITS
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
 from hansa.vertical.transfer_learning import protocol as transfer_learning
+from hansa.vertical.transfer_learning.gradients import (
+    GradientTerms,
+    compute_guest_terms,
+    compute_host_terms,
+    compute_translator,
+)
 from hansa.vertical.transfer_learning.he_matmul import EncryptedMatmul
 from hansa.vertical.transfer_learning.protocol import (
     DecryptedSums,
     EncryptedRepresentations,
-    GradientTerms,
     HiddenSums,
     HostScores,
     Translator,
     apply_step,
     blend_targets,
-    compute_guest_terms,
-    compute_host_terms,
-    compute_translator,
 )
 
 RNG = np.random.default_rng(4)

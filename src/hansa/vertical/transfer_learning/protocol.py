@@ -9,7 +9,8 @@ networks are trained to minimize, over the overlapping rows,
 The first term is the second-order Taylor approximation of the logistic loss. Each party's gradient is therefore linear
 in statistics that the other party can send encrypted. In each step, each party sends its statistics under its own key,
 receives the other's masked gradient under that key, and returns it decrypted; see
-:mod:`hansa.vertical.transfer_learning.he_matmul`.
+:mod:`hansa.vertical.transfer_learning.he_matmul`. The statistics and the gradients are derived in
+:mod:`hansa.vertical.transfer_learning.gradients`.
 
 The paper trains on the labels alone. With ``label_share`` below 1, y is blended with the prediction of a ridge
 regression on the guest's rows, because the labels of a small overlap have high sampling variance.
@@ -44,19 +45,25 @@ from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint
 from hansa.vertical.engine.aligned_labels import derive_noise_key
-from hansa.vertical.engine.aligned_rows import Aligned, Alignment
-from hansa.vertical.engine.checkpoint import Resumable, finalize_part, resume_checkpoint, save_checkpoint
+from hansa.vertical.engine.aligned_rows import Aligned
+from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.metrics import compute_metrics
 from hansa.vertical.engine.randomized_response import randomize_labels
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.row_weights import compute_moments
-from hansa.vertical.linear.glm import inverse_link
 from hansa.vertical.linear.he_gradients import derive_public_key
 from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
+from hansa.vertical.transfer_learning.gradients import (
+    GradientTerms,
+    compute_guest_terms,
+    compute_host_terms,
+    compute_translator,
+)
 from hansa.vertical.transfer_learning.he_matmul import EncryptedMatmul
+from hansa.vertical.transfer_learning.part import TransferPart
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. In each step, each party sees the gradient of its own network, which consists of sums over"
@@ -118,65 +125,6 @@ class HostScores(Message, frozen=True):
     discloses = "a score of the host's model for each test row, to the guest"
 
     values: Tensor
-
-
-class TransferPart(Resumable, frozen=True):
-    """A party's network, with the state needed to resume training.
-
-    Args:
-        epoch: the number of completed steps.
-        weights: from the standardized features and a bias to the representation, shape (features + 1, width).
-        slots: the optimizer's state.
-        center, scale: each feature's mean and standard deviation over this party's table.
-        alignment: the alignment of the overlapping rows.
-        labels: the guest's labels, -1 or 1 for each row of its table; None at the host.
-        translator: shape (width,); None until training ends.
-        scores: this party's prediction for each row of its table; None until training ends.
-        positions: the table row of each score, if ``missing=drop`` removed rows.
-        before: the checkpoint of the previous step; see :class:`~hansa.vertical.engine.checkpoint.Resumable`.
-    """
-
-    tag = "hansa.transfer.part/1"
-    discloses = "nothing: it stays with the party"
-    holds = "transfer learning result"
-
-    epoch: int
-    weights: Tensor
-    slots: list[Tensor]
-    center: Tensor
-    scale: Tensor
-    alignment: Alignment
-    labels: Tensor | None = None
-    translator: Tensor | None = None
-    scores: Tensor | None = None
-    before: TransferPart | None = None
-    positions: Tensor | None = None
-
-    def columns(self, x: Array) -> Array:
-        """Return the network's input: the standardized features, with a final bias column."""
-        return np.concatenate([(x - self.center.array) / self.scale.array, np.ones((len(x), 1))], axis=1)
-
-    def represent(self, x: Array) -> Array:
-        """Return the hidden representations, shape (n, width), with values in (-1, 1)."""
-        return np.tanh(self.columns(x) @ self.weights.array)
-
-    def predict(self, x: Array) -> Array:
-        """Return P(y = 1) for rows of this party's features, shape (n,).
-
-        Raises:
-            DataError: training has not finished.
-        """
-        if self.translator is None:
-            raise DataError("the host can predict only after the last step, when it has the translator")
-        return inverse_link("logistic", self.represent(x) @ self.translator.array)
-
-    def table(self) -> dict[str, Array]:
-        """Return the index and P(y = 1) of each row of this party's table."""
-        scores = np.zeros(0) if self.scores is None else self.scores.array
-        return {
-            "row": np.arange(len(scores)) if self.positions is None else self.positions.array,
-            "probability": scores,
-        }
 
 
 @final
@@ -343,17 +291,7 @@ async def _init_part(protocol: TransferLearning, me: Party, train: Aligned) -> T
 
     require_enough_rows(me.name, protocol.width * (x.shape[1] + 1), len(train))
 
-    labels = None
-    if train.labelled:
-        y = train.own.y
-        is_binary = y.ndim == 1 and y.dtype.kind in "iu" and np.isin(y, (0, 1)).all()
-        if is_binary and protocol.label_epsilon is not None:
-            noise_key = await derive_noise_key(me, y)
-            y = await me.compute(randomize_labels, y, protocol.label_epsilon, noise_key)
-        if not is_binary or y.min() == y.max():  # checked after randomization, since the host sees the run fail
-            raise DataError("transfer learning needs binary labels, with both 0 and 1 present")
-        labels = Tensor(2.0 * y - 1.0)
-
+    labels = await _prepare_labels(protocol, me, train.own.y) if train.labelled else None
     center, scale = compute_moments(x)
     weights = init_weights(x.shape[1], protocol.width, me.rng("network"))
     slots = [Tensor(slot) for slot in optimizer_step.start(protocol.optimizer, weights.reshape(1, -1))]
@@ -367,6 +305,22 @@ async def _init_part(protocol: TransferLearning, me: Party, train: Aligned) -> T
         alignment=train.alignment,
         labels=labels,
     )
+
+
+async def _prepare_labels(protocol: TransferLearning, me: Party, y: Array) -> Tensor:
+    """Return the guest's labels as -1 or 1, after randomized response if the protocol asks for it.
+
+    Raises:
+        DataError: the labels are not binary.
+    """
+    is_binary = y.ndim == 1 and y.dtype.kind in "iu" and np.isin(y, (0, 1)).all()
+    if is_binary and protocol.label_epsilon is not None:
+        noise_key = await derive_noise_key(me, y)
+        y = await me.compute(randomize_labels, y, protocol.label_epsilon, noise_key)
+
+    if not is_binary or y.min() == y.max():  # checked after randomization, since the host sees the run fail
+        raise DataError("transfer learning needs binary labels, with both 0 and 1 present")
+    return Tensor(2.0 * y - 1.0)
 
 
 def require_enough_rows(party: str, coordinates: int, rows: int) -> None:
@@ -389,11 +343,11 @@ def init_weights(columns: int, width: int, rng: Key) -> Array:
 
 @dataclass(frozen=True)
 class _GradientExchange:
-    """One party's side of the encrypted training steps with its peer, ``other``."""
+    """One party's side of the encrypted training steps with the other party, its ``peer``."""
 
     protocol: TransferLearning
     me: Party
-    other: str
+    peer: str
     train: Aligned
     test: Aligned
 
@@ -402,39 +356,42 @@ class _GradientExchange:
         me = self.me
         protocol = self.protocol
         secret = me.secret("key")
-        terms = self._compute_guest_terms(part) if part.labels is not None else compute_host_terms(part, self.train.x)
+        is_guest = part.labels is not None
+        terms = self._compute_guest_terms(part) if is_guest else compute_host_terms(part, self.train.x)
         matmul = EncryptedMatmul(protocol.scheme, protocol.security_level, len(terms.statistics), protocol.width)
 
         # Each party sends its statistics under its own key.
         key = await me.compute(derive_public_key, secret, protocol.scheme, protocol.security_level)
         values = await me.compute(matmul.encrypt, secret, terms.statistics, me.secret("representations", step))
-        await me.send(self.other, EncryptedRepresentations(step, key, Tensor(values)))
-        peer = await self._receive(EncryptedRepresentations, step)
+        await me.send(self.peer, EncryptedRepresentations(step, key, Tensor(values)))
+        peer_statistics = await self._receive(EncryptedRepresentations, step)
 
         # Each computes its own gradient under the peer's key, and masks it.
         mask = me.secret("mask", step)
         coins = me.secret("sums", step)
-        masked = await me.compute(matmul.multiply, peer.key, peer.values.array, terms.factors, mask, coins)
-        await me.send(self.other, HiddenSums(step, Tensor(masked)))
+        masked = await me.compute(
+            matmul.multiply, peer_statistics.key, peer_statistics.values.array, terms.factors, mask, coins
+        )
+        await me.send(self.peer, HiddenSums(step, Tensor(masked)))
         request = await self._receive(HiddenSums, step)
 
         # Each decrypts the peer's masked gradient. The peer may have skipped its own check of that gradient's size.
-        require_enough_rows(self.other, len(request.values.array), len(self.train))
+        require_enough_rows(self.peer, len(request.values.array), len(self.train))
         decrypted = await me.compute(matmul.decrypt_masked, secret, key, request.values.array)
-        await me.send(self.other, DecryptedSums(step, Tensor(decrypted)))
+        await me.send(self.peer, DecryptedSums(step, Tensor(decrypted)))
         response = await self._receive(DecryptedSums, step)
 
-        cross_term = matmul.unmask(peer.key, response.values.array, mask, len(self.train)).T
+        cross_term = matmul.unmask(peer_statistics.key, response.values.array, mask, len(self.train)).T
         if cross_term.shape != terms.local_term.shape:
             raise MessageError(
-                f"gradient size mismatch: expected {terms.local_term.size} values from '{self.other}', got {cross_term.size}"
+                f"gradient size mismatch: expected {terms.local_term.size} values from '{self.peer}', got {cross_term.size}"
             )
 
         return cross_term + terms.local_term
 
     async def _receive(self, kind: Any, step: int) -> Any:
         """Return the peer's message of this class and step."""
-        _, message = await expect(self.me, kind, [self.other], self.protocol.deadline, step, exact=True)
+        _, message = await expect(self.me, kind, [self.peer], self.protocol.deadline, step, exact=True)
         return message
 
     def _compute_guest_terms(self, part: TransferPart) -> GradientTerms:
@@ -466,79 +423,30 @@ class _GradientExchange:
 
     async def _finish_at_host(self, part: TransferPart) -> TransferPart:
         """Receive the translator, and send the scores of the test rows."""
-        _, message = await expect(self.me, Translator, [self.other], self.protocol.deadline)
+        _, message = await expect(self.me, Translator, [self.peer], self.protocol.deadline)
         if message.values.shape != (self.protocol.width,):
             raise MessageError(
                 f"translator shape mismatch: expected ({self.protocol.width},), got {message.values.shape}"
             )
 
         part = replace(part, translator=message.values)
-        await self.me.send(self.other, HostScores(Tensor(part.predict(self.test.x))))
+        await self.me.send(self.peer, HostScores(Tensor(part.predict(self.test.x))))
         return part
 
     async def _finish_at_guest(self, part: TransferPart, labels: Array) -> tuple[TransferPart, dict[str, float]]:
         """Send the translator, and evaluate the host's scores of the test rows."""
         x, y, _ = self._select_labelled(part)
         translator = Tensor(compute_translator(part.represent(x), y))
-        await self.me.send(self.other, Translator(translator))
+        await self.me.send(self.peer, Translator(translator))
 
-        _, response = await expect(self.me, HostScores, [self.other], self.protocol.deadline)
+        _, response = await expect(self.me, HostScores, [self.peer], self.protocol.deadline)
         if response.values.shape != (len(self.test),) or not np.isfinite(response.values.array).all():
-            raise MessageError(f"malformed scores from '{self.other}': expected one finite score per test row")
+            raise MessageError(f"malformed scores from '{self.peer}': expected one finite score per test row")
 
         # Every node can fetch the metrics, so they use the labels after any randomized response.
         test_labels = (labels[self.test.rows] > 0).astype(np.int64)
         metrics = compute_metrics("classes", test_labels, response.values.array)
         return replace(part, translator=translator), metrics
-
-
-@dataclass(frozen=True)
-class GradientTerms:
-    """A party's inputs to one step, for ``n`` aligned rows and representations of dimension ``width``.
-
-    The gradient of hidden unit k is its ``local_term`` plus a cross term, which is computed under encryption: the sum over
-    j of ``factors[k, j]`` times the other party's ``statistics[j, k]``, divided by ``n``.
-
-    Args:
-        statistics: the statistics to encrypt for the other party, shape (n + width, width).
-        factors: the multipliers of the other party's statistics, shape (width, n + width, weights per hidden unit).
-        local_term: the term of the gradient that this party computes locally, shape (features + 1, width).
-    """
-
-    statistics: Array
-    factors: Array
-    local_term: Array
-
-
-def compute_host_terms(part: TransferPart, x: Array) -> GradientTerms:
-    """Return the host's gradient terms from its features of the aligned rows.
-
-    Its gradient is the mean over the rows of ``x * tanh' * (M u - c)``. Only the guest knows the matrix
-    ``M = Phi Phi^T / 4 + alignment * I`` and each row's vector ``c = y Phi / 2 + alignment * u_guest``.
-    """
-    u = part.represent(x)
-    columns = part.columns(x)
-    jacobian = _compute_jacobian(columns, u)
-
-    # The indices are i for a row, k and l for hidden units, and a for an input column.
-    products = np.einsum("il,kia->kla", u, jacobian) / len(x)
-
-    return GradientTerms(
-        statistics=np.concatenate([u, u.T @ u]),
-        factors=np.concatenate([-jacobian, products], axis=1),
-        local_term=np.zeros_like(part.weights.array),
-    )
-
-
-def _compute_jacobian(columns: Array, u: Array) -> Array:
-    """Return du_k / dW_k = x (1 - u_k^2) for each hidden unit k and row, shape (width, rows, features + 1)."""
-    jacobian: Array = columns * (1 - u.T[..., None] ** 2)
-    return jacobian
-
-
-def compute_translator(u: Array, y: Array) -> Array:
-    """Return Phi = mean(y u) for representations of shape (n, width) and labels in {-1, 1}."""
-    return (u * y[:, None]).mean(axis=0)
 
 
 def blend_targets(protocol: TransferLearning, columns: Array, y: Array, common: Array) -> Array:
@@ -564,43 +472,6 @@ def blend_targets(protocol: TransferLearning, columns: Array, y: Array, common: 
     weights = np.linalg.lstsq(columns.T @ columns + penalty, columns.T @ y, rcond=None)[0]
     predictions = np.clip(columns[common] @ weights, -1.0, 1.0)
     return share * y[common] + (1 - share) * predictions
-
-
-def compute_guest_terms(
-    part: TransferPart, x: Array, y: Array, common: Array, targets: Array, alignment: float
-) -> GradientTerms:
-    """Return the guest's gradient terms.
-
-    Args:
-        part: the guest's network.
-        x, y: its features and labels (-1 or 1) for all rows except the test rows.
-        common: the indices of the aligned rows among them, in aligned order.
-        targets: the host's targets for the aligned rows, from :func:`blend_targets`.
-        alignment: the weight of the alignment loss.
-    """
-    u = part.represent(x)
-    columns = part.columns(x)
-    n_aligned = len(common)
-    u_aligned = u[common]
-    translator = compute_translator(u, y)
-
-    # The guest's statistics are the c of each row and the M in the host's gradient; see compute_host_terms.
-    linear = targets[:, None] * translator / 2 + alignment * u_aligned
-    quadratic = np.outer(translator, translator) / 4 + alignment * np.eye(len(translator))
-    statistics = np.concatenate([linear, n_aligned * quadratic])
-
-    # The guest's weights act on the loss through the translator, and through its aligned representations.
-    jacobian = _compute_jacobian(columns, u)
-    translator_jacobian = (jacobian * y[:, None]).mean(axis=1)  # dPhi / dW
-    alignment_jacobian = alignment * jacobian[:, common]
-
-    # The host's statistics are its representations, followed by their Gram matrix.
-    representation_factors = -targets[:, None] / 2 * translator_jacobian[:, None] - alignment_jacobian
-    gram_factors = translator[:, None] / 4 * translator_jacobian[:, None]
-    factors = np.concatenate([representation_factors, gram_factors], axis=1)
-
-    local_term = np.einsum("ik,kia->ak", u_aligned, alignment_jacobian) / n_aligned
-    return GradientTerms(statistics, factors, local_term)
 
 
 def apply_step(protocol: TransferLearning, part: TransferPart, gradient: Array, step: int) -> TransferPart:
