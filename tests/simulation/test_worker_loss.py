@@ -116,6 +116,8 @@ def test_pool_failure_is_not_blamed_on_a_party(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(FlakyWorkers, "share", share)
     monkeypatch.setattr(Softmax, "clients_per_batch", lambda self, params: 3)
-    monkeypatch.setattr("hansa.simulation.session._start_workers", lambda *_: FlakyWorkers(lambda request: False))
+    monkeypatch.setattr(
+        "hansa.simulation.workers.startup._start_workers", lambda *_: FlakyWorkers(lambda request: False)
+    )
     run = hs.simulate(hs.Plan(hs.FedAvg(rounds=5, cohort=6), LEARNER), DATA, workers=2)
     assert (run.status, run.cause, run.failures) == ("failed", "the object store is full", [])

@@ -14,7 +14,6 @@ run's model comes from these parties, and their saves trigger the checkpoints.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from dataclasses import replace as replaced
@@ -38,20 +37,18 @@ from hansa.config.schema import write
 from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples
 from hansa.core.initial_model import files_of
-from hansa.core.learner import BatchLearner, Learner, check_device
+from hansa.core.learner import Learner, check_device
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.patterns.progress import PooledProgress
 from hansa.core.pipeline import needs_secret_cohorts
 from hansa.core.protocol import Progress, Role
 from hansa.core.rng import Key
-from hansa.core.site import list_programs
 from hansa.core.threads import limit_threads
 from hansa.data import FederatedData
 from hansa.errors import (
     ConfigError,
     HansaError,
-    MissingExtra,
     QuorumNotReached,
     RunError,
     nearest,
@@ -76,19 +73,9 @@ from hansa.simulation.resume import Resumption
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
 from hansa.simulation.sites import SitedData, Sites, open_sites
-from hansa.simulation.workers.backend import Workers
-from hansa.simulation.workers.fork_safety import explain_unsafe_fork
-from hansa.simulation.workers.pool import WorkerPool, require_batch_learner
-from hansa.simulation.workers.processes import Processes
+from hansa.simulation.workers.pool import WorkerPool
+from hansa.simulation.workers.startup import start_pool
 
-_PROGRAMS_IN_TURN: Final = (
-    "each party's program keeps its own process between rounds, so the simulation starts no workers and runs the"
-    " programs in turn, with the same results"
-)
-_NO_FORK: Final = (
-    "workers > 1 needs fork{}, so the simulation runs in one process, with the same results."
-    " Use backend = 'ray' for parallel workers"
-)
 MAX_ERROR_CHARS: Final = 500
 """The maximum number of characters of a party's error quoted in a run's ``cause``."""
 
@@ -162,7 +149,7 @@ class Session:
     def _run(self, resume: bool, sites: Sites | None) -> Run:
         """Set up the workers and the scheduler, run the programs, and return the finished run."""
         settings = self.settings
-        learner = self._set_expected_fits(self.plan.learner)
+        learner = self._with_expected_fits(self.plan.learner)
         if resume:
             assert self.folder is not None
             self.resumption = Resumption(
@@ -177,6 +164,7 @@ class Session:
             data, aggregation = apply_attacks(self.plan, data, settings.attacks)
             self.role_data = dict.fromkeys(self.role_data, data)
 
+        # A site is a party's private folder, for learners that keep state there. The examples carry it to the learner.
         role_data = self.role_data
         if sites is not None:
             data = SitedData(data, sites)
@@ -186,17 +174,10 @@ class Session:
         is_network_ideal = settings.faults == FaultPlan() and settings.devices == Devices()
         network = None if is_network_ideal else _build_network(settings, self.plan)
 
-        # In these runs, a checkpoint can fall between computing an update and summing it; see Batching's ``detach``.
-        detach_updates = not is_network_ideal or any(role.continuous for role in roles.values())
-
-        pool = _start_pool(settings, learner, data, self.params)
+        pool = start_pool(settings, learner, data, self.params)
         try:
             with limit_threads(settings.threads):
-                # Ray's driver may lack the workers' GPUs and memory, so it never trains in their place.
-                placement = None if pool is None or settings.backend else Placement()
-                on_batch = self._on_batch if self.trackers else None
-                batching = Batching(learner, pool, detach_updates, on_batch, placement=placement)
-
+                batching = self._build_batching(learner, pool, roles, is_network_ideal)
                 scheduler = self._build_scheduler(roles, role_data, batching, network)
                 self.scheduler = scheduler
                 if resume:
@@ -213,7 +194,21 @@ class Session:
 
         return self._end(scheduler, status, cause, error)
 
-    def _set_expected_fits(self, learner: Learner) -> Learner:
+    def _build_batching(
+        self, learner: Learner, pool: WorkerPool | None, roles: Mapping[str, Role], is_network_ideal: bool
+    ) -> Batching:
+        """Return the part of the engine that runs the parties' trainings and evaluations in batches."""
+        # In these runs, a checkpoint can fall between computing an update and summing it; see Batching's ``detach``.
+        detach_updates = not is_network_ideal or any(role.continuous for role in roles.values())
+
+        # A placement lets this process train some batches itself. Ray's driver may lack the workers' GPUs and memory.
+        has_forked_workers = pool is not None and not self.settings.backend
+        placement = Placement() if has_forked_workers else None
+
+        on_batch = self._on_batch if self.trackers else None
+        return Batching(learner, pool, detach_updates, on_batch, placement=placement)
+
+    def _with_expected_fits(self, learner: Learner) -> Learner:
         """Return the learner with the run's number of local trainings, from which it decides whether to compile."""
         terms = self.plan.protocol.terms()
         cohort = len(self.data) if terms.cohort is None else terms.cohort
@@ -382,13 +377,7 @@ class Session:
             describe=defer_signature(self.data),
         )
         if self.folder is not None:
-            write_models(self.folder, run, self.data)
-            write_classification(self.folder, run, self.data, self.pooled_report)
-
-            if scheduler.states:
-                party_states.write(self.folder.path, scheduler.states)
-            for name, result in results.items():
-                result_table.write(self.folder.path, name, result)
+            self._write_results(self.folder, run)
 
         traffic = {name: {"messages": counts.messages, "bytes": counts.nbytes} for name, counts in run.traffic.items()}
         failures = {failure.party: f"{type(failure.error).__name__}: {failure.error}" for failure in self.failures}
@@ -397,6 +386,16 @@ class Session:
             tracker.end(RunEnd(status, cause, run.seconds, traffic, failures, baselines, answer=answer))
 
         return run
+
+    def _write_results(self, folder: RunFolder, run: Run) -> None:
+        """Write the run's models, its classification report, and the parties' final states and results."""
+        write_models(folder, run, self.data)
+        write_classification(folder, run, self.data, self.pooled_report)
+
+        if run.states:
+            party_states.write(folder.path, run.states)
+        for name, result in run.results.items():
+            result_table.write(folder.path, name, result)
 
     def _on_report(self, sender: str, message: Message) -> None:
         """Record the round that a party reports to the observer, and pass the record to the trackers."""
@@ -445,7 +444,7 @@ class Session:
             return
 
         round = self.history[-1].round
-        if round % every:
+        if round % every != 0:
             return
 
         # With several self-starting parties, only the first triggers checkpoints.
@@ -495,40 +494,6 @@ def _find_best_model(scheduler: Scheduler, data: FederatedData) -> Params | None
         if role.best is not None and party in scheduler.states:
             return role.best(scheduler.states[party], data.example)
     return None
-
-
-def _start_pool(settings: Simulation, learner: Learner, data: FederatedData, params: Params) -> WorkerPool | None:
-    """Start the workers that the settings ask for. If that is not possible, warn and return None."""
-    wants_fork = settings.processes > 1 and not settings.backend
-    obstacle = explain_unsafe_fork(learner) if wants_fork else ""
-
-    if list_programs(learner) and (settings.backend or wants_fork):
-        warnings.warn(_PROGRAMS_IN_TURN, RuntimeWarning, stacklevel=1)
-        return None
-
-    if settings.backend or (wants_fork and not obstacle):
-        workers = _start_workers(settings, require_batch_learner(learner), data, params)
-        return WorkerPool(workers, params)
-
-    if obstacle or settings.workers > 1:
-        reason = f", but {obstacle}" if obstacle else ", which this platform lacks"
-        warnings.warn(_NO_FORK.format(reason), RuntimeWarning, stacklevel=1)
-    return None
-
-
-def _start_workers(settings: Simulation, learner: BatchLearner, data: FederatedData, params: Params) -> Workers:
-    """Start the run's workers, locally or on Ray."""
-    if not settings.backend:
-        return Processes(settings.processes, learner, data, params, settings.threads)
-
-    try:
-        from hansa.simulation.workers.ray import RayWorkers
-    except ImportError as error:
-        raise MissingExtra(f"simulation: backend = {settings.backend!r}", "ray") from error
-
-    address = settings.backend.removeprefix("ray").removeprefix(":")
-    count = settings.workers if settings.workers > 1 else 0  # 0 starts one worker per CPU.
-    return RayWorkers(address, count, learner, data, params, settings.threads, settings.gpus)
 
 
 def _build_network(settings: Simulation, plan: Plan) -> Network:

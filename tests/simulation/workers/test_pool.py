@@ -176,7 +176,7 @@ def test_short_batches_are_queued_deeper(bench, monkeypatch, short_seconds, dept
 
     def record_depths(pool):
         dispatch(pool)
-        depths.extend(load.busy for load in pool._loads)
+        depths.extend(load.n_batches for load in pool._loads)
 
     monkeypatch.setattr(WorkerPool, "_dispatch", record_depths)
     parties = [n % PARTIES for n in range(60)]

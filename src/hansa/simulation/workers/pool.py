@@ -65,6 +65,8 @@ _MAX_CALL_BYTES: Final = 1 << 25
 """The size limit for a call's arguments; sending more would take longer than running most functions locally."""
 _MAX_WORKER_LOSSES: Final = 3
 """The number of workers that may die holding one batch before the run aborts, assuming that the batch kills them."""
+_RUN_LOCALLY: Final = Called(returned=False, value=None)
+"""The response to a call that no worker has run, which makes the caller run it in this process."""
 
 
 def require_batch_learner(learner: Learner) -> BatchLearner:
@@ -140,7 +142,7 @@ class WorkerPool:
         return True
 
     def finish(self, batch: Batch) -> list[Any]:
-        """Wait for a batch and return each job's result or exception."""
+        """Wait for a batch, and return for each of its parties the result or the exception."""
         assert batch.ticket is not None
         submitted = self._batches[batch.ticket]
         response = self._wait_for_batch(submitted)
@@ -167,7 +169,9 @@ class WorkerPool:
         def finish() -> Any:
             while call.answer is None:
                 self._receive()
-            return unpack(call.answer.value) if call.answer.returned else function(*arguments)
+            if call.answer.returned:
+                return unpack(call.answer.value)
+            return function(*arguments)
 
         return finish
 
@@ -229,7 +233,7 @@ class WorkerPool:
     def _dispatch(self) -> None:
         """Dispatch queued calls to idle workers, and queued batches to the least loaded workers with capacity."""
         for worker, load in enumerate(self._loads):
-            while self._calls and load.call is None and not load.busy:
+            while self._calls and load.call is None and not load.n_batches:
                 self._send_call(worker, self._calls.popleft())
 
         while self._queue:
@@ -245,15 +249,17 @@ class WorkerPool:
         """Return the least loaded worker that can take another batch; None if there is none."""
         # Skip workers with a pending call: writing a large request while they write a large response deadlocks.
         candidates = [
-            worker for worker, load in enumerate(self._loads) if load.call is None and load.busy < self._max_in_flight
+            worker
+            for worker, load in enumerate(self._loads)
+            if load.call is None and load.n_batches < self._max_in_flight
         ]
-        return min(candidates, key=lambda worker: self._loads[worker].busy, default=None)
+        return min(candidates, key=lambda worker: self._loads[worker].n_batches, default=None)
 
     def _send_batch(self, worker: int, slot: int, submitted: _SubmittedBatch) -> None:
         """Send a batch to a worker. It occupies the worker and the slot until it is answered or the worker dies."""
         submitted.worker = worker
         submitted.slot = slot
-        self._loads[worker].busy += 1
+        self._loads[worker].n_batches += 1
         self._slots[slot].users += 1
 
         request = Run(
@@ -285,7 +291,7 @@ class WorkerPool:
         """Send a call to an idle worker, or mark it to run locally if it cannot be sent."""
         frame = _encode_call(call)
         if frame is None:
-            call.answer = Called(returned=False, value=None)  # so that it runs locally
+            call.answer = _RUN_LOCALLY
             return
 
         self._loads[worker].call = call
@@ -294,7 +300,7 @@ class WorkerPool:
     def _receive(self) -> None:
         """Wait for a response from any busy worker. Waiting for a particular one would let the others run out of work."""
         self._dispatch()
-        busy = [worker for worker, load in enumerate(self._loads) if load.busy or load.call or load.queries]
+        busy = [worker for worker, load in enumerate(self._loads) if load.n_batches or load.call or load.queries]
         for worker, answer in self.workers.receive(busy):
             if answer is None:
                 self._on_worker_lost(worker)
@@ -307,7 +313,7 @@ class WorkerPool:
         """Store a response with its request, where the waiting caller finds it, and release the worker's capacity."""
         load = self._loads[worker]
         if isinstance(answer, Ran):
-            load.busy -= 1
+            load.n_batches -= 1
             submitted = self._batches[answer.ticket]
             submitted.answer = answer
             self._max_in_flight = _MAX_SHORT_IN_FLIGHT if answer.seconds < _SHORT_SECONDS else _MAX_IN_FLIGHT
@@ -328,26 +334,30 @@ class WorkerPool:
             pending.lost = True
 
         if load.call is not None:
-            load.call.answer = Called(returned=False, value=None)  # so that it runs locally
+            load.call.answer = _RUN_LOCALLY
 
         # Newest first, because each goes to the front of the queue.
         held = [submitted for submitted in self._batches.values() if submitted.worker == worker]
         for submitted in reversed(held):
-            submitted.losses += 1
-            if submitted.losses == _MAX_WORKER_LOSSES:
-                raise WorkerLost(
-                    f"{_MAX_WORKER_LOSSES} workers in a row died while running the same batch",
-                    remedy="they may have run out of memory; use fewer workers",
-                )
+            self._recover_batch(submitted)
 
-            if submitted.answer is None:
-                self._slots[submitted.slot].users -= 1
-                self._queue.appendleft(submitted)
-            else:
-                submitted.lost = True  # it runs again only if its result or rows are needed
+    def _recover_batch(self, submitted: _SubmittedBatch) -> None:
+        """Requeue a dead worker's batch if it was unanswered, and otherwise mark its rows as lost."""
+        submitted.losses += 1
+        if submitted.losses == _MAX_WORKER_LOSSES:
+            raise WorkerLost(
+                f"{_MAX_WORKER_LOSSES} workers in a row died while running the same batch",
+                remedy="they may have run out of memory; use fewer workers",
+            )
 
-            submitted.worker = None
-            submitted.answer = None
+        if submitted.answer is None:
+            self._slots[submitted.slot].users -= 1
+            self._queue.appendleft(submitted)
+        else:
+            submitted.lost = True  # it runs again only if its result or rows are needed
+
+        submitted.worker = None
+        submitted.answer = None
 
 
 @dataclass(eq=False)
@@ -372,7 +382,7 @@ class _Query:
 class _WorkerLoad:
     """The outstanding requests of one worker: the number of its batches, its call, and its queries in order."""
 
-    busy: int = 0
+    n_batches: int = 0
     call: _Call | None = None
     queries: deque[_Query] = field(default_factory=deque)
 
@@ -474,18 +484,18 @@ def _encode_call(call: _Call) -> bytes | None:
 def _unpack_outcomes(rows: Rows | None, batch: Batch, response: Ran) -> list[Any]:
     """Return each call's update, metrics or exception. The response has a row only for each call that succeeded."""
     errors = {failure.place: _rebuild_error(failure) for failure in response.failed}
-    table = response.scalars.array.tolist()
+    scalar_rows = response.scalars.array.tolist()
     present = response.present.array.tolist()
     weights = response.weights.array.tolist()
 
     outcomes: list[Any] = []
     row = 0
-    for job in range(len(batch.calls)):
-        if job in errors:
-            outcomes.append(errors[job])
+    for index in range(len(batch.calls)):
+        if index in errors:
+            outcomes.append(errors[index])
             continue
 
-        columns = zip(response.names, table[row], present[row], strict=True)
+        columns = zip(response.names, scalar_rows[row], present[row], strict=True)
         scalars = {name: float(value) for name, value, is_present in columns if is_present}
         if rows is None:
             outcomes.append(scalars)

@@ -90,8 +90,9 @@ class RayWorkers(Workers):
             self._head = ray._raylet.GcsClient(address=ray.get_runtime_context().gcs_address)  # type: ignore[attr-defined]
             self._last_health_check = monotonic()
 
+            self._chunks = _count_chunks(params)  # 0 if models go through the object store
+
             # For each slot, its model as inline chunks or one object reference, and the workers that already have it.
-            self._chunks = _count_chunks(params)
             self._models: list[list[Any]] = [[]] * MODEL_SLOTS
             self._holders: list[set[int]] = [set() for _ in range(MODEL_SLOTS)]
 
@@ -112,15 +113,16 @@ class RayWorkers(Workers):
 
     def share(self, slot: int, model: Array) -> None:
         try:
-            self._models[slot] = np.array_split(model.copy(), self._chunks) if self._chunks else [ray.put(model)]
+            if self._chunks:
+                self._models[slot] = np.array_split(model.copy(), self._chunks)
+            else:
+                self._models[slot] = [ray.put(model)]
         except _STORE_FULL_ERRORS:
-            raise WorkerLost(
-                _STORE_FULL_MESSAGE, remedy=f"{_STORE_FULL_HINT}; a run in a folder can be resumed"
-            ) from None
+            raise _make_store_full_error() from None
         self._holders[slot].clear()
 
     def send(self, worker: int, request: bytes, slot: int | None = None, answer: Form = "frame") -> None:
-        if answer == "none":
+        if answer == "none":  # A request without a response is not worth a call of its own.
             self._deferred[worker].append(request)
             return
 
@@ -141,7 +143,10 @@ class RayWorkers(Workers):
 
     def receive(self, workers: Collection[int]) -> list[tuple[int, Answer | None]]:
         # A worker answers in order, so it is enough to wait for the first chunk of its oldest response.
-        worker_by_ref = {self._responses[worker][0][0]: worker for worker in workers}
+        worker_by_ref = {}
+        for worker in workers:
+            oldest_response = self._responses[worker][0]
+            worker_by_ref[oldest_response[0]] = worker
         ready: list[Any] = []
         while not ready:
             if monotonic() - self._last_health_check > _HEALTH_CHECK_INTERVAL:
@@ -156,9 +161,7 @@ class RayWorkers(Workers):
         try:
             answer = ray.get(self._responses[worker].popleft())
         except _STORE_FULL_ERRORS:
-            raise WorkerLost(
-                _STORE_FULL_MESSAGE, remedy=f"{_STORE_FULL_HINT}; a run in a folder can be resumed"
-            ) from None
+            raise _make_store_full_error() from None
         except RayTaskError:
             raise
         except RayError:
@@ -271,7 +274,8 @@ class _Actor:
             assert isinstance(request, Run)
             self.models[request.slot] = np.concatenate(model)
 
-        answer = self.worker.answer(request, self.models[request.slot] if isinstance(request, Run) else None)
+        batch_model = self.models[request.slot] if isinstance(request, Run) else None
+        answer = self.worker.answer(request, batch_model)
         assert answer is not None
         if not isinstance(answer, np.ndarray):
             return encode(answer)
@@ -283,6 +287,10 @@ def _count_chunks(params: Params) -> int:
     if params.flat.nbytes < _OBJECT_STORE_MIN_BYTES:
         return math.ceil(params.flat.nbytes / _MAX_CHUNK_BYTES)
     return 0
+
+
+def _make_store_full_error() -> WorkerLost:
+    return WorkerLost(_STORE_FULL_MESSAGE, remedy=f"{_STORE_FULL_HINT}; a run in a folder can be resumed")
 
 
 def _raise_config_error(setting: str, message: str) -> None:

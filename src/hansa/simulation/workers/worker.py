@@ -7,7 +7,7 @@ The updates of a batch are the *rows* of one matrix, which the worker keeps unde
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from time import perf_counter
@@ -192,8 +192,8 @@ REQUESTS: Final = (Run, Sum, Products, Norms, Forget, Call)
 def serialize_works(works: Sequence[LocalWork]) -> list[Work]:
     """Convert local work to its serializable form, collapsed to one entry if all entries are equal."""
     first = works[0]
+    # Only work without arrays is `plain`, and can be compared.
     all_equal = first.plain and all(work.plain and work == first for work in works[1:])
-
     if all_equal:
         works = works[:1]
 
@@ -268,7 +268,7 @@ class Worker:
         match request:
             case Run():
                 assert model is not None
-                return _run(self.learner, self.data, self.params.replaced(model), request, self._rows_by_ticket)
+                return self._run(request, self.params.replaced(model))
             case Call():
                 return _call(request)
             case Sum():
@@ -282,16 +282,42 @@ class Worker:
         self._rows_by_ticket.pop(request.ticket, None)
         return None
 
+    def _run(self, request: Run, params: Params) -> Ran:
+        """Run a batch, keep the rows of its updates, and return its other results."""
+        calls = _build_calls(self.data, request)
+        start = perf_counter()
+        outcomes = run_batch(self.learner, request.name, params, calls)
+        seconds = perf_counter() - start
 
-def _run(
-    learner: BatchLearner, data: Population, params: Params, request: Run, rows_by_ticket: dict[int, Rows]
-) -> Message:
-    """Run a batch, keep its updates in ``rows_by_ticket``, and return its other results."""
-    calls = _build_calls(data, request)
-    start = perf_counter()
-    outcomes = run_batch(learner, request.name, params, calls)
-    seconds = perf_counter() - start
+        results, failed = _separate_failures(outcomes)
+        is_training = request.name == "fit"
+        names, scalars, present = _tabulate([update.scalars for update in results] if is_training else results)
 
+        weights = np.zeros(0)
+        finite = np.zeros(0, bool)
+        size = 0
+        if is_training and results:
+            rows = results[0].delta.rows  # all updates of a batch share this matrix
+            self._rows_by_ticket[request.ticket] = rows
+            weights = np.array([update.weight for update in results])
+            finite = rows.finite()
+            size = rows.size
+
+        return Ran(
+            ticket=request.ticket,
+            names=names,
+            scalars=Tensor(scalars),
+            present=Tensor(present),
+            weights=Tensor(weights),
+            finite=Tensor(finite),
+            size=size,
+            failed=failed,
+            seconds=seconds,
+        )
+
+
+def _separate_failures(outcomes: Sequence[Any]) -> tuple[list[Any], list[Failed]]:
+    """Return the results of the calls that succeeded, and a description of each that raised."""
     results = []
     failed = []
     for index, outcome in enumerate(outcomes):
@@ -300,35 +326,16 @@ def _run(
             failed.append(Failed(place=index, kind=type(outcome).__name__, text=str(outcome), traceback=trace))
         else:
             results.append(outcome)
+    return results, failed
 
-    # The scalars of the updates, or the metrics of an evaluation, become one matrix.
-    tables = [update.scalars for update in results] if request.name == "fit" else results
+
+def _tabulate(tables: Sequence[Mapping[str, float]]) -> tuple[list[str], Array, Array]:
+    """Return the ``names``, ``scalars`` and ``present`` of :class:`Ran` for each result's scalars or metrics."""
     names = sorted({name for table in tables for name in table})
-    shape = (len(results), len(names))
+    shape = (len(tables), len(names))
     scalars = np.array([[table.get(name, 0.0) for name in names] for table in tables]).reshape(shape)
     present = np.array([[name in table for name in names] for table in tables], bool).reshape(shape)
-
-    weights = np.zeros(0)
-    finite = np.zeros(0, bool)
-    size = 0
-    if request.name == "fit" and results:
-        rows = results[0].delta.rows  # all updates of a batch share this matrix
-        rows_by_ticket[request.ticket] = rows
-        weights = np.array([update.weight for update in results])
-        finite = rows.finite()
-        size = rows.size
-
-    return Ran(
-        ticket=request.ticket,
-        names=names,
-        scalars=Tensor(scalars),
-        present=Tensor(present),
-        weights=Tensor(weights),
-        finite=Tensor(finite),
-        size=size,
-        failed=failed,
-        seconds=seconds,
-    )
+    return names, scalars, present
 
 
 def _build_calls(data: Population, request: Run) -> list[tuple[Any, ...]]:

@@ -251,6 +251,7 @@ async def _start_service(
 
 async def _run_host(protocol: PredictionService, me: Party) -> None:
     """Serve the guest's queries until the service closes or idles out."""
+    # A part's `whole` identifies the trained model to which it belongs, and is empty if the training did not finish.
     part = me.inputs.get("model")
     guest = me.roster["guest"][0]
     if not isinstance(part, OwnSplits | RegressionPart) or not part.whole:
@@ -275,20 +276,32 @@ async def _run_host(protocol: PredictionService, me: Party) -> None:
         if query.round <= state.round:  # a duplicate; a mask must never be used twice
             continue
 
-        queried = _validate_query(query, n_rows=len(x))
-        hour = int(me.now() // 3600)
-        served, remaining = charge_quota(state.served, hour, len(queried), protocol.max_rows_per_day)
-        state = replace(state, round=query.round, served=served)
-
-        if remaining >= 0:
-            values = predict_partial(part, x[queried], _derive_query_keys(state.keys, query))
-            response = ServedRows(query.round, Tensor(values), left=remaining, answered=len(queried))
-        else:  # the query exceeds the quota, so it was not charged
-            response = ServedRows(query.round, Tensor(np.zeros(0, np.uint8)), left=remaining + len(queried), answered=0)
-
+        response, state = _answer_query(protocol, me, part, x, state, query)
         await me.send(guest, response)
         if query.round % _CHECKPOINT_INTERVAL == 0:
             await me.save(state)
+
+
+def _answer_query(
+    protocol: PredictionService,
+    me: Party,
+    part: OwnSplits | RegressionPart,
+    x: Array,
+    state: ServiceState,
+    query: ServiceQuestion,
+) -> tuple[ServedRows, ServiceState]:
+    """Return a host's response to a query, and its state after charging the quota. ``x`` holds all aligned rows."""
+    queried = _validate_query(query, n_rows=len(x))
+    hour = int(me.now() // 3600)
+    served, remaining = charge_quota(state.served, hour, len(queried), protocol.max_rows_per_day)
+    state = replace(state, round=query.round, served=served)
+
+    if remaining < 0:  # the query exceeds the quota, so it was not charged
+        no_values = Tensor(np.zeros(0, np.uint8))
+        return ServedRows(query.round, no_values, left=remaining + len(queried), answered=0), state
+
+    values = predict_partial(part, x[queried], _derive_query_keys(state.keys, query))
+    return ServedRows(query.round, Tensor(values), left=remaining, answered=len(queried)), state
 
 
 def charge_quota(
@@ -361,17 +374,8 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
 
         state = replace(state, round=state.round + 1)
         try:
-            indices, problem = _resolve_ids(request.ids, key, row_by_digest)
-
-            # The hosts are asked only for the known ids. The others get NaN, unless no id is known.
-            is_known = indices >= 0
-            values = np.zeros(0)
-            if is_known.any():
-                queried = indices[is_known]
-                query = ServiceQuestion(state.round, Tensor(queried))
-                predicted = await _predict_rows(protocol, me, part, x[queried], query)
-                values = np.full((len(indices), *predicted.shape[1:]), np.nan)
-                values[is_known] = predicted
+            rows, problem = _resolve_ids(request.ids, key, row_by_digest)
+            values = await _predict_known_rows(protocol, me, part, x, rows, state.round)
             answer = PredictionAnswer(request.round, Tensor(values), problem)
         except (DataError, QuorumNotReached) as error:
             answer = PredictionAnswer(request.round, Tensor(np.zeros(0)), str(error))
@@ -402,6 +406,22 @@ def _resolve_ids(
 
     verb = "has" if len(unknown) == 1 else "have"
     return rows, f"{len(unknown)} of {len(ids)} ids {verb} no row that all parties share: {unknown[0][:100]!r}"
+
+
+async def _predict_known_rows(
+    protocol: PredictionService, me: Party, part: GuestTrees | RegressionPart, x: Array, rows: Array, round: int
+) -> Array:
+    """Return the predictions for ``rows`` of ``x``, with NaN where a row is -1. If all are, the result is empty."""
+    is_known = rows >= 0
+    if not is_known.any():
+        return np.zeros(0)
+
+    queried = rows[is_known]
+    predicted = await _predict_rows(protocol, me, part, x[queried], ServiceQuestion(round, Tensor(queried)))
+
+    values = np.full((len(rows), *predicted.shape[1:]), np.nan)
+    values[is_known] = predicted
+    return values
 
 
 async def _predict_rows(

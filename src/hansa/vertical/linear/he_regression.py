@@ -9,13 +9,13 @@ the residuals d.
     party -> coordinator         Enc(X_k^T d + r_k), with a fresh mask r_k
     coordinator -> party         X_k^T d + r_k
 
-By default the parties then take a BFGS step (:mod:`hansa.vertical.linear.quasi_newton`), for which the hosts send the
-guest the inner products of their gradients.
+:mod:`~hansa.vertical.linear.he_exchange` sends these messages. By default the parties then take a BFGS step
+(:mod:`~hansa.vertical.linear.he_bfgs`), for which the hosts send the guest the inner products of their gradients.
 
 The guest and the hosts run the same program, :func:`_train`. Only the guest has a
 :class:`~hansa.vertical.linear.design.Response` (the targets, row weights and offsets), so ``response is None`` marks a
 host. A party's state is its :class:`~hansa.vertical.linear.model.RegressionPart`, called ``part``, which has a whitening
-``basis`` exactly if the solver is BFGS. :class:`_GradientExchange` sends the messages above.
+``basis`` exactly if the solver is BFGS.
 
 Reference: Hardy, Henecka, Ivey-Law, Nock, Patrini, Smith and Thorne, "Private federated learning on vertically
 partitioned data via entity resolution and additively homomorphic encryption", arXiv 1711.10677, 2017. In the paper the
@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar, final
+from typing import TYPE_CHECKING, Any, Final, Literal, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -52,9 +52,9 @@ from hansa.vertical.engine.aligned_labels import decode_integer_targets, randomi
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
-from hansa.vertical.engine.receive import expect, expect_from_each, needed
+from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.linear import conclusion
-from hansa.vertical.linear.conclusion import Outcome, conclude, evaluate, find_anchor_epoch, make_probes
+from hansa.vertical.linear.conclusion import Outcome, conclude, evaluate, find_anchor_epoch
 from hansa.vertical.linear.design import (
     Response,
     check_offset_settings,
@@ -64,7 +64,11 @@ from hansa.vertical.linear.design import (
     init_part,
     split_batches,
 )
-from hansa.vertical.linear.glm import FEATURE_FRAC_BITS, TARGETS, Family, residual_term
+from hansa.vertical.linear.glm import TARGETS, Family
+from hansa.vertical.linear.he_bfgs import (
+    run_bfgs_epoch,
+)
+from hansa.vertical.linear.he_exchange import GradientExchange, compute_partial_scores
 from hansa.vertical.linear.he_messages import (
     Begin,
     CoordinatorKey,
@@ -77,7 +81,7 @@ from hansa.vertical.linear.he_messages import (
     OpenedGradient,
 )
 from hansa.vertical.linear.model import RegressionPart
-from hansa.vertical.linear.quasi_newton import Iterate, find_next_point
+from hansa.vertical.linear.quasi_newton import Iterate
 from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
 from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows
@@ -103,10 +107,6 @@ THREAT_MODEL: Final = ThreatModel(
     " the inner products of each host's gradients, and hosts learn the step's coefficients, which are functions of all"
     " parties' inner products." + conclusion.DISCLOSURE
 )
-
-_Ciphertexts = TypeVar("_Ciphertexts", EncryptedParts, EncryptedResiduals)
-_MAX_EXPONENT: Final = 16.0
-"""Caps a party's Poisson score in BFGS, so that a step that overshoots is shortened instead of overflowing."""
 
 
 @final
@@ -330,7 +330,8 @@ async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
     if part is None:
         part = _init_solver(protocol, me, train)
     part = await _fetch_key(protocol, me, part, train)
-    exchange = _GradientExchange(me, protocol, _make_encrypted_glm(protocol, me, part.key))
+    encryption = _make_encrypted_glm(protocol, me, part.key)
+    exchange = GradientExchange(me, encryption, family=protocol.family, deadline=protocol.deadline)
     columns = encode_features(part, train.x)
     batches = split_batches(len(train), protocol.batch_size, columns.shape[1])
 
@@ -353,9 +354,9 @@ async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
 
         iterate = None
         if part.basis is None:
-            part = await _run_optimizer_epoch(exchange, part, columns, batches, response, noise)
+            part = await _run_optimizer_epoch(protocol, exchange, part, columns, batches, response, noise)
         else:
-            part, iterate = await _run_bfgs_epoch(exchange, part, columns, response, noise)
+            part, iterate = await run_bfgs_epoch(exchange, part, columns, response, noise, l2=protocol.l2)
         part = replace(part, epoch=epoch)
 
         is_last = epoch == protocol.epochs or (iterate is not None and iterate.is_optimal)
@@ -405,7 +406,7 @@ def _init_solver(protocol: VerticalRegression, me: Party, train: Aligned) -> Reg
 
     # The exponential family draws fresh noise in each epoch, which would invalidate the curvature pairs of BFGS.
     if is_default and protocol.batch_size is None and protocol.family != "exponential":
-        inverse_curvature = 4 if protocol.family == "logistic" else 1
+        inverse_curvature = 4 if protocol.family == "logistic" else 1  # the Taylor log loss has the curvature 1/4
         ridge = protocol.l2 * inverse_curvature
         return replace(part, basis=Tensor(compute_basis(part, train, ridge)))
 
@@ -422,7 +423,7 @@ def _init_solver(protocol: VerticalRegression, me: Party, train: Aligned) -> Reg
 
 async def _fetch_key(protocol: VerticalRegression, me: Party, part: RegressionPart, train: Aligned) -> RegressionPart:
     """Return the part with the coordinator's key, which is new in each attempt, and the hosts' number of features."""
-    if part.attempt == me.agreement:
+    if part.attempt == me.agreement:  # the part was saved in this attempt, and has its key
         return part
 
     if train.labelled:
@@ -439,12 +440,6 @@ async def _fetch_key(protocol: VerticalRegression, me: Party, part: RegressionPa
     return replace(part, key=key.numbers)
 
 
-def _score(columns: Array, weights: Array) -> Array:
-    """Return this party's partial scores X_k w_k, from its features in fixed point."""
-    scores: Array = columns @ weights.T / 2**FEATURE_FRAC_BITS
-    return scores
-
-
 def _select_rows(response: Response, rows: slice) -> Response:
     """Return the targets, row weights and offsets of one batch."""
     weights = None if response.weights is None else response.weights[rows]
@@ -452,7 +447,8 @@ def _select_rows(response: Response, rows: slice) -> Response:
 
 
 async def _run_optimizer_epoch(
-    exchange: _GradientExchange,
+    protocol: VerticalRegression,
+    exchange: GradientExchange,
     part: RegressionPart,
     columns: Array,
     batches: Sequence[slice],
@@ -460,93 +456,19 @@ async def _run_optimizer_epoch(
     noise: Array,
 ) -> RegressionPart:
     """Take one step of the plan's optimizer for each batch."""
-    protocol = exchange.protocol
+    # The anchor is a copy of the weights from late in the training, by which convergence is judged at the end.
     if part.anchor is None and part.epoch >= find_anchor_epoch(protocol.epochs):
         part = replace(part, anchor=part.weights)
 
     epoch = part.epoch + 1
     for index, batch in enumerate(batches):
         step = part.epoch * len(batches) + index + 1
-        scores = _score(columns[batch], part.weights.array)
+        scores = compute_partial_scores(columns[batch], part.weights.array)
         batch_response = None if response is None else _select_rows(response, batch)
         gradient = await exchange.gradient(columns[batch], scores, batch_response, noise[batch], step)
         part = apply_step(protocol, part, gradient, epoch, step)
 
     return part
-
-
-class _BfgsResponse(NamedTuple):
-    """The guest's targets and their noise as BFGS trains on them, and the loss's curvature at the start."""
-
-    response: Response | None
-    noise: Array
-    curvature: float
-
-
-def _rescale_for_bfgs(protocol: VerticalRegression, response: Response | None, noise: Array) -> _BfgsResponse:
-    """Rescale the guest's targets, so that they suit fixed point whatever the class frequency or the mean count."""
-    curvature = 0.25 if protocol.family == "logistic" else 1.0
-    if response is None or protocol.family == "linear":
-        return _BfgsResponse(response, noise, curvature)
-
-    if protocol.family == "logistic":
-        labels = response.standardize_labels(response.y + noise)
-        return _BfgsResponse(Response(labels, response.weights, response.offset), np.zeros_like(noise), curvature)
-
-    # Dividing by the mean count keeps the terms in range. Only a penalty needs the loss at its own scale.
-    mean = float(response.average(response.y))
-    weights = response.weights
-    if protocol.l2:
-        curvature = mean
-        weights = mean * (np.ones(len(response.y)) if weights is None else weights)
-    return _BfgsResponse(Response(response.y / mean, weights, response.center_offset()), noise / mean, curvature)
-
-
-async def _run_bfgs_epoch(
-    exchange: _GradientExchange, part: RegressionPart, columns: Array, response: Response | None, noise: Array
-) -> tuple[RegressionPart, Iterate]:
-    """Evaluate the gradient of the whitened weights theta, and move to the next point.
-
-    ``columns`` are the whitened features, and the weights are the initial ones plus ``theta @ basis.T``. Between epochs,
-    the part's slots hold:
-
-    - theta, with the shape of the weights;
-    - all gradients so far, shape (epochs, weights);
-    - at the guest, its *history*: the Gram matrix and the points of
-      :func:`~hansa.vertical.linear.quasi_newton.find_next_point`.
-    """
-    assert part.basis is not None
-    protocol = exchange.protocol
-    basis = part.basis.array
-    shape = part.weights.shape
-    step = part.epoch + 1
-
-    if part.slots:
-        theta, gradients, *history = [slot.array for slot in part.slots]
-    else:
-        theta = np.zeros(shape)
-        gradients = np.zeros((0, part.weights.array.size))
-        history = [np.zeros((0, 0)), np.zeros((1, 0))]
-
-    scores = _score(columns, theta)
-    if protocol.family == "poisson":
-        scores = np.minimum(scores, _MAX_EXPONENT)
-
-    rescaled = _rescale_for_bfgs(protocol, response, noise)
-    gradient = await exchange.gradient(columns, scores, rescaled.response, rescaled.noise, step)
-
-    # The L2 penalty applies to the weights, so its gradient is mapped through the basis.
-    penalized = basis[: part.center.array.size]  # all but the intercept
-    gradient = gradient.reshape(shape) + protocol.l2 * theta @ penalized.T @ penalized
-    gradients = np.vstack([gradients, gradient.ravel()])
-
-    # The next point is a linear combination of the gradients, whose coefficients the guest computes.
-    iterate, history = await exchange.agree_on_point(gradients @ gradients[-1], history, rescaled.curvature, step)
-    next_theta = (iterate.coefficients @ gradients).reshape(shape)
-    weights = part.weights.array + (next_theta - theta) @ basis.T
-
-    slots = [Tensor(array) for array in (next_theta, gradients, *history)]
-    return replace(part, weights=Tensor(weights), slots=slots), iterate
 
 
 async def _count_host_features(me: Party, seconds: float) -> int:
@@ -559,169 +481,6 @@ async def _count_host_features(me: Party, seconds: float) -> int:
         total += message.count
 
     return total
-
-
-@dataclass(frozen=True)
-class _GradientExchange:
-    """One party's side of the encrypted gradient computation.
-
-    In all methods, ``step`` numbers the messages and derives the step's secrets, so no two gradients may share one.
-    ``scores`` has the shape (rows,), or (rows, classes) if multiclass; it is flattened class by class for encryption.
-    """
-
-    me: Party
-    protocol: VerticalRegression
-    encryption: EncryptedGLM
-
-    async def gradient(
-        self, columns: Array, scores: Array, response: Response | None, noise: Array, step: int
-    ) -> Array:
-        """Return ``columns.T @ d / n`` for a batch's weighted residuals d; if multiclass, concatenated over the classes.
-
-        ``scores`` are this party's partial scores. ``response`` and the ``noise`` on its targets are the guest's.
-        """
-        if response is None:
-            residuals = await self._contribute_terms(scores, step)
-        else:
-            residuals = await self._complete_residuals(scores, response, noise, step)
-
-        gradient = await self._open_gradient(columns, residuals, step)
-        classes = scores.size // len(scores)
-        if gradient.size != classes * columns.shape[1]:
-            raise MessageError(
-                f"gradient size mismatch: expected {classes * columns.shape[1]} values, got {gradient.size}"
-            )
-
-        return gradient
-
-    async def _contribute_terms(self, scores: Array, step: int) -> EncryptedResiduals:
-        """At a host, add its terms to those of the hosts before it, pass them on, and return the guest's residuals."""
-        me = self.me
-        (guest,) = me.roster["guest"]
-        chain = [*me.roster["host"], guest]
-        position = chain.index(me.name)
-        term = residual_term(self.protocol.family, scores.T.ravel())
-        coins = me.secret("part", step)
-
-        accumulated = None
-        if position > 0:
-            earlier = await self._receive(EncryptedParts, chain[position - 1], len(term), step)
-            accumulated = earlier.values.array
-        terms = await me.compute(self.encryption.accumulate, accumulated, term, coins)
-        await me.send(chain[position + 1], EncryptedParts(step, Tensor(terms)))
-
-        residuals = await self._receive(EncryptedResiduals, guest, scores.size, step)
-        if residuals.weight_bits not in (0, self.encryption.weight_bits):
-            raise MessageError(f"invalid scale of the residuals from '{guest}': {residuals.weight_bits} bits")
-        return residuals
-
-    async def _complete_residuals(
-        self, scores: Array, response: Response, noise: Array, step: int
-    ) -> EncryptedResiduals:
-        """At the guest, combine the hosts' terms with its own and the targets, and broadcast the residuals."""
-        me = self.me
-        hosts = me.roster["host"]
-        term = residual_term(self.protocol.family, (scores.T + response.offset).ravel())
-        coins = me.secret("part", step)
-        host_terms = await self._receive(EncryptedParts, hosts[-1], len(term), step)
-
-        weights = None
-        weight_bits = 0
-        if response.weights is not None:
-            classes = scores.size // len(scores)
-            weights = np.tile(response.weights, classes)
-            weight_bits = self.encryption.weight_bits
-
-        y = response.y.T.ravel()
-        values = await me.compute(
-            self.encryption.residuals, host_terms.values.array, term, y, noise.T.ravel(), coins, weights
-        )
-        residuals = EncryptedResiduals(step, Tensor(values), weight_bits)
-        await broadcast(me, hosts, residuals)
-        return residuals
-
-    async def _open_gradient(self, columns: Array, residuals: EncryptedResiduals, step: int) -> Array:
-        """Compute this party's encrypted gradient, and have the coordinator decrypt it under a mask."""
-        me = self.me
-        coordinator = me.roster["coordinator"]
-        mask = me.secret("mask", step)
-        coins = me.secret("gradient", step)
-
-        masked = await me.compute(self.encryption.masked_gradient, columns, residuals.values.array, mask, coins)
-        await me.send(coordinator[0], MaskedGradient(step, Tensor(masked)))
-        _, decrypted = await expect(me, OpenedGradient, coordinator, self.protocol.deadline, step)
-
-        # Dividing by more rows also removes the fractional bits of the row weights.
-        return self.encryption.gradient(decrypted.values.array, mask, rows=len(columns) << residuals.weight_bits)
-
-    async def probe(self, part: RegressionPart, train: Aligned, response: Response | None, step: int) -> Array | None:
-        """Return :attr:`Outcome.moments`, from which a logistic model is calibrated; None for the other families.
-
-        The moments are the means of h, the hosts' summed score, times each of this party's probe columns (see
-        :func:`~hansa.vertical.linear.conclusion.make_probes`). They are computed as one more gradient, with the probes as
-        the features and h / 4 as the residual.
-        """
-        if part.family != "logistic":
-            return None
-
-        probes, norms = make_probes(part, train.x, response)
-        columns = np.rint(np.hstack(list(probes)) * 2**FEATURE_FRAC_BITS).astype(np.int64)
-
-        scores = part.scores(train.x)
-        if response is not None:
-            # With a score of 0 and targets of 1/2, the guest adds nothing to the residual v / 4 + 1 / 2 - y.
-            response = Response(np.full_like(scores, 0.5), response.weights, response.offset)
-            scores = np.zeros_like(scores)
-
-        # The gradient has the products of each model's residual with every model's probes. Keep those with its own.
-        products = await self.gradient(columns, scores, response, np.zeros_like(scores), step)
-        by_model_pair = products.reshape(len(norms), *norms.shape)
-        moments: Array = 4 * norms * np.einsum("kkc->kc", by_model_pair)
-        return moments
-
-    async def agree_on_point(
-        self, products: Array, history: list[Array], curvature: float, step: int
-    ) -> tuple[Iterate, list[Array]]:
-        """Return the next point of BFGS and the guest's updated history, from this party's inner products."""
-        me = self.me
-        seconds = self.protocol.deadline
-        (guest,) = me.roster["guest"]
-        hosts = me.roster["host"]
-        if me.name != guest:
-            await me.send(guest, GradientProducts(step, Tensor(products)))
-            _, point = await expect(me, NextPoint, [guest], seconds, step)
-            coefficients = _validate_vector(point.coefficients, step, guest)
-            return Iterate(coefficients, is_optimal=point.is_optimal, change=0.0), []
-
-        host_products = await expect_from_each(me, GradientProducts, hosts, seconds, step)
-        for host, message in host_products.items():
-            products = products + _validate_vector(message.values, step, host)
-
-        # The new gradient adds a row and a column to the Gram matrix, and a coefficient of 0 to each earlier point.
-        earlier_gram, earlier_points = history
-        gram = np.pad(earlier_gram, (0, 1))
-        gram[-1] = products
-        gram[:, -1] = products
-        points = np.pad(earlier_points, ((0, 0), (0, 1)))
-        iterate = find_next_point(gram, points, 1 / curvature, is_quadratic=self.protocol.family != "poisson")
-        await broadcast(me, hosts, NextPoint(step, Tensor(iterate.coefficients), iterate.is_optimal))
-
-        return iterate, [gram, np.vstack([points, iterate.coefficients])]
-
-    async def _receive(self, kind: type[_Ciphertexts], sender: str, rows: int, step: int) -> _Ciphertexts:
-        """Receive a step's ciphertexts from ``sender``, and check that there are ``rows`` of them."""
-        _, message = await expect(self.me, kind, [sender], self.protocol.deadline, step)
-        count = len(message.values.array)
-        if count != rows:
-            raise MessageError(f"batch size mismatch: expected {rows} ciphertexts from '{sender}', got {count}")
-        return message
-
-
-def _validate_vector(values: Tensor, size: int, sender: str) -> Array:
-    """Return the vector of a BFGS message, after checking that it has ``size`` finite values."""
-    if values.shape != (size,) or not np.isfinite(values.array).all():
-        raise MessageError(f"malformed BFGS message from '{sender}': expected {size} finite values")
-    return values.array
 
 
 def apply_step(
