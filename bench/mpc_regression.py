@@ -19,7 +19,8 @@ from hansa.core.tensor import Array
 from hansa.crypto.he.additive import Level
 from hansa.crypto.mpc.beaver import sum_shares
 from hansa.vertical.linear.he_beaver_triples import TripleGenerator
-from hansa.vertical.linear.mpc_sgd import FEATURE_BITS, WEIGHT_BITS, EpochParams, SharedSGD
+from hansa.vertical.linear.mpc_epoch import FEATURE_BITS, WEIGHT_BITS, EpochParams
+from hansa.vertical.linear.mpc_sgd import SharedSGD
 
 ROWS = 10_000
 BATCH = 1_000

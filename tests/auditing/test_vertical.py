@@ -12,7 +12,7 @@ from hansa.cli.privacy_audit.command import privacy_audit
 from hansa.errors import ConfigError
 from hansa.vertical import PSI, MPCRegression, SecureBoost, SplitLearning, VerticalRegression
 from hansa.vertical.linear import target_noise
-from hansa.vertical.secureboost import protocol as secureboost
+from hansa.vertical.secureboost import guest as secureboost_guest
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +64,7 @@ def test_metrics_of_true_test_labels_refute_label_epsilon(monkeypatch):
     async def keep_labels(me, rows, epsilon):
         return rows
 
-    monkeypatch.setattr(secureboost, "randomize_aligned_labels", keep_labels)
+    monkeypatch.setattr(secureboost_guest, "randomize_aligned_labels", keep_labels)
     assert audit_vertical(plan, tables()).refuted == ("label_epsilon covers the metrics",)
 
 

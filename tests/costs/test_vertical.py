@@ -10,7 +10,7 @@ from hansa.crypto.he import histogram_products
 from hansa.crypto.he.schemes import secret_key
 from hansa.crypto.parallel import CORES_VARIABLE
 from hansa.crypto.primitives import ristretto255
-from hansa.vertical.psi import protocol
+from hansa.vertical.psi import ecdh_ring
 from tests.costs.meter import check_budget, measure_per_unit
 
 
@@ -50,7 +50,7 @@ def test_psi_multiplies_each_id_once_per_party_with_x25519(monkeypatch):
 
     count("multiply")
     count("multiply_x25519")
-    monkeypatch.setattr(protocol, "X25519_THRESHOLD", 10)
+    monkeypatch.setattr(ecdh_ring, "X25519_THRESHOLD", 10)
     x, ids = np.zeros((20, 1)), np.arange(20)
     parties = {"guest": hs.data.arrays(x, ids % 2, ids=ids), "host": hs.data.arrays(x, None, ids=ids)}
     hs.simulate(hs.Plan(hs.vertical.PSI(method="ecdh")), parties, progress=False).raise_if_failed()

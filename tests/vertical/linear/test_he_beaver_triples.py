@@ -13,7 +13,7 @@ from hansa.crypto.he.modular_arithmetic import FixedBaseTable
 from hansa.crypto.he.schemes import secret_key
 from hansa.errors import MessageError
 from hansa.vertical.linear.he_beaver_triples import TripleGenerator
-from hansa.vertical.linear.mpc_sgd import EpochParams
+from hansa.vertical.linear.mpc_epoch import EpochParams
 
 COLUMNS = {"guest": 3, "host": 2}
 

@@ -11,7 +11,8 @@ import pytest
 from hansa.core.tensor import Array
 from hansa.crypto.mpc.beaver import sum_shares
 from hansa.errors import ConfigError, DataError, NonFinite
-from hansa.vertical.linear.mpc_sgd import FEATURE_BITS, WEIGHT_BITS, EpochParams, SharedSGD
+from hansa.vertical.linear.mpc_epoch import FEATURE_BITS, WEIGHT_BITS, EpochParams
+from hansa.vertical.linear.mpc_sgd import SharedSGD
 
 ENDS = (130, 265, 400)
 

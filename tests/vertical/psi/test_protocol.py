@@ -31,8 +31,8 @@ from hansa.testing import laws
 from hansa.testing.interception import Intercepted, tampered
 from hansa.vertical import GUEST, HOST, PSI, Aligned, Alignment, common_rows, needed
 from hansa.vertical.engine.checkpoint import SavedStates
-from hansa.vertical.psi import ecdh, ids, protocol
-from hansa.vertical.psi.protocol import Blinded, BlindedX25519, Common, Places
+from hansa.vertical.psi import ecdh, ecdh_ring, ids
+from hansa.vertical.psi.messages import Blinded, BlindedX25519, Common, Places
 
 
 def table(ids: Sequence[str], labelled: bool = False) -> hs.data.Dataset:
@@ -252,7 +252,7 @@ def test_x25519_is_used_only_if_all_parties_negotiate(
     short: int | None, faults: FaultPlan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A party with a short list behaves like one of 0.2.0."""
-    monkeypatch.setattr(protocol, "X25519_THRESHOLD", 5)
+    monkeypatch.setattr(ecdh_ring, "X25519_THRESHOLD", 5)
     monkeypatch.setattr(ecdh, "BATCH", 3)
     sets = [[f"p{n}" for n in range(party, party + (5 if party == short else 8))] for party in range(4)]
     outcome = run(PSI(), *sets, faults=faults)
@@ -263,7 +263,7 @@ def test_x25519_is_used_only_if_all_parties_negotiate(
 
 def test_x25519_points_lie_on_the_curve_not_its_twist(monkeypatch: pytest.MonkeyPatch) -> None:
     """Multiplication preserves the choice of curve or twist, which would leak one bit of each id's hash."""
-    monkeypatch.setattr(protocol, "X25519_THRESHOLD", 0)
+    monkeypatch.setattr(ecdh_ring, "X25519_THRESHOLD", 0)
     many, p = [f"p{n}" for n in range(40)], 2**255 - 19
     (batch,) = run(PSI(method="ecdh"), many, many, record=("host-0",)).view("host-0").of(BlindedX25519)
     coordinates = {int.from_bytes(row.tobytes(), "little") for row in batch.points.array}
@@ -283,7 +283,7 @@ def test_malformed_x25519_batch_is_rejected(change: Any, pattern: str, monkeypat
         is_target = receiver == "guest" and isinstance(message, BlindedX25519) and message.owner != "guest"
         return change(message) if is_target else message
 
-    monkeypatch.setattr(protocol, "X25519_THRESHOLD", 0)
+    monkeypatch.setattr(ecdh_ring, "X25519_THRESHOLD", 0)
     error = hs.simulate(hs.Plan(tampered(AlignOnly(PSI(deadline=9.0)), rewrite)), three_party_data()).error
     assert pattern in str(error)
 
@@ -291,7 +291,7 @@ def test_malformed_x25519_batch_is_rejected(change: Any, pattern: str, monkeypat
 @pytest.mark.slow
 @pytest.mark.parametrize("threshold", [0, len(SHOP)])
 def test_negotiation_never_deadlocks_and_survives_replay(threshold: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol, "X25519_THRESHOLD", threshold)
+    monkeypatch.setattr(ecdh_ring, "X25519_THRESHOLD", threshold)
     laws.never_deadlocks(hs.Plan(PSI(deadline=20.0)), three_party_data(), examples=10)
     laws.survives_replay(hs.Plan(PSI()), three_party_data())
 

@@ -21,7 +21,7 @@ from hansa.testing.interception import attempted_anew, tampered
 from hansa.vertical import PSI, IdKey, IdLists, UnbalancedPSI
 from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.psi import ecdh, ids
-from hansa.vertical.psi.protocol import Common, Places
+from hansa.vertical.psi.messages import Common, Places
 from hansa.vertical.psi.unbalanced import AskedIds, ListedIds
 from tests.vertical.psi.test_protocol import BANK, PHONE, SHOP, intersection_ids, names, table, three_party_data
 

@@ -26,7 +26,9 @@ from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
 from hansa.vertical.secureboost import messages as tree_messages
 from hansa.vertical.secureboost import protocol as secureboost
+from hansa.vertical.secureboost.common import unpack_leaves
 from hansa.vertical.secureboost.he_histograms import HistogramCipher
+from hansa.vertical.secureboost.host import _grow_host_tree
 from hansa.vertical.secureboost.ot_histograms import FilledBins
 
 ROWS = 150
@@ -270,14 +272,14 @@ def test_host_rejects_invalid_row_indices(rows: list[Any]) -> None:
     me, codes = FakeParty("shop", roster={"guest": ["guest"], "host": ["shop"]}), np.zeros((1, 9), np.uint8)
     unused: Any = None
     with pytest.raises(MessageError, match="invalid row indices"):
-        me.run(lambda party: secureboost._grow_host_tree(SecureBoost(), party, unused, unused, codes, message))
+        me.run(lambda party: _grow_host_tree(SecureBoost(), party, unused, unused, codes, message))
 
 
 @pytest.mark.parametrize("ends", [[], [3], [5], [5, 4], [-1, 4], [[4]]])
 def test_leaf_offsets_must_partition_rows(ends: list[Any]) -> None:
     order = tree_messages.Leaves(2, Tensor(np.arange(4, dtype=np.int32)), Tensor(np.array(ends, np.int32)))
     with pytest.raises(MessageError, match="invalid leaf offsets"):
-        secureboost._unpack_leaves(order, np.arange(9))
+        unpack_leaves(order, np.arange(9))
 
 
 def test_ot_backend_is_default_for_small_hosts() -> None:

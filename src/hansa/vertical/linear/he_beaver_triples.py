@@ -28,7 +28,7 @@ from hansa.crypto.he.schemes import Scheme, public_key, secret_key
 from hansa.crypto.mpc.beaver import expand_seed, finish_two_party_truncation, start_two_party_truncation
 from hansa.crypto.primitives.prg import keystream, subkey
 from hansa.errors import MessageError
-from hansa.vertical.linear.mpc_sgd import EpochParams, EpochRandomness
+from hansa.vertical.linear.mpc_epoch import EpochParams, EpochRandomness
 
 _SLOT_BYTES: Final = 27
 """Bytes per packing slot: a sum of up to 2^20 products of 64-bit integers, plus a mask that is 64 bits longer."""

@@ -16,7 +16,8 @@ from hansa.core.protocol import Numbered
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError
 from hansa.vertical.engine.receive import expect
-from hansa.vertical.linear.mpc_sgd import EpochParams, SharedSGD
+from hansa.vertical.linear.mpc_epoch import EpochParams
+from hansa.vertical.linear.mpc_sgd import SharedSGD
 
 
 class OwnColumns(Message, frozen=True, omit_defaults=True):
@@ -46,7 +47,7 @@ class DealerTask(Numbered, frozen=True, omit_defaults=True):
     Args:
         rows: the number of training rows.
         columns: each party's number of features, the guest first.
-        rate, accumulates, is_weighted: as in :class:`~hansa.vertical.linear.mpc_sgd.EpochParams`.
+        rate, accumulates, is_weighted: as in :class:`~hansa.vertical.linear.mpc_epoch.EpochParams`.
     """
 
     tag = "hansa.shared-regression.task/1"
@@ -67,7 +68,7 @@ class DealtNumbers(Numbered, frozen=True):
     Args:
         deal: an id that all parties receive with this epoch's randomness.
         seed: expands to the party's masks and shares.
-        corrections: the fields of :class:`~hansa.vertical.linear.mpc_sgd.Corrections`, in order.
+        corrections: the fields of :class:`~hansa.vertical.linear.mpc_epoch.Corrections`, in order.
     """
 
     tag = "hansa.shared-regression.dealt/1"

@@ -13,10 +13,8 @@ instead of SecureML's piecewise-linear activation).
 A dealer who reads a party's incoming messages could unmask all features, so channels between parties must be encrypted,
 as they are in a deployment, and no machine may run both the dealer and a party.
 
-A *pass* goes over the training rows once, for one one-vs-rest model, and has its own correlated randomness. Passes are
-numbered from 1 across all epochs and models, and those that calibrate a logistic model follow the last epoch.
-
-The guest and the hosts run the same program, :func:`_train`, in these steps:
+The guest and the hosts run the same program, :func:`_train`. It goes over the training rows in *passes*, one for each
+epoch and one-vs-rest model (see :mod:`hansa.vertical.linear.mpc_passes`), and has these steps:
 
 1. :func:`_init_shares` agrees on the learning rate and sets all shares to 0.
 2. :func:`_descend` runs the epochs on the shares.
@@ -25,8 +23,8 @@ The guest and the hosts run the same program, :func:`_train`, in these steps:
 
 Only the guest has a :class:`~hansa.vertical.linear.design.Response` (the targets, row weights and offsets), so
 ``response is None`` marks a host. A party's state is its :class:`~hansa.vertical.linear.model.RegressionPart`, called
-``part``. Between epochs, its ``slots`` hold this party's shares of each party's weights, and then the *rate slot*: the
-learning rate, followed by a second entry if the guest has row weights.
+``part``. Between epochs, its ``slots`` hold this party's shares of each party's weights, and then a
+:class:`_RateSlot`.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Literal, final, get_args
+from typing import Any, Final, Literal, NamedTuple, final, get_args
 
 import msgspec
 import numpy as np
@@ -52,7 +50,6 @@ from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role,
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.crypto.he.additive import Level
-from hansa.crypto.mpc.beaver import sum_shares
 from hansa.errors import ConfigError, DataError, MessageError
 from hansa.learners.optimizers import SGD
 from hansa.vertical.engine import checkpoint, masked_scores
@@ -71,16 +68,19 @@ from hansa.vertical.linear.design import (
     init_part,
     split_batches,
 )
-from hansa.vertical.linear.he_beaver_triples import TripleCiphertexts, TripleGenerator
 from hansa.vertical.linear.he_regression import VerticalRegression
 from hansa.vertical.linear.model import RegressionPart
+from hansa.vertical.linear.mpc_epoch import (
+    FEATURE_BITS,
+    MAX_ACCUMULATED_ROWS,
+    WEIGHT_BITS,
+)
 from hansa.vertical.linear.mpc_messages import (
     ComparedWeights,
     ComparisonSums,
     DealerTask,
     DealtNumbers,
     EncryptedNumbers,
-    Exchange,
     FinalStatistics,
     FinalWeights,
     HiddenColumns,
@@ -90,18 +90,10 @@ from hansa.vertical.linear.mpc_messages import (
     HiddenWeights,
     OwnColumns,
     ProductNumbers,
-    SharedNumbers,
     WeightedResiduals,
 )
-from hansa.vertical.linear.mpc_sgd import (
-    FEATURE_BITS,
-    MAX_ACCUMULATED_ROWS,
-    WEIGHT_BITS,
-    Corrections,
-    EpochParams,
-    EpochRandomness,
-    SharedSGD,
-)
+from hansa.vertical.linear.mpc_passes import Session, count_passes, list_owners, run_dealer, split_by_party
+from hansa.vertical.linear.mpc_sgd import SharedSGD
 from hansa.vertical.linear.mpc_step_size import choose_learning_rate, choose_momentum, summarize_columns
 from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
 from hansa.vertical.psi import common_rows as alignment_messages
@@ -123,9 +115,6 @@ THREAT_MODEL: Final = ThreatModel(
     + conclusion.DISCLOSURE
 )
 
-
-SCHEME: Final = "okamoto-uchiyama"
-"""The scheme for triple generation. Only a key's owner sees what it decrypts, so the faster scheme is safe here."""
 
 _MIN_MOMENTUM_EPOCHS: Final = 30
 """With fewer epochs, the many steps of mini-batch SGD get further than full-batch steps."""
@@ -169,6 +158,7 @@ class MPCRegression(Protocol):
     they dominate the running time. With those two options the dealer also sends the guest, respectively, 256 B per row
     and epoch, and 2 kB per weight and step. The guest's row weights, which hosts do not see, take two more rounds.
 
+    >>> import numpy as np
     >>> import hansa as hs
     >>> ids, x = np.arange(60), np.random.default_rng(0).normal(size=(60, 3))
     >>> bank = hs.data.arrays(x[:, :1], (x.sum(axis=1) > 0).astype(int), ids=ids)
@@ -268,7 +258,7 @@ class MPCRegression(Protocol):
             return await _train(self, me)
 
         async def dealer(me: Party) -> None:
-            await _deal(self, me)
+            await run_dealer(self, me)
 
         online_messages: list[type[Message]] = list(_ONLINE_MESSAGES)
         if self.encryption is None:
@@ -311,53 +301,9 @@ class MPCRegression(Protocol):
         return roles
 
 
-def _owners(me: Party) -> list[str]:
-    """Return the parties with features, the guest first."""
-    return [*me.roster["guest"], *me.roster["host"]]
-
-
-def _make_epoch(protocol: MPCRegression, owners: Sequence[str], task: DealerTask) -> EpochParams:
-    """Return the parameters of a pass over the rows. Those after the last epoch calibrate, and have no penalties."""
-    batches = split_batches(task.rows, protocol.batch_size, columns=0)
-    is_training = task.round <= _count_passes(protocol)
-    return EpochParams(
-        columns=dict(zip(owners, task.columns, strict=True)),
-        ends=tuple(batch.stop for batch in batches),
-        family=protocol.family,
-        rate=task.rate,
-        epoch=task.round,
-        l1=protocol.l1 if is_training else 0.0,
-        l2=protocol.l2 if is_training else 0.0,
-        accumulates=task.accumulates,
-        is_weighted=task.is_weighted,
-    )
-
-
-def _count_models(protocol: MPCRegression) -> int:
-    """Return the number of one-vs-rest models."""
-    return 1 if protocol.classes == 2 else protocol.classes
-
-
-def _count_passes(protocol: MPCRegression) -> int:
-    """Return the number of training passes: one-vs-rest models take turns in each epoch."""
-    return protocol.epochs * _count_models(protocol)
-
-
-async def _deal(protocol: MPCRegression, me: Party) -> None:
-    """Run the dealer: send every party its correlated randomness for one epoch."""
-    _, task = await me.recv(DealerTask, within=None)
-    owners = _owners(me)
-    seeds = {name: me.secret("seed", task.round, index) for index, name in enumerate(owners)}
-    corrections_by_party = await me.compute(_make_epoch(protocol, owners, task).deal, seeds)
-
-    deal_id = me.secret("name", task.round)
-    for name, corrections in corrections_by_party.items():
-        await me.send(name, DealtNumbers(task.round, deal_id, seeds[name], [Tensor(part) for part in corrections]))
-
-
 async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
     """Run the program of the guest or of a host."""
-    owners = _owners(me)
+    owners = list_owners(me)
     if protocol.encryption is not None and len(owners) > 2:
         raise ConfigError(
             f"triple generation without a dealer supports two parties, got {len(owners)}; remove encryption="
@@ -385,8 +331,8 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
     if response is not None:
         targets, noise_level = await _add_target_noise(me, part, response)
 
-    is_weighted = part.slots[-1].array.size > 1  # the rate slot's second entry
-    session = _Session(protocol=protocol, me=me, rows=len(train), response=response, is_weighted=is_weighted)
+    is_weighted = _read_rate_slot(part).is_weighted
+    session = Session(protocol=protocol, me=me, rows=len(train), response=response, is_weighted=is_weighted)
     part, last_checkpoint = await _descend(session, part, matrix, targets)
     part, drift = await _open_weights(session, part)
     moments = await _probe(session, part, train) if protocol.family == "logistic" else None
@@ -436,78 +382,21 @@ def _uses_momentum(protocol: MPCRegression, rows: int) -> bool:
     return is_default or is_one_small_batch
 
 
-@dataclass
-class _Session:
-    """One party's passes over the training rows. Each pass calls :meth:`prepare`, and then :meth:`run`.
+class _RateSlot(NamedTuple):
+    """What the parties have agreed on, as stored in a part's last slot: the learning rate, and a 1 if rows have weights."""
 
-    Args:
-        rows: the number of rows in a pass.
-        response: the guest's targets; None at a host.
-        is_weighted: whether the guest has row weights, which all parties know.
-        pending: without a dealer, the correlated randomness that was generated ahead for the next passes.
-        deal: with a dealer, the id of the current pass's randomness, which the parties' messages carry.
-    """
-
-    protocol: MPCRegression
-    me: Party
-    rows: int
-    response: Response | None
+    rate: float
     is_weighted: bool
-    pending: list[EpochRandomness] = field(default_factory=list)
-    deal: bytes = b""
 
-    @property
-    def others(self) -> list[str]:
-        return [name for name in _owners(self.me) if name != self.me.name]
+    def to_tensor(self) -> Tensor:
+        """Return the stored form."""
+        return Tensor(np.array([self.rate, 1.0] if self.is_weighted else [self.rate]))
 
-    @property
-    def exchange(self) -> Exchange:
-        return Exchange(self.me, self.protocol.deadline, self.deal)
 
-    async def prepare(
-        self, pass_number: int, columns: list[int], rate: float, *, accumulates: bool
-    ) -> tuple[EpochParams, EpochRandomness]:
-        """Return the parameters and the correlated randomness of a pass.
-
-        Args:
-            pass_number: the number of the pass, from 1.
-            columns: each party's number of columns, the guest first.
-            rate: the learning rate.
-            accumulates: whether the pass sums the gradients of its batches into one full-batch step.
-        """
-        protocol = self.protocol
-        me = self.me
-        task = DealerTask(pass_number, self.rows, columns, rate, accumulates, self.is_weighted)
-        descent = _make_epoch(protocol, _owners(me), task)
-
-        if protocol.encryption is not None:
-            if not self.pending:
-                self.pending = await _generate_triples(protocol, me, descent)
-            return descent, self.pending.pop(0)
-
-        if self.response is not None:  # the guest requests everyone's randomness
-            await me.send(me.roster["dealer"][0], task)
-
-        _, dealt = await expect(me, DealtNumbers, me.roster["dealer"], protocol.deadline, pass_number)
-        self.deal = dealt.deal
-        corrections = Corrections(*(tensor.array for tensor in dealt.corrections))
-        return descent, descent.numbers(me.name, dealt.seed, corrections)
-
-    async def run(self, sgd: SharedSGD, descent: EpochParams) -> None:
-        """Run one pass."""
-        row_weights = None if self.response is None else self.response.weights
-        await self.exchange.run_epoch(sgd, descent, self.others, row_weights)
-
-    async def open(self, kind: type[SharedNumbers], shares: Array, columns: Sequence[int], round: int) -> Array:
-        """Reveal to each party its own columns of a shared array, and return this party's as a flat array of floats."""
-        blocks = _split_by_party(shares, columns)
-        outgoing = {name: block.flatten() for name, block in zip(_owners(self.me), blocks, strict=True)}
-        local = outgoing.pop(self.me.name)
-        received = await self.exchange.all_to_all(kind, outgoing, dict.fromkeys(outgoing, local.shape), round)
-
-        # The shares add up to a signed fixed-point number.
-        values: Array = sum_shares([local, *received.values()]).view(np.int64) / 2.0**WEIGHT_BITS
-        return values
+def _read_rate_slot(part: RegressionPart) -> _RateSlot:
+    """Decode the last slot of a part whose shares are initialized."""
+    entries = part.slots[-1].array
+    return _RateSlot(rate=float(entries[0]), is_weighted=entries.size > 1)
 
 
 def _join_shares(part: RegressionPart) -> tuple[Array, list[int]]:
@@ -516,22 +405,24 @@ def _join_shares(part: RegressionPart) -> tuple[Array, list[int]]:
     return np.concatenate(blocks, axis=1), [block.shape[1] for block in blocks]
 
 
-def _split_by_party(shares: Array, columns: Sequence[int]) -> list[Array]:
-    """Split the last axis into one block for each party, given each party's number of columns."""
-    return np.split(shares, np.cumsum(columns)[:-1], axis=-1)
-
-
 async def _descend(
-    session: _Session, part: RegressionPart, matrix: Array, targets: Array | None
+    session: Session, part: RegressionPart, matrix: Array, targets: Array | None
 ) -> tuple[RegressionPart, RegressionPart]:
-    """Run the remaining epochs. Return the part with its final shares, and the last checkpoint."""
+    """Run the remaining epochs. Return the part with its final shares, and the last checkpoint.
+
+    Args:
+        session: this party's passes.
+        part: its state, from :func:`_init_shares` or a checkpoint.
+        matrix: its features in fixed point, shape (rows, features).
+        targets: the guest's noisy targets, with a column for each model if there are several; None at a host.
+    """
     protocol = session.protocol
     me = session.me
     response = session.response
     last_checkpoint = part
 
-    rate_slot = part.slots[-1]
-    rate = float(rate_slot.array[0])
+    rate_slot = _read_rate_slot(part)
+    uses_momentum = part.basis is not None
     weights, columns = _join_shares(part)
     velocity = np.zeros_like(weights) if part.velocity is None else part.velocity.array.copy()
 
@@ -542,7 +433,7 @@ async def _descend(
 
         for model in range(len(weights)):
             pass_number = (epoch - 1) * len(weights) + model + 1
-            descent, randomness = await session.prepare(pass_number, columns, rate, accumulates=part.basis is not None)
+            descent, randomness = await session.prepare(pass_number, columns, rate_slot.rate, accumulates=uses_momentum)
 
             y = None
             offsets = None
@@ -569,8 +460,10 @@ async def _descend(
             weights[model] = sgd.weights
             velocity[model] = sgd.velocity
 
-        shares = [Tensor(share) for share in _split_by_party(weights.copy(), columns)]
-        part = msgspec.structs.replace(part, epoch=epoch, slots=[*shares, rate_slot], velocity=Tensor(velocity.copy()))
+        shares = [Tensor(share) for share in split_by_party(weights.copy(), columns)]
+        part = msgspec.structs.replace(
+            part, epoch=epoch, slots=[*shares, rate_slot.to_tensor()], velocity=Tensor(velocity.copy())
+        )
 
         # The caller reports and saves the last epoch, once the weights are open.
         if epoch < protocol.epochs:
@@ -583,7 +476,7 @@ async def _descend(
     return part, last_checkpoint
 
 
-async def _open_weights(session: _Session, part: RegressionPart) -> tuple[RegressionPart, Array]:
+async def _open_weights(session: Session, part: RegressionPart) -> tuple[RegressionPart, Array]:
     """Return the part with its final weights, and their drift since the anchor."""
     assert part.anchor is not None
     shares, columns = _join_shares(part)
@@ -594,7 +487,9 @@ async def _open_weights(session: _Session, part: RegressionPart) -> tuple[Regres
 
     # The shares encode the change since the initial weights, in whitened coordinates if the part has a basis.
     opened_change = await session.open(FinalWeights, shares, columns, session.protocol.epochs)
-    opened_drift = await session.open(FinalStatistics, drift_shares, columns, _count_passes(session.protocol))
+    opened_drift = await session.open(FinalStatistics, drift_shares, columns, count_passes(session.protocol))
+
+    # This party's change and drift, shape (2, models, its features).
     opened = np.stack([opened_change, opened_drift]).reshape(2, len(shares), -1)
     _, whitened_drift = opened
     change, drift = opened if part.basis is None else opened @ part.basis.array.T
@@ -605,7 +500,7 @@ async def _open_weights(session: _Session, part: RegressionPart) -> tuple[Regres
     return msgspec.structs.replace(part, weights=weights), smaller_drift
 
 
-async def _probe(session: _Session, part: RegressionPart, train: Aligned) -> Array:
+async def _probe(session: Session, part: RegressionPart, train: Aligned) -> Array:
     """Return :attr:`Outcome.moments`, from which a logistic model is calibrated.
 
     The moments are the means of h, the hosts' summed score, times each of this party's probe columns (see
@@ -613,7 +508,7 @@ async def _probe(session: _Session, part: RegressionPart, train: Aligned) -> Arr
     full-batch step, with the probes as the features and h as the residual.
     """
     me = session.me
-    owners = _owners(me)
+    owners = list_owners(me)
     columns = [3] + [1] * (len(owners) - 1)  # the guest has three probes, and each host one
     probes_by_model, norms_by_model = make_probes(part, train.x, session.response)
 
@@ -629,7 +524,7 @@ async def _probe(session: _Session, part: RegressionPart, train: Aligned) -> Arr
             weights[position] = round(norms[0] / _PROBE_SCALE * 2**WEIGHT_BITS)
 
         # The learning rate undoes that scale, and the 4 in the Taylor residual.
-        pass_number = _count_passes(session.protocol) + model + 1
+        pass_number = count_passes(session.protocol) + model + 1
         descent, randomness = await session.prepare(pass_number, columns, rate=4 * _PROBE_SCALE, accumulates=True)
         matrix = np.rint(probes[: session.rows] * 2**FEATURE_BITS).astype(np.int64)
         sgd = SharedSGD(descent=descent, name=me.name, numbers=randomness, matrix=matrix, targets=None, weights=weights)
@@ -641,52 +536,6 @@ async def _probe(session: _Session, part: RegressionPart, train: Aligned) -> Arr
     return np.array(moments)
 
 
-async def _generate_triples(protocol: MPCRegression, me: Party, descent: EpochParams) -> list[EpochRandomness]:
-    """Generate triples with the other party, for this pass and as many later ones as fit in a plaintext."""
-    assert protocol.encryption is not None
-    (other,) = (name for name in descent.columns if name != me.name)
-    first = descent.epoch
-    last = _find_last_pass(protocol, first, TripleGenerator.epochs_per_plaintext(SCHEME, protocol.encryption))
-    generator = TripleGenerator(
-        descents=tuple(replace(descent, epoch=epoch) for epoch in range(first, last + 1)),
-        name=me.name,
-        secret=me.secret("numbers", first),
-        key=me.secret("key"),
-        scheme=SCHEME,
-        level=protocol.encryption,
-    )
-
-    # Both parties send their encrypted masks.
-    public_key, request = await me.compute(generator.request)
-    await me.send(other, EncryptedNumbers(first, public_key, *(Tensor(part) for part in request)))
-    _, peer_request = await expect(me, EncryptedNumbers, [other], protocol.deadline, first)
-
-    # Each multiplies the other's masks by its own randomness, and returns the products.
-    products = await me.compute(generator.respond, peer_request.key, _read_ciphertexts(peer_request))
-    await me.send(other, ProductNumbers(first, *(Tensor(part) for part in products)))
-    _, response = await expect(me, ProductNumbers, [other], protocol.deadline, first)
-
-    return await me.compute(generator.numbers, _read_ciphertexts(response))
-
-
-def _find_last_pass(protocol: MPCRegression, first: int, max_passes: int) -> int:
-    """Return the last pass of a batch of triples. No batch holds both training and calibration passes."""
-    models = _count_models(protocol)
-    end = _count_passes(protocol)
-    if first > end:  # calibration takes one pass per model
-        end += models
-    last = min(first + max_passes - 1, end)
-
-    # End on an epoch boundary if possible, where parties can checkpoint.
-    boundary = last - last % models
-    return boundary if boundary >= first else last
-
-
-def _read_ciphertexts(message: EncryptedNumbers | ProductNumbers) -> TripleCiphertexts:
-    """Return the ciphertexts in a message of the triple generation."""
-    return TripleCiphertexts(message.weights.array, message.residuals.array, message.cuts.array)
-
-
 async def _init_shares(
     me: Party,
     protocol: MPCRegression,
@@ -696,8 +545,6 @@ async def _init_shares(
     response: Response | None = None,
 ) -> RegressionPart:
     """Agree on the learning rate, and fill the part's slots with each party's weight shares followed by that rate.
-
-    With row weights, the rate's slot has a second entry.
 
     Raises:
         ConfigError: the plan's learning rate is too large, or row weights lack a dealer.
@@ -723,13 +570,13 @@ async def _init_shares(
     guest = summaries[owners[0]]
     eigenvalue = guest.steepness + guest.max_weight * math.fsum(summaries[name].steepness for name in owners[1:])
     rate = choose_learning_rate(protocol, protocol.learning_rate, eigenvalue, uses_momentum=accumulates)
-    rate_slot = [rate, 1.0] if guest.is_weighted else [rate]
+    rate_slot = _RateSlot(rate, guest.is_weighted)
 
     # The shares encode the offset from the initial weights, so they start at 0.
     models = part.weights.shape[:-1]
     shares = [Tensor(np.zeros((*models, summaries[name].count), np.uint64)) for name in owners]
     host_features = count - local.count if me.name == owners[0] else 0
-    return msgspec.structs.replace(part, slots=[*shares, Tensor(np.array(rate_slot))], host_features=host_features)
+    return msgspec.structs.replace(part, slots=[*shares, rate_slot.to_tensor()], host_features=host_features)
 
 
 async def _exchange_summaries(

@@ -11,8 +11,8 @@ import numpy as np
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.vertical.linear.design import Response, Settings
+from hansa.vertical.linear.mpc_epoch import FEATURE_BITS
 from hansa.vertical.linear.mpc_messages import OwnColumns
-from hansa.vertical.linear.mpc_sgd import FEATURE_BITS, top_eigenvalue
 
 _GAUSSIAN_KURTOSIS: Final = 3.0
 
@@ -89,3 +89,9 @@ def _estimate_kurtosis(matrix: Array) -> float:
     fourth_moment = float(np.linalg.eigvalsh((z.T * squares) @ z / len(z))[-1])
     second_moment = top_eigenvalue(matrix, [slice(None)]) or 1.0
     return fourth_moment / second_moment - float(squares.mean()) + 1
+
+
+def top_eigenvalue(columns: Array, batches: Sequence[slice]) -> float:
+    """Return the largest eigenvalue of X^T X / n for a party's fixed-point features, maximized over the batches."""
+    x = columns / 2.0**FEATURE_BITS
+    return max(float(np.linalg.eigvalsh(x[rows].T @ x[rows] / len(x[rows]))[-1]) for rows in batches)

@@ -1,0 +1,73 @@
+"""What the guest and the hosts of SecureBoost share: their binning, and the packing of rows and directions in messages."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from hansa.core.party import Party
+from hansa.core.tensor import Array, Tensor
+from hansa.errors import MessageError
+from hansa.learners.boosting.binning import Bins
+from hansa.vertical.engine.aligned_rows import Aligned
+from hansa.vertical.engine.training_schema import get_party_columns
+from hansa.vertical.secureboost.messages import (
+    HostSplits,
+    Leaves,
+    Sides,
+)
+
+if TYPE_CHECKING:
+    from hansa.vertical.secureboost.protocol import SecureBoost
+
+
+def fit_bins(protocol: SecureBoost, me: Party, train: Aligned) -> Bins:
+    """Fit the bins of the party's features on the training rows."""
+    return Bins.of(train.x, protocol.trees.max_bins, get_party_columns(me, protocol.categorical))
+
+
+def pack_leaves(leaves: Sequence[Array]) -> tuple[Tensor, Tensor]:
+    """Return the concatenated rows of the leaves, and the end offset of each leaf."""
+    ends = np.cumsum([len(rows) for rows in leaves]).astype(np.int32)
+    return Tensor(np.concatenate(leaves).astype(np.int32)), Tensor(ends)
+
+
+def unpack_leaves(request: Leaves | HostSplits, allowed: Array) -> list[Array]:
+    """Return the rows of each leaf: the inverse of :func:`pack_leaves`.
+
+    Raises:
+        MessageError: a row is not in ``allowed``, or the offsets do not partition the rows.
+    """
+    rows = request.rows.array
+    ends = request.ends.array
+    if not rows.dtype == ends.dtype == np.int32 or rows.ndim != 1 or not np.isin(rows, allowed).all():
+        raise MessageError("invalid leaf rows from the guest: expected int32 indices of rows in this tree")
+    if ends.ndim != 1 or ends[-1:].tolist() != [len(rows)] or (np.diff(ends, prepend=0) < 0).any():
+        raise MessageError(f"invalid leaf offsets from the guest: they must be non-decreasing and end at {len(rows)}")
+
+    return np.split(rows, ends[:-1])
+
+
+def pack_directions(request: HostSplits, codes: Array) -> Array:
+    """Return one bit for each row of each split's node: 1 if the row goes left."""
+    node_rows = unpack_leaves(request, np.arange(codes.shape[1]))
+    splits = zip(request.columns.array, request.left.array, node_rows, strict=True)
+    directions = [goes_left[codes[column, rows]] for column, goes_left, rows in splits]
+    return np.packbits(np.concatenate(directions))
+
+
+def unpack_directions(host: str, reply: Sides, sizes: Sequence[int]) -> list[Array]:
+    """Return which rows go left in nodes of these sizes: the inverse of :func:`pack_directions`.
+
+    Raises:
+        MessageError: the host did not send one bit for each row.
+    """
+    n_rows = sum(sizes)
+    packed = reply.left.array
+    if packed.dtype != np.uint8 or packed.shape != ((n_rows + 7) // 8,):
+        raise MessageError(f"malformed split directions from '{host}': expected one bit for each of {n_rows} rows")
+
+    directions = np.unpackbits(packed, count=n_rows).view(np.bool_)
+    return np.split(directions, np.cumsum(sizes)[:-1])

@@ -1,0 +1,194 @@
+"""The arithmetic of split learning: the forward and backward passes, the defences, and the optimizer step.
+
+These functions are pure, so that a party can pass them to ``me.compute``. An *embedding* is the output of a party's bottom
+model, of shape (rows, embedding_dim), and a *cut-layer gradient* is the loss's gradient with respect to it.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import numpy as np
+
+from hansa.core.examples import Examples
+from hansa.core.learner import Learner, LocalWork, SupportsPredict, SupportsSplit
+from hansa.core.params import Params
+from hansa.core.rng import Key
+from hansa.core.tensor import Array, Tensor
+from hansa.errors import MissingExtra, NonFinite
+from hansa.learners.metrics import probabilities
+from hansa.learners.numpy import optimizer_step
+from hansa.learners.optimizers import learning_rate
+from hansa.vertical.split_learning.distance_correlation import dcor_and_grad
+from hansa.vertical.split_learning.targets import (
+    compute_loss_and_grad,
+    evaluate_regression,
+    restore_outputs,
+)
+
+if TYPE_CHECKING:
+    from hansa.vertical.split_learning.protocol import NetworkPart, SplitLearning
+
+
+def protect_embeddings(protocol: SplitLearning, bottom: Params, x: Array, key: Key | None, secret: bytes) -> Array:
+    """Return the embeddings that a host sends: clipped to the bound, plus the plan's noise seeded by ``secret``."""
+    network = as_split_model(protocol.bottom)
+    embeddings: Array = network.predict(bottom, x) if key is None else network.forward(bottom, x, key)
+    if protocol.embedding_clip_norm is None:
+        return embeddings
+
+    embeddings = embeddings * _clip_factors(embeddings, protocol.embedding_clip_norm)
+    if not protocol.noise_multiplier:
+        return embeddings
+
+    std = protocol.noise_multiplier * protocol.embedding_clip_norm
+    sampling = _import_sampler("hansa.privacy.secure_sampling")
+    noisy: Array = sampling.add_gaussian_noise(embeddings.reshape(-1), std, secret)
+    return noisy.reshape(embeddings.shape)
+
+
+def bottom_gradient(protocol: SplitLearning, bottom: Params, x: Array, cut_grad: Array, key: Key) -> Array:
+    """Backpropagate the cut-layer gradients through clipping and a host's bottom model."""
+    network = as_split_model(protocol.bottom)
+    clip_norm = protocol.embedding_clip_norm
+
+    if protocol.feature_dcor_weight:
+        embeddings = network.forward(bottom, x, key)
+        if clip_norm is not None:
+            embeddings = embeddings * _clip_factors(embeddings, clip_norm)
+        _, penalty_grad = dcor_and_grad(embeddings, x)
+        cut_grad = cut_grad + np.float32(protocol.feature_dcor_weight) * penalty_grad
+
+    if clip_norm is not None:
+        # A clipped embedding affects the loss only through its direction, so project out the radial component.
+        embeddings = network.forward(bottom, x, key)
+        factors = _clip_factors(embeddings, clip_norm)
+        norms = np.linalg.norm(embeddings, axis=1, keepdims=True)
+        directions = np.where(factors < 1, embeddings / np.maximum(norms, 1e-30), 0.0)  # zero in unclipped rows
+        radial_grad = directions * (directions * cut_grad).sum(axis=1, keepdims=True)
+        cut_grad = (factors * (cut_grad - radial_grad)).astype(embeddings.dtype)
+
+    gradient: Array = network.backward(bottom, x, cut_grad, key)[0]
+    return gradient
+
+
+def top_step(
+    protocol: SplitLearning,
+    part: NetworkPart,
+    x: Array,
+    host_embeddings: Sequence[Array],
+    y: Array,
+    key: Key,
+    secret: bytes,
+    weights: Array | None = None,
+) -> tuple[float, list[Array], list[Array]]:
+    """Return a batch's loss, each host's protected cut-layer gradients, and the gradients of the guest's two models."""
+    bottom = as_split_model(protocol.bottom)
+    top = as_split_model(protocol.top)
+    width = protocol.embedding_dim
+    assert part.top is not None
+
+    # The guest's own embedding takes the first columns of the top model's input, and so of its gradient.
+    joined = np.concatenate([bottom.forward(part.bottom, x, key), *host_embeddings], axis=1)
+    scale = None if part.target is None else part.target.array
+    loss, output_grad = compute_loss_and_grad(top, top.forward(part.top, joined, key), y, weights, scale)
+    if not math.isfinite(loss):
+        raise NonFinite(f"non-finite batch loss: {loss}", remedy="lower the learning rate")
+
+    top_grad, cut_grad = top.backward(part.top, joined, output_grad, key)
+    bottom_grad, _ = bottom.backward(part.bottom, x, cut_grad[:, :width], key)
+
+    host_grad = cut_grad[:, width:]
+    if protocol.label_dcor_weight:
+        is_classification = y.dtype.kind in "iu"
+        label_vectors = np.eye(int(y.max()) + 1)[y] if is_classification else y
+        penalty_grads = [dcor_and_grad(embeddings, label_vectors)[1] for embeddings in host_embeddings]
+        host_grad = host_grad + np.float32(protocol.label_dcor_weight) * np.concatenate(penalty_grads, axis=1)
+    host_grad = _defend_labels(protocol, host_grad, y, secret)
+
+    return loss, np.split(host_grad, len(host_embeddings), axis=1), [bottom_grad, top_grad]
+
+
+def _defend_labels(protocol: SplitLearning, host_grad: Array, y: Array, secret: bytes) -> Array:
+    """Add the noise of the plan's ``label_defense`` to the cut-layer gradients.
+
+    The noise is drawn jointly for all hosts, because colluding hosts could average independent noise away.
+    """
+    if protocol.label_defense == "none":
+        return host_grad
+
+    protection = _import_sampler("hansa.vertical.split_learning.label_protection")
+    noisy: Array
+    if protocol.label_defense == "marvell":
+        noisy = protection.marvell(host_grad, y, protocol.label_auc, secret)
+    else:
+        noisy = protection.max_norm(host_grad, secret)
+    return noisy
+
+
+def apply_step(
+    protocol: SplitLearning, part: NetworkPart, gradients: Sequence[Array], epoch: int, step: int
+) -> NetworkPart:
+    """Apply one optimizer step. ``gradients`` holds the bottom model's gradient and, at the guest, the top model's."""
+    rate = learning_rate(protocol.optimizer, LocalWork(round=epoch), epoch - 1, step)
+    slots = [[slot.array.copy() for slot in state] for state in part.slots]
+
+    # The optimizer works in place, and on a batch of models; hence the copies and the leading axis.
+    updated = []
+    for model, gradient, state in zip((part.bottom, part.top), gradients, slots, strict=False):
+        assert model is not None
+        flat = model.flat.copy()
+        optimizer_step.step(protocol.optimizer, flat[None], gradient.astype(flat.dtype)[None], tuple(state), rate, step)
+        updated.append(Params(flat, model.layout))
+
+    return msgspec.structs.replace(
+        part,
+        bottom=updated[0],
+        top=updated[1] if len(updated) > 1 else None,
+        slots=[[Tensor(slot) for slot in state] for state in slots],
+    )
+
+
+def evaluate_top(protocol: SplitLearning, part: NetworkPart, examples: Examples) -> Mapping[str, float]:
+    """Return the top model's metrics on joined embeddings. For standardized targets they are in the original units."""
+    assert part.top is not None
+    if part.target is None:
+        return protocol.top.evaluate(part.top, examples)
+
+    predicted = restore_outputs(as_split_model(protocol.top).predict(part.top, examples.x), part.target.array)
+    return evaluate_regression(protocol.top, examples.y, predicted, examples.weights)
+
+
+def predict_top(part: NetworkPart, joined: Array) -> Array:
+    """Apply the top model to the output of :meth:`Side.join_embeddings`: class probabilities, or raw outputs."""
+    top = part.network.top
+    assert isinstance(top, SupportsPredict) and part.top is not None
+    output = restore_outputs(top.predict(part.top, joined), None if part.target is None else part.target.array)
+    if getattr(top, "loss", "") == "cross_entropy":
+        return probabilities(output)
+
+    return output
+
+
+def as_split_model(learner: Learner) -> Any:
+    """Return the learner, typed so that its ``forward``, ``backward`` and ``predict`` can be called."""
+    assert isinstance(learner, SupportsSplit) and isinstance(learner, SupportsPredict)
+    return learner
+
+
+def _import_sampler(module: str) -> Any:
+    """Import a module that samples CSPRNG noise, which needs an optional dependency."""
+    try:
+        return importlib.import_module(module)
+    except ModuleNotFoundError:
+        raise MissingExtra("noise in split learning", "vertical") from None
+
+
+def _clip_factors(embeddings: Array, bound: float) -> Array:
+    """Return the factor that clips each row to L2 norm ``bound``, shape (n, 1)."""
+    factors: Array = bound / np.maximum(np.linalg.norm(embeddings, axis=1, keepdims=True), bound)
+    return factors.astype(embeddings.dtype)
