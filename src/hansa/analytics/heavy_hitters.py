@@ -65,6 +65,8 @@ _MAX_NOISY_PREFIXES: Final = 1024
 """Under DP noise at most this many prefixes are kept, since false positives would multiply."""
 _TEXT_BYTES: Final = 256
 """A longer string is truncated in the answer."""
+_NO_MATCH: Final = -1
+"""The index of a row that matches no candidate."""
 
 
 class KeyedRows(NamedTuple):
@@ -84,14 +86,14 @@ class KeyedRows(NamedTuple):
         return KeyedRows(kinds[kept], keys[kept], weights[kept])
 
     def find(self, kinds: Array, prefixes: Array, bits: int = _KEY_BITS) -> Array:
-        """Return for each row the index of the candidate that it matches, or -1.
+        """Return for each row the index of the candidate that it matches, or ``_NO_MATCH``.
 
         Args:
             kinds, prefixes: each candidate's kind, and the leading bits of its key.
             bits: the number of those bits. With 0, a row matches the candidate of its kind.
         """
         row_prefixes = self.keys >> np.uint64(_KEY_BITS - bits) if bits else np.zeros_like(self.keys)
-        matches = np.full(len(row_prefixes), -1)
+        matches = np.full(len(row_prefixes), _NO_MATCH)
         for kind in KINDS:
             rows = np.flatnonzero(self.kinds == kind)
             candidates = np.flatnonzero(kinds == kind)
@@ -102,7 +104,7 @@ class KeyedRows(NamedTuple):
             candidates = candidates[np.argsort(prefixes[candidates])]
             positions = np.searchsorted(prefixes[candidates], row_prefixes[rows])
             nearest = candidates[positions.clip(max=len(candidates) - 1)]
-            matches[rows] = np.where(prefixes[nearest] == row_prefixes[rows], nearest, -1)
+            matches[rows] = np.where(prefixes[nearest] == row_prefixes[rows], nearest, _NO_MATCH)
 
         return matches
 
@@ -214,7 +216,7 @@ class HeavyHitters(Query):
         # A row's candidate is numbered by its prefix so far, followed by the next `step` bits of its key.
         parents = rows.find(state["kinds"], state["keys"], bits)
         digits = (rows.keys >> np.uint64(_KEY_BITS - bits - step)).astype(np.int64) % 2**step
-        children = np.where(parents < 0, -1, parents * 2**step + digits)
+        children = np.where(parents == _NO_MATCH, _NO_MATCH, parents * 2**step + digits)
         return count_indices(table, children, rows.weights, size)
 
     def next(self, state: State, total: Sums) -> State | Answer:
@@ -255,7 +257,8 @@ class HeavyHitters(Query):
             )
 
         # A wide step saves a round but sends 16 times as many counts. Under noise every round costs privacy.
-        is_wide = bits % _WIDE_STEP == 0 and (NOISY in total or len(keys) <= _MAX_WIDE_PREFIXES)
+        is_at_byte_boundary = bits % _WIDE_STEP == 0
+        is_wide = is_at_byte_boundary and (NOISY in total or len(keys) <= _MAX_WIDE_PREFIXES)
         return {
             "kinds": kinds,
             "keys": keys,
@@ -277,7 +280,7 @@ def reaches(total: Sums, min_count: int) -> Array:
     elif min_count > 1:
         slack = 1e-9  # Weights may be fractional, so only rounding error is forgiven.
     else:
-        slack = 1.0
+        slack = 1.0  # The threshold becomes 0, which any positive weight exceeds.
 
     mask: Array = get_weighted(total) > min_count - slack
     return mask
@@ -289,7 +292,11 @@ def require_spellable(table: Table, name: str) -> None:
     Raises:
         DataError: they are strings, which noisy sums cannot spell.
     """
-    if table.noisy and any(encode_text(text)[0] == TEXT for text in table.read_column(name).categories):
+    if not table.noisy:
+        return
+
+    kinds_and_keys = map(encode_text, table.read_column(name).categories)
+    if any(kind == TEXT for kind, _ in kinds_and_keys):
         raise ColumnError(
             f"the column '{name}' holds strings, which record_level_dp hides; list them in HeavyHitters(values=...)"
         )
@@ -330,7 +337,7 @@ def spell_strings(table: Table, name: str, state: State) -> Sums:
         return sums
 
     matches = KeyedRows.read(table, name).find(state["kinds"], state["keys"])
-    sums["count"] += np.bincount(matches[matches >= 0], minlength=len(state["keys"]))
+    sums["count"] += np.bincount(matches[matches != _NO_MATCH], minlength=len(state["keys"]))
 
     index_by_key = {kind_and_key: index for index, kind_and_key in enumerate(_list_keys(state))}
     for text in table.read_column(name).categories:

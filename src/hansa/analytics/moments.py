@@ -56,6 +56,8 @@ THREAT_MODEL: Final = ThreatModel(
 _DYNAMIC_RANGE: Final = 160
 """Enough for the squares of values from 1e-18 to 1e19."""
 _SECONDS_PER_DAY: Final = 86400
+_MEAN_ROUNDING: Final = 4e-15
+"""A bound on the relative rounding error of a pooled mean."""
 
 
 def _is_second_pass(state: State) -> bool:
@@ -145,14 +147,16 @@ class Statistics(Query):
         }
         if not self.low:
             return {**counts, "sum": np.nansum(weights * rows, axis=0)}
+        return {**counts, **self._sum_within_range(table, rows, weights)}
 
-        # With a range, the values are rescaled to [-1, 1], which bounds their sensitivity for DP noise.
-        middle, half = self._range
+    def _sum_within_range(self, table: Table, rows: Array, weights: Array) -> Sums:
+        """Return the sums and squares of the values rescaled to [-1, 1], which bounds their sensitivity, and the bins."""
+        middle, half_width = self._range
         if table.noisy:
             rows = rows.clip(self.low, self.high)
-        scaled = (rows - middle) / half
+        scaled = (rows - middle) / half_width
 
-        sums = {**counts, "sum": np.nansum(weights * scaled, axis=0), "squares": np.nansum(weights * scaled**2, axis=0)}
+        sums = {"sum": np.nansum(weights * scaled, axis=0), "squares": np.nansum(weights * scaled**2, axis=0)}
         if self.bins:
             sums |= self._count_bins(table)
         return sums
@@ -176,12 +180,12 @@ class Statistics(Query):
             return moments  # the second round sums the squares about these means
 
         # The sums are of values that were rescaled to [-1, 1], and the squares are about the middle of that range.
-        middle, half = self._range
+        middle, half_width = self._range
         with np.errstate(invalid="ignore"):
             squares = total["squares"] - moments["total"] * moments["mean"] ** 2
             remarks = self._describe_range(cancelled=squares < 1e-9 * total["squares"], noisy=NOISY in total)
-            moments["mean"] = middle + half * moments["mean"]
-            squares = half**2 * squares
+            moments["mean"] = middle + half_width * moments["mean"]
+            squares = half_width**2 * squares
         return self._build_answer(moments, squares, total, remarks)
 
     def _build_answer(self, moments: State, squares: Array, total: Sums, remarks: list[str]) -> Answer:
@@ -328,7 +332,7 @@ class CrossProducts(Query):
 
 def _varies(squares: Array, weight: Array, mean: Array) -> Array:
     """Return whether sums of squares about a mean exceed what the rounding of that mean gives for a constant column."""
-    varies: Array = squares > weight * (4e-15 * mean) ** 2
+    varies: Array = squares > weight * (_MEAN_ROUNDING * mean) ** 2
     return varies
 
 
@@ -384,7 +388,8 @@ class Correlation(CrossProducts):
             correlation = _correlate_pairs(total, weight, state["mean"])
 
         remarks = list_weight_remarks("weight" in total)
-        if NOISY not in total and np.ptp(np.rint(total["count"])) != 0:
+        have_pairs_different_rows = NOISY not in total and np.ptp(np.rint(total["count"])) != 0
+        if have_pairs_different_rows:
             remarks.append(
                 "Each entry uses the rows in which both columns have a value; 'rows' is the smallest number."
             )

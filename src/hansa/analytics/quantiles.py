@@ -58,6 +58,7 @@ _NOISY_DIGITS: Final = 13
 _NO_REMAINDER: Final = 2048
 """The code of a remainder of 0, and so the offset of all codes. An int64 is within 512 of its nearest float64."""
 _THRESHOLDS: Final = 15
+"""The number of thresholds that separate the 16 values of a digit."""
 
 
 @final
@@ -142,7 +143,8 @@ class Quantiles(Query):
             rows_up_to = column.count_up_to(key, remainder)
             if state["ended"]:
                 counts["below"].append(rows_up_to)
-                counts["above"].append(rows - column.count_up_to(key, remainder - 1))
+                rows_strictly_below = column.count_up_to(key, remainder - 1)
+                counts["above"].append(rows - rows_strictly_below)  # the result itself counts on both sides
             else:
                 counts["up to"].append(column.cumulative[rows_up_to])
 
@@ -187,7 +189,7 @@ class Quantiles(Query):
     def _build_answer(self, state: State, total: Sums, fractions: Array) -> Answer:
         """Return the answer from the finished searches and the last round's counts."""
         is_suppressed = np.isnan(total["below"] + total["above"])
-        is_empty = ~(total["rows"][:, None] > 0.5)
+        is_empty = ~(total["rows"][:, None] > 0.5)  # also true for a suppressed count, which is NaN
         located = np.where(is_suppressed | is_empty, np.nan, from_sort_keys(state["key"]))
 
         # Without interpolation there is one search per level, so both slices are the same.
@@ -196,7 +198,19 @@ class Quantiles(Query):
         with np.errstate(invalid="ignore"):
             values = np.where(fractions > 0, lower + fractions * (upper - lower), lower)
 
-        # Dates, and integers that float64 cannot hold, are given as text.
+        texts = self._format_texts(state, total, located, values, fractions)
+        names = [f"{share:g}" for share in self.q]
+        columns = dict(zip(names, values.T.tolist(), strict=True))
+        return Answer.of(list(self.columns), columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
+
+    def _format_texts(self, state: State, total: Sums, located: Array, values: Array, fractions: Array) -> Array:
+        """Return the text of each quantile that is a date, or an integer that float64 cannot hold; empty for others.
+
+        Args:
+            state, total: the finished searches, and the last round's sums.
+            located: the result of each search, shape (columns, searches).
+            values, fractions: the quantiles, and where each lies between its neighbours; shape (columns, levels).
+        """
         texts = np.full(values.shape, "", object)
         for column, level in np.ndindex(values.shape):
             value = values[column, level]
@@ -209,9 +223,7 @@ class Quantiles(Query):
                 high = _restore_integer(located[column, upper_level], state["remainder"][column, upper_level])
                 texts[column, level] = str(low + round(fraction * (high - low)))
 
-        names = [f"{share:g}" for share in self.q]
-        columns = dict(zip(names, values.T.tolist(), strict=True))
-        return Answer.of(list(self.columns), columns, texts=dict(zip(names, texts.T.tolist(), strict=True)))
+        return texts
 
 
 def _append_digit(state: State, digit: Array, *, noisy: bool) -> State:
@@ -232,7 +244,7 @@ def _append_digit(state: State, digit: Array, *, noisy: bool) -> State:
 
     keys_are_exact = n_digits == _KEY_DIGITS and not _is_large_integer(from_sort_keys(key)).any()
     skips_remainder = stops_for_noise or keys_are_exact
-    if skips_remainder:
+    if skips_remainder:  # no digit of it was searched, so it is still 0, and gets the code of an exact value
         remainder = remainder + _NO_REMAINDER
 
     ended = skips_remainder or n_digits == _ALL_DIGITS
@@ -270,16 +282,16 @@ def _list_thresholds(state: State) -> tuple[Array, Array]:
     """
     key = state["key"]
     remainder = state["remainder"]
-    digits = int(state["digits"]) + 1
+    next_digit = int(state["digits"]) + 1
     if state["ended"]:
         return key, remainder
 
-    if digits > _KEY_DIGITS:
-        step = 16 ** (_ALL_DIGITS - digits)
+    if next_digit > _KEY_DIGITS:
+        step = 16 ** (_ALL_DIGITS - next_digit)
         remainders = remainder[..., None] + step * np.arange(1, _THRESHOLDS + 1) - 1
         return np.broadcast_to(key[..., None], remainders.shape), remainders
 
-    key_step = np.uint64(16 ** (_KEY_DIGITS - digits))
+    key_step = np.uint64(16 ** (_KEY_DIGITS - next_digit))
     keys = key[..., None] + key_step * np.arange(1, _THRESHOLDS + 1, dtype=np.uint64) - np.uint64(1)
     return keys, np.full(keys.shape, 16**_REMAINDER_DIGITS)  # above every remainder, so that the key alone decides
 

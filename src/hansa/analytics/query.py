@@ -162,7 +162,7 @@ def format_label(value: float) -> str:
     ('2.5', '20240100', '1e+06')
     """
     is_integer = float(value).is_integer() and abs(value) < 2**63
-    is_round = float(f"{value:.2g}") == value
+    is_round = float(f"{value:.2g}") == value  # it has at most two significant digits, so an exponent is shorter
     if is_integer and not is_round:
         return f"{value:.0f}"
 

@@ -26,6 +26,10 @@ from hansa._compat.v0_1.renames import Function, add_method, declare_former, on_
 _ROLE_ORDER: Final = ("program", "receives", "starts", "invitations", "many", "peers", "saves", "continuous")
 """The positional parameters of ``Role`` in 0.1.0."""
 _IDENTITY_EFFECTS: Final = ("secret", "sign", "verify")
+_FILLS_SENDERS: Final = "fills_senders"
+"""The attribute that marks a ``roles`` method as wrapped by :func:`_with_senders_filled`."""
+_UNWRAPPED_TERMS: Final = "without_needs"
+"""The attribute under which a ``terms`` method from :func:`_with_needs` keeps the method that it wraps."""
 
 
 @final
@@ -77,7 +81,9 @@ def _adapt_role(role: Any) -> None:
 
         if "many" in kwargs:
             warn_deprecated("Role(many=)", "multi_party= and owns_data=")
-            kwargs["several"] = kwargs["owns"] = kwargs.pop("many")
+            many = kwargs.pop("many")  # it stood for both of today's properties
+            kwargs["several"] = many
+            kwargs["owns"] = many
 
         current_init(self, *args, **kwargs)
 
@@ -93,7 +99,7 @@ def _with_senders_filled(roles: Function, owner: str) -> Function:
     If any role was declared in the form of 0.1.0, every role may send each class that has no valid senders. ``owner``
     is the sender name of a party's owner, which is valid although it is not a role.
     """
-    if vars(roles).get("fills_senders"):  # A subclass inherited the wrapper.
+    if vars(roles).get(_FILLS_SENDERS):  # A subclass inherited the wrapper.
         return roles
 
     @wraps(roles)
@@ -106,21 +112,26 @@ def _with_senders_filled(roles: Function, owner: str) -> Function:
         if not has_former_role:
             return by_name
 
-        # Built-in roles name their senders, which a protocol of 0.1.0 was free to call otherwise.
-        every_role = tuple(by_name)
-        valid_senders = {*by_name, owner}
+        return _fill_senders(by_name, owner)
 
-        filled = {}
-        for name, role in by_name.items():
-            receives = {
-                kind: senders if senders and valid_senders.issuperset(senders) else every_role
-                for kind, senders in role.receives.items()
-            }
-            filled[name] = replace(role, receives=receives)
-        return filled
-
-    vars(fill)["fills_senders"] = True
+    vars(fill)[_FILLS_SENDERS] = True
     return fill
+
+
+def _fill_senders(roles: Mapping[str, Any], owner: str) -> dict[str, Any]:
+    """Return the roles, with every role as a sender of each message class that has no valid senders."""
+    # Built-in roles name their senders, which a protocol of 0.1.0 was free to call otherwise.
+    every_role = tuple(roles)
+    valid_senders = {*roles, owner}
+
+    filled = {}
+    for name, role in roles.items():
+        receives = {}
+        for kind, senders in role.receives.items():
+            has_valid_senders = senders and valid_senders.issuperset(senders)
+            receives[kind] = senders if has_valid_senders else every_role
+        filled[name] = replace(role, receives=receives)
+    return filled
 
 
 def _default_terms(self: object) -> Any:
@@ -162,23 +173,29 @@ def _default_terms(self: object) -> Any:
 def _needed_parties(self: Any) -> tuple[int, str]:
     """Return the minimum number of parties, and the setting that requires it, from the protocol's terms."""
     # If `_with_needs` wrapped terms(), it calls needed_parties(). Taking the method that it wrapped avoids a recursion.
-    method = vars(type(self).terms).get("without_needs", type(self).terms)
+    method = _unwrap_terms(type(self).terms)
     if method is _default_terms:
         return 1, ""
     terms = method(self)
     return terms.min_parties, terms.setting
 
 
+def _unwrap_terms(terms: Function) -> Function:
+    """Return the method that :func:`_with_needs` has wrapped in ``terms``, or else ``terms`` itself."""
+    unwrapped: Function = vars(terms).get(_UNWRAPPED_TERMS, terms)
+    return unwrapped
+
+
 def _with_needs(terms: Function) -> Function:
     """Return a ``terms`` method that takes the minimum number of parties from ``needed_parties()``."""
-    plain = vars(terms).get("without_needs", terms)  # An inherited wrapper is replaced, not wrapped again.
+    plain = _unwrap_terms(terms)  # An inherited wrapper is replaced, not wrapped again.
 
     @wraps(plain)
     def with_needs(self: Any) -> Any:
         needs, setting = self.needed_parties()
         return resolve("msgspec.structs:replace")(plain(self), min_parties=needs, setting=setting)
 
-    vars(with_needs)["without_needs"] = plain
+    vars(with_needs)[_UNWRAPPED_TERMS] = plain
     return with_needs
 
 

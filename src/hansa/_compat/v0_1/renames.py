@@ -180,9 +180,13 @@ class Computed:
         setattr(kind, name, self)
 
     def __get__(self, instance: object, owner: type) -> Any:
-        # A dataclass takes whatever its class inherits under a field's name for that field's default.
-        if instance is None and (not self._on_class or self._name in inspect.get_annotations(owner)):
-            raise AttributeError(self._name)
+        # A dataclass takes whatever its class inherits under a field's name for that field's default, so the attribute
+        # is hidden on a class that declares such a field.
+        if instance is None:
+            is_field_of_owner = self._on_class and self._name in inspect.get_annotations(owner)
+            if not self._on_class or is_field_of_owner:
+                raise AttributeError(self._name)
+
         value = self._compute(owner if self._on_class else instance)
         warn_deprecated(f"{self._kind.__name__}.{self._name}", self._successor)
         return value

@@ -49,7 +49,8 @@ _LABEL_BYTES: Final = 256
 _RECOUNTS: Final = 8
 """The number of rounds that are set aside for the count stage."""
 PREPARATION_ROUNDS: Final = 2 + _HASH_BYTES + _RECOUNTS
-"""The maximum number of rounds before a query's own."""
+"""The maximum number of rounds before a query's own: one each for the stages types and spell, one per byte of the hash
+for the stage prefix, and those for the stage count."""
 
 
 class Design(msgspec.Struct, frozen=True):
@@ -291,13 +292,12 @@ class FactorQuery(Query):
                 count = next(counts)
                 if count > 0:
                     kept[name].append(level)
-                elif count == 0:
-                    remarks.append(f"{name} = {format_level(level)} has no complete rows and is excluded.")
-                else:
-                    remarks.append(
-                        f"{name} = {format_level(level)} has fewer than min_rows complete rows and is excluded."
-                    )
-                    has_small_cell = True
+                    continue
+
+                is_small_cell = count != 0  # its count was suppressed
+                has_small_cell = has_small_cell or is_small_cell
+                rows = "fewer than min_rows" if is_small_cell else "no"
+                remarks.append(f"{name} = {format_level(level)} has {rows} complete rows and is excluded.")
 
             if not kept[name]:
                 raise RunError(
@@ -363,7 +363,8 @@ def _extend_prefixes(design: Design, total: Sums) -> Design:
         counts = total["level rows"][start : start + len(prefixes)]
         start += len(prefixes)
 
-        extended[name] = [_BYTE_VALUES * prefixes[row] + byte for row, byte in np.argwhere(counts > 0.5).tolist()]
+        occurring = np.argwhere(counts > 0.5).tolist()  # the aggregation may round, and NaN fails the comparison
+        extended[name] = [_BYTE_VALUES * prefixes[row] + byte for row, byte in occurring]
         if not 0 < len(extended[name]) <= MAX_LEVELS:
             problem = f"more than {MAX_LEVELS} distinct values" if extended[name] else "no value in min_rows rows"
             raise RunError(

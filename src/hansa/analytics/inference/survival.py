@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import ClassVar, Final, Literal, final
+from typing import ClassVar, Final, Literal, NamedTuple, final
 
 import numpy as np
 
@@ -57,6 +57,22 @@ _Z: Final = 1.959963984540054
 _BEFORE_TIMES: Final = slice(None, -1, 2)
 _AT_TIMES: Final = slice(1, None, 2)
 """The bins of the intervals before the times, and those of the times themselves."""
+
+
+class _Rows(NamedTuple):
+    """The rows that a party counts. Each array has one entry per row.
+
+    Args:
+        time: the time to the event or to censoring.
+        died: whether the row ends in an event.
+        weights: the weights, divided by the state's ``unit``.
+        group_codes: the index of each row's group; None if there is a single group.
+    """
+
+    time: Array
+    died: Array
+    weights: Array
+    group_codes: Array | None
 
 
 @final
@@ -106,7 +122,8 @@ class Survival(FactorQuery):
     def rounds(self) -> int:
         preparation_rounds = 0 if self.by is None else PREPARATION_ROUNDS
         search_rounds = 0 if self.grid else event_times.MAX_ATTEMPTS
-        return preparation_rounds + search_rounds + 2
+        summary_and_count_rounds = 2
+        return preparation_rounds + search_rounds + summary_and_count_rounds
 
     @property
     def exposes_rows(self) -> bool:
@@ -158,7 +175,7 @@ class Survival(FactorQuery):
         if phase == "summary":
             summary = {
                 "rows": np.asarray(len(time)),
-                "weight": wide_sums.encode_moments(np.zeros(len(time)), weights),
+                "weight": wide_sums.encode_moments(np.zeros(len(time)), weights),  # only the total weight is needed
                 "weighted": np.asarray(table.weights is not None),
                 "event": events.spell_event(table, self.event, self.event_value),
             }
@@ -169,19 +186,13 @@ class Survival(FactorQuery):
             return {"times": event_times.encode_times(time[died], state)}
 
         group_codes = None if self.by is None else codes[self.by]
-        return self._count_by_bin(table, design, state, time, died, weights / state["unit"], group_codes)
+        rows = _Rows(time=time, died=died, weights=weights / state["unit"], group_codes=group_codes)
+        return self._count_by_bin(table, design, state, rows)
 
-    def _count_by_bin(
-        self,
-        table: Table,
-        design: Design,
-        state: State,
-        time: Array,
-        died: Array,
-        weights: Array,
-        group_codes: Array | None,
-    ) -> Sums:
-        """Return the sums of the counts phase. The last four arguments have one entry per row."""
+    def _count_by_bin(self, table: Table, design: Design, state: State, rows: _Rows) -> Sums:
+        """Return the sums of the counts phase."""
+        time, died, weights, group_codes = rows
+
         # The two searches agree between the axis's times and differ by one at a time, so their sum is the bin.
         axis = table.round(self.grid, self.time) if self.grid else state["times"]
         bins = np.searchsorted(axis, time) + np.searchsorted(axis, time, side="right")
@@ -216,6 +227,7 @@ class Survival(FactorQuery):
         if phase == "summary":
             return self._start(design, total)
         if phase == "times":
+            # The result has either the times, or the state of another attempt. The counts come later, by group.
             decoded = event_times.decode_times(total["times"], state)
             return {**state, **{name: value for name, value in decoded.items() if name != "counts"}}
         return self._report(design, state, total)
@@ -245,11 +257,7 @@ class Survival(FactorQuery):
             "high": np.where(is_hidden, np.nan, high),
         }
 
-        remarks = [*design.remarks, *_describe_grid(died, censored)]
-        if is_suppressed.any():
-            remarks.append("A curve is suppressed from the time at which fewer than min_rows rows are at risk.")
-        if has_ended.any():
-            remarks.append("A curve ends at its group's last follow-up.")
+        remarks = [*design.remarks, *_describe_grid(died, censored), *_describe_hidden(is_suppressed, has_ended)]
         if self.event_value is not None and not died.any():
             remarks.append("No row has the event; check event_value.")
 
@@ -290,7 +298,7 @@ class Survival(FactorQuery):
 
     def _start(self, design: Design, total: Sums) -> State:
         """Check the pooled summary, and return the state of the search for event times or of the counts."""
-        min_groups = min(2, len(self.groups))
+        min_groups = min(2, len(self.groups))  # of the groups that the plan lists, two must remain to be compared
         if not total["rows"] > 0.5 or len(self._name_groups(design)) < min_groups:
             raise RunError(f"Survival: a group has too few rows. {' '.join(design.remarks)}".rstrip(" ."))
 
@@ -342,6 +350,16 @@ def _find_median(times: Array, survival: Array) -> float:
     """Return the first time at which a curve is at most one half; NaN if there is none."""
     reached = times[survival <= 0.5 + 1e-12]
     return float(reached[0]) if len(reached) else np.nan
+
+
+def _describe_hidden(is_suppressed: Array, has_ended: Array) -> list[str]:
+    """Return the remarks on why parts of the curves are not shown."""
+    remarks = []
+    if is_suppressed.any():
+        remarks.append("A curve is suppressed from the time at which fewer than min_rows rows are at risk.")
+    if has_ended.any():
+        remarks.append("A curve ends at its group's last follow-up.")
+    return remarks
 
 
 def _describe_grid(died: Array, censored: Array) -> list[str]:
