@@ -287,13 +287,21 @@ def nearest(name: str, known: Iterable[str]) -> str:
     'known: fedavg, fedprox'
     """
     names = sorted(known)
-    candidates = names
-    if len(names) > 2 * _MAX_COMPARED:  # difflib takes tens of microseconds per name, so compare only likely ones
+    closest = find_closest(name, names)
+    return f"known: {join_names(names)}" if closest is None else f"did you mean '{closest}'?"
+
+
+def find_closest(name: str, known: Iterable[str]) -> str | None:
+    """Return the known name of which ``name`` is most likely a misspelling, or None if none is close."""
+    candidates = sorted(known)
+    if len(candidates) > 2 * _MAX_COMPARED:  # difflib takes tens of microseconds per name, so compare only likely ones
         pairs = set(pairwise(name))
-        candidates = heapq.nlargest(_MAX_COMPARED, names, key=lambda other: len(pairs.intersection(pairwise(other))))
+        candidates = heapq.nlargest(
+            _MAX_COMPARED, candidates, key=lambda other: len(pairs.intersection(pairwise(other)))
+        )
 
     close = difflib.get_close_matches(name, candidates, n=1)
-    return f"did you mean '{close[0]}'?" if close else f"known: {join_names(names)}"
+    return close[0] if close else None
 
 
 def join_names(names: Iterable[str], limit: int = 100) -> str:

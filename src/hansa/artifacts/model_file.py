@@ -7,7 +7,11 @@ The file holds all of the model's tensors under their ML library's names, so oth
 - the signature and the learner, so that a copy still predicts;
 - the runs that the model derives from, so that its DP guarantee follows every copy.
 
-A safetensors file begins with the size of its JSON header, as 8 little-endian bytes. The tensors follow the header.
+A safetensors file begins with the size of its JSON header, as 8 little-endian bytes. The tensors follow the header. The
+library can neither change a file's metadata nor write it in a fixed order, so this module edits the header itself.
+
+*Unshared* tensors are those of the model that training does not exchange, such as counters. The *lineage* is the record
+of the runs that the model derives from.
 """
 
 from __future__ import annotations
@@ -68,6 +72,7 @@ def write(
         metadata: further entries, such as those of :func:`serialize_signature`.
     """
     tensors = {**unshared, **collect_unshared(params, learner), **params.tensors()}
+
     entries = {**metadata, **_serialize_format(params.layout)}
     if lineage:
         entries[_LINEAGE] = lineage
@@ -289,7 +294,7 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
         except ConfigError:
             raise ConfigError(f"{source} has tensors that do not match its recorded layout") from None
 
-    if "BF16" in dtypes.values():
+    if "BF16" in dtypes.values():  # these were skipped above, because NumPy has no such type
         tensors |= _read_bfloat16(path)
 
     has_float64 = any(tensor.dtype == np.float64 for tensor in tensors.values())

@@ -1,4 +1,8 @@
-"""Tabular inference with a run's trained model."""
+"""Tabular inference with a run's trained model.
+
+:func:`predict` encodes a table's rows by the *recipe*, the preprocessing that training recorded in the run's feature
+schema. It then converts the model's raw outputs to class names, probabilities or regression values.
+"""
 
 from __future__ import annotations
 
@@ -101,19 +105,13 @@ def predict(
         ConfigError: the training data was not tabular, or the learner cannot produce predictions or probabilities.
         DataError: the table does not match the training schema.
     """
-    schema: Mapping[str, Any]
-    if like is None:
-        schema = read_schema(folder)
-    elif isinstance(like, Mapping):
-        schema = like
-    else:
-        schema = described(like)
-
+    schema = _select_schema(folder, like)
     if not schema.get("recipe") or not isinstance(learner, SupportsPredict):
         raise make_no_recipe_error(folder)
 
     recipe = inference_rows.get_party_recipe(schema["recipe"], party)
     dtype = schema.get("dtype", "float32")
+
     # ``x`` holds the features of the readable rows only, and ``rows`` their positions in the table.
     table, x, rows = inference_rows.read(source, recipe, float64=dtype != "float32")
     classes: list[str] = schema["classes"]
@@ -137,14 +135,29 @@ def predict(
         columns = probabilities(learner, params, x, output).T.tolist()
         by_class = dict(zip(classes, columns, strict=False))
 
-    def scatter(values: Iterable[Any]) -> list[Any]:
-        """Put each value at its row of the table, and None at the rows that could not be read."""
-        column = [None] * len(table.origins)
-        for row, value in zip(rows.tolist(), values, strict=True):
-            column[row] = value
-        return column
+    n_rows = len(table.origins)
+    return Predictions(
+        table=table,
+        values=_scatter(predictions, rows, n_rows),
+        probabilities={name: _scatter(column, rows, n_rows) for name, column in by_class.items()},
+    )
 
-    return Predictions(table, scatter(predictions), {name: scatter(column) for name, column in by_class.items()})
+
+def _select_schema(folder: Path, like: FederatedData | Mapping[str, Any] | None) -> Mapping[str, Any]:
+    """Return the feature schema that ``like`` is or has, or else the folder's."""
+    if like is None:
+        return read_schema(folder)
+    if isinstance(like, Mapping):
+        return like
+    return described(like)
+
+
+def _scatter(values: Iterable[Any], rows: Array, n_rows: int) -> list[Any]:
+    """Put each value at its row of the table, and None at the rows that could not be read."""
+    column = [None] * n_rows
+    for row, value in zip(rows.tolist(), values, strict=True):
+        column[row] = value
+    return column
 
 
 def _to_predictions(learner: Learner, params: Params, x: Array, output: Array, classes: list[str]) -> list[Prediction]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import numpy as np
 import numpy.typing as npt
@@ -162,33 +162,24 @@ def audit_membership(
     parties = _sample_parties(data, key)
 
     halves = [RandomHalf(data, key.child("half", number)) for number in range(runs)]
-    losses = []
-    cosines = []
-    cosine_members = []
+    observations = []
     for number, half in enumerate(halves):
         # Simulations are deterministic, so each run needs its own seed to get independent noise.
         reseeded = replace(plan, seed=int(key.child("run", number).generator().integers(2**31)))
-        params = simulate(reseeded, half.population, progress=False).raise_if_failed().params
-        if params is None:
-            raise ConfigError("audit_membership: this protocol ends without a model")
-        losses.append(compute_example_losses(plan.learner, params, [data.shard(party).train for party in parties]))
-
-        run_cosines, run_members = _score_by_cosine(reseeded, half, _MAX_CANDIDATES // runs)
-        cosines.append(run_cosines)
-        cosine_members.append(run_members)
-
+        observations.append(_train_and_observe(reseeded, half, parties, max_cosines=_MAX_CANDIDATES // runs))
     # These have one row per run, and one column per candidate.
     members = np.array([np.concatenate([half.get_members(party) for party in parties]) for half in halves])
+    losses = np.array([observation.losses for observation in observations])
     has_classes = data.example.y.dtype.kind in "iu"
-    confidences = log_odds(np.array(losses)) if has_classes else -np.array(losses)  # higher where the model fits better
+    confidences = log_odds(losses) if has_classes else -losses  # higher where the model fits better
     ratios = likelihood_ratio(confidences, members)
 
     scores = {THRESHOLD: confidences.ravel(), RATIO: ratios.ravel()}
     memberships = {THRESHOLD: members.ravel(), RATIO: members.ravel()}
     unseen = [sentence.format(runs=runs - 1) for sentence in _LIMITATIONS]
     if isinstance(plan.learner, SupportsGradients):
-        scores[COSINE] = np.concatenate(cosines)
-        memberships[COSINE] = np.concatenate(cosine_members)
+        scores[COSINE] = np.concatenate([observation.cosines for observation in observations])
+        memberships[COSINE] = np.concatenate([observation.cosine_members for observation in observations])
     else:
         unseen.append(f"leakage through gradients: {type(plan.learner).__name__} does not expose them")
 
@@ -196,6 +187,31 @@ def audit_membership(
     claim = _derive_claim(plan, halves[0].population, delta)
     finding = None if claim is None else _test_claim(ratios[0], members[0], claim, confidence)
     return Membership(scores, memberships, finding, unseen)
+
+
+class _Observation(NamedTuple):
+    """What the attackers learn from one run.
+
+    Args:
+        losses: the final model's loss on each candidate.
+        cosines, cosine_members: the gradient cosines of the examples at the first round's parties, and their membership.
+    """
+
+    losses: Array
+    cosines: Array
+    cosine_members: Mask
+
+
+def _train_and_observe(plan: Plan, half: RandomHalf, parties: Sequence[int], max_cosines: int) -> _Observation:
+    """Train on a half, and score the candidates, which are all training examples of ``parties``."""
+    params = simulate(plan, half.population, progress=False).raise_if_failed().params
+    if params is None:
+        raise ConfigError("audit_membership: this protocol ends without a model")
+
+    candidates = [half.data.shard(party).train for party in parties]
+    losses = compute_example_losses(plan.learner, params, candidates)
+    cosines, cosine_members = _score_by_cosine(plan, half, max_cosines)
+    return _Observation(losses, cosines, cosine_members)
 
 
 def _sample_parties(data: FederatedData, key: Key) -> list[int]:
@@ -230,11 +246,12 @@ def _score_by_cosine(plan: Plan, half: RandomHalf, limit: int) -> tuple[Array, M
     if getattr(learner, "private", None) is not None:
         learner = replace(learner, private=None)  # type: ignore[type-var]  # the attacker's gradients have no DP noise
 
+    if not isinstance(learner, SupportsGradients):
+        return np.zeros(0), np.zeros(0, bool)
+
+    # The empty arrays let the concatenation succeed if no example is scored.
     scores = [np.zeros(0)]
     members = [np.zeros(0, bool)]
-    if not isinstance(learner, SupportsGradients):
-        return scores[0], members[0]
-
     party_indices = {name: index for index, name in enumerate(half.data.names)}
     n_scored = 0
     for update in observe_first_round(plan, half.population):

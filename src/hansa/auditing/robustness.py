@@ -149,24 +149,35 @@ def audit_attacks(
     if attacks is None:
         attacks = select_attacks(plan, data)
     clean_params = next(iter(clean_runs.values())).params
-    for title, attack in attacks.items():
-        backdoor = attack if isinstance(attack, BackdoorAttack) else None
-        scores: dict[str, float] = {}
-        success_rates: dict[str, float] = {}
-        for name, variant in plans.items():
-            run = simulate(variant, data, attacks=(attack,), progress=False)
-            scores[name] = run.metrics[f"test_{metric}"] if run.status == "completed" else math.nan
-            if backdoor is not None:
-                success_rates[name] = _measure_backdoor(backdoor, plan, run.params, data)
+    for name, attack in attacks.items():
+        scores, success_rates = _run_attack(attack, plan, plans, data, metric)
 
-        baseline_rate = None if backdoor is None else _measure_backdoor(backdoor, plan, clean_params, data)
+        baseline_rate = None
+        if isinstance(attack, BackdoorAttack):
+            baseline_rate = _measure_backdoor(attack, plan, clean_params, data)
+
         yield AttackOutcome(
-            attack=title,
+            attack=name,
             metric=metric,
             scores=scores,
             attack_success_rate=success_rates,
             baseline_success_rate=baseline_rate,
         )
+
+
+def _run_attack(
+    attack: Attack, plan: Plan, plans: Mapping[str, Plan], data: FederatedData, metric: str
+) -> tuple[dict[str, float], dict[str, float]]:
+    """Train each defence's variant of ``plan`` under an attack. Return their test metrics, and any backdoor's rates."""
+    scores: dict[str, float] = {}
+    success_rates: dict[str, float] = {}
+    for defence, variant in plans.items():
+        run = simulate(variant, data, attacks=(attack,), progress=False)
+        scores[defence] = run.metrics[f"test_{metric}"] if run.status == "completed" else math.nan
+        if isinstance(attack, BackdoorAttack):
+            success_rates[defence] = _measure_backdoor(attack, plan, run.params, data)
+
+    return scores, success_rates
 
 
 def _measure_backdoor(attack: BackdoorAttack, plan: Plan, params: Params | None, data: FederatedData) -> float:

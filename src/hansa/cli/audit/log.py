@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
     from hansa.deployment.audit_log.reader import Head
+    from hansa.deployment.identity import Credentials
 
 
 _MAX_RECORD_DIGITS = 18
@@ -57,7 +58,6 @@ def verify(
     reject_key_without_mirror("verify", key)
     path = require_log(home)
     from hansa.deployment.audit_log import reader
-    from hansa.deployment.identity import Credentials
 
     earlier = reader.Head.parse(read_inline_or_file(head)) if head else None
     signer = _load_public_key(home)
@@ -68,7 +68,7 @@ def verify(
             f"records {first:,} to {last:,} were not signed when written: a crash, or someone without the key wrote them"
         )
 
-    authority_pem = Credentials.load(home, 0.0, even_expired=True).authority_pem
+    authority_pem = _load_credentials(home).authority_pem
     cosignatures = reader.verify_cosignatures(path, authority_pem)
     if json:
         rows = [{"member": entry.member, "head": str(entry.head), "time": entry.time} for entry in cosignatures]
@@ -144,14 +144,19 @@ def _read_hub_head(home: Path, compare: str) -> Head:
 
     cosigned = [Head.parse(line) for line in (home / HEADS).read_text(encoding="ascii").splitlines()]
     if compare:
-        peer_head = Head.parse(read_inline_or_file(compare))
-        if peer_head not in cosigned:
-            size = peer_head.n
-            if any(head.n == size for head in cosigned):
-                raise AuditError(f"split view: the hub showed this node a different log head at {size} records")
-            raise ConfigError(f"this node has no hub log head at {size} records; compare a head from {home / HEADS}")
-
+        _require_cosigned(Head.parse(read_inline_or_file(compare)), cosigned, home / HEADS)
     return cosigned[-1]
+
+
+def _require_cosigned(peer_head: Head, cosigned: list[Head], heads_file: Path) -> None:
+    """Check that a head which another node was shown is among those that this node cosigned."""
+    if peer_head in cosigned:
+        return
+
+    size = peer_head.n
+    if any(head.n == size for head in cosigned):
+        raise AuditError(f"split view: the hub showed this node a different log head at {size} records")
+    raise ConfigError(f"this node has no hub log head at {size} records; compare a head from {heads_file}")
 
 
 def watch(
@@ -254,13 +259,12 @@ def verify_proof(
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
     from hansa.crypto.transparency.inclusion_proof import open_proof
-    from hansa.deployment.identity import Credentials
     from hansa.deployment.identity.names import HUB
 
     proof = read_text(Path(file))
 
     # The proof is checked with this machine's key or, if that did not sign it, with the pinned key of the hub.
-    hub_keys = Credentials.load(home, 0.0, even_expired=True).pins().get(HUB)
+    hub_keys = _load_credentials(home).pins().get(HUB)
     owner = "this machine's"
     key = _load_public_key(home)
     if hub_keys is not None and not _is_signed_by(proof, key):
@@ -301,10 +305,15 @@ def _is_signed_by(proof: str, key: Ed25519PublicKey) -> bool:
     return True
 
 
-def _load_public_key(home: Path) -> Ed25519PublicKey:
-    """Return the key that verifies this machine's log. An expired certificate still does for that."""
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-
+def _load_credentials(home: Path) -> Credentials:
+    """Return this machine's credentials even if its certificate has expired, since their keys still verify a log."""
     from hansa.deployment.identity import Credentials
 
-    return Ed25519PublicKey.from_public_bytes(Credentials.load(home, 0.0, even_expired=True).sealing.public.sign)
+    return Credentials.load(home, 0.0, even_expired=True)
+
+
+def _load_public_key(home: Path) -> Ed25519PublicKey:
+    """Return the key that verifies this machine's log."""
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+    return Ed25519PublicKey.from_public_bytes(_load_credentials(home).sealing.public.sign)

@@ -20,6 +20,13 @@ from safetensors.numpy import load_file
 
 from hansa.aggregation import clip, mean
 from hansa.artifacts.strict_json import dumps
+from hansa.cli.demo.hospital_data import (
+    HOSPITALS,
+    format_frequent_digits,
+    partition_digits,
+    pool_node_datasets,
+    write_datasets,
+)
 from hansa.cli.demo.processes import append, graceful_shutdown, start, wait_for_line
 from hansa.cli.demo.simulated import simulated_demo
 from hansa.cli.demo.vertical import vertical_demo
@@ -27,13 +34,11 @@ from hansa.cli.federation.watch import watch_until_end
 from hansa.cli.home import home_of
 from hansa.cli.output import Json, show
 from hansa.config.extras import Need
-from hansa.core.examples import Examples, Shard
 from hansa.core.platforms import require_posix
 from hansa.core.protocol import Aggregation
-from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.core.update import Mean, Update
-from hansa.data import Dirichlet, FederatedData, arrays, from_parties, load
+from hansa.data import FederatedData
 from hansa.errors import ConfigError, RunError
 from hansa.horizontal import FedAvg
 from hansa.learners import MLP, SGD
@@ -48,7 +53,6 @@ if TYPE_CHECKING:
     from hansa.deployment.identity import Credentials
     from hansa.deployment.wire.api import RunView
 
-HOSPITALS: Final = ("hospital-a", "hospital-b", "hospital-c", "hospital-d")
 
 # The tables of the machines' settings files: the binding of the dataset's name to a file, and a node's policy.
 _BINDING: Final = """\
@@ -140,10 +144,10 @@ class _HorizontalDemo:
     def run(self) -> None:
         """Run the demo. The child processes are stopped before the results are printed."""
         start_time = time.monotonic()
-        data = _partition_digits()
+        data = partition_digits()
         self._print("Four hospitals hold non-IID shards of the UCI handwritten digits.")
         self._print("No hospital shares its images. Each runs as a separate process here, connected over mutual TLS.\n")
-        _write_datasets(self.work_dir, data)
+        write_datasets(self.work_dir, data)
 
         with contextlib.ExitStack() as children:
             researcher = self._start_federation(children, data)
@@ -207,7 +211,7 @@ class _HorizontalDemo:
         settings = _BINDING.format(file=self.work_dir / f"{name}.npz") + self.policy
         (home / daemon.NODE_FILE).write_text(settings, encoding="utf-8")
 
-        digits = _format_frequent_digits(labels)
+        digits = format_frequent_digits(labels)
         self._print(f"  {name:<11} {len(labels)} images, mostly {digits:<13} keys {keys.fingerprint[:19]}")
 
     def _train(self, researcher: Credentials) -> tuple[RunView, Mapping[str, float]]:
@@ -237,7 +241,7 @@ class _HorizontalDemo:
         """Simulate the plan with baselines, add these to the run folder, and verify the hospitals' audit logs."""
         from hansa.deployment.audit_log import reader as audit
 
-        pooled = _pool_node_datasets(self.work_dir, data.central_test)
+        pooled = pool_node_datasets(self.work_dir, data.central_test)
         run = simulate(self.plan, pooled, baselines=True, progress=False)
         max_difference = _max_weight_difference(run, self.folder)
         add_baselines(self.folder, run.baselines)
@@ -296,13 +300,6 @@ class _HorizontalDemo:
             show(text)
 
 
-def _format_frequent_digits(labels: Array) -> str:
-    """Return the digits that make up more than a tenth of the labels."""
-    counts = np.bincount(labels, minlength=10)
-    frequent = np.flatnonzero(counts > 0.1 * len(labels))
-    return " ".join(str(digit) for digit in frequent)
-
-
 def _build_plan(private: bool) -> Plan:
     aggregation: Aggregation[Update, Mean[Any]] = mean()
     if private:
@@ -317,51 +314,6 @@ def _build_plan(private: bool) -> Plan:
         name="demo",
         seed=7,
     )
-
-
-def _partition_digits() -> FederatedData:
-    """Partition the digits with Dirichlet label skew, holding out a fifth as a public test set."""
-    digits = load("sklearn:digits")
-    order = Key.root(0).child("demo").permutation(len(digits.y))
-    public = order[: len(order) // 5]
-    private = order[len(order) // 5 :]
-    pool = arrays(digits.x[private], digits.y[private], classes=digits.classes)
-
-    partitioned = pool.partition(Dirichlet(alpha=0.2), parties=len(HOSPITALS), seed=1, test=0.0)
-    parties = {}
-    for index, name in enumerate(HOSPITALS):
-        train = partitioned.shard(index).train
-        # The central test set is the union of the parties' test sets, so one party holds all of it.
-        test_rows = public if index == 0 else public[:0]
-        parties[name] = (train.x, train.y, digits.x[test_rows], digits.y[test_rows])
-
-    return from_parties(parties)
-
-
-def _write_datasets(work_dir: Path, data: FederatedData) -> None:
-    """Write each machine's dataset to its own file."""
-    for index, name in enumerate(HOSPITALS):
-        train = data.shard(index).train
-        np.savez(work_dir / f"{name}.npz", x=train.x, y=train.y)
-    public = data.central_test
-    np.savez(work_dir / "public.npz", x=public.x, y=public.y, x_test=public.x, y_test=public.y)
-
-
-def _pool_node_datasets(work_dir: Path, public: Examples) -> FederatedData:
-    """Pool the datasets that the nodes bind, for the baselines. A real federation could not do this."""
-    from hansa.deployment import daemon
-    from hansa.deployment.worker import binding
-
-    # The central test set is the union of the parties' test sets, so the first party holds all of it.
-    no_examples = Examples(public.x[:0], public.y[:0])
-    shards = {}
-    for index, name in enumerate(HOSPITALS):
-        dataset = daemon.node_settings(work_dir / name).data["digits"]
-        train = binding.load(dataset, many=True).train
-        test = public if index == 0 else no_examples
-        shards[name] = Shard(train, test)
-
-    return from_parties(shards)
 
 
 def _max_weight_difference(run: Run, folder: Path) -> float:

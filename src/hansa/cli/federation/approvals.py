@@ -9,7 +9,6 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -17,16 +16,17 @@ import msgspec
 import typer
 
 from hansa.cli.federation.bundle_review import SaveCode, review_code
-from hansa.cli.home import Home, hint, home_of, read_text, same_home, table, terminal
+from hansa.cli.federation.run_review import (
+    print_run_review,
+)
+from hansa.cli.home import Home, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError, Unreachable
 
 if TYPE_CHECKING:
     from hansa.deployment.node.owner_messages import PendingRun
-    from hansa.deployment.node.review.model import Item
 
-_REVIEW_WIDTH: Final = 120
 _MAX_REASON_CHARS: Final = 500
 
 Run = Annotated[str, typer.Argument(metavar="RUN", help="A run ID, or a unique prefix of it.")]
@@ -60,7 +60,7 @@ def pending(
         if json:
             emit(msgspec.to_builtins(request) | review_code(home_dir, request.run, save_code, quiet=True))
         else:
-            _review(home_dir, request, details, save_code)
+            print_run_review(home_dir, request, details, save_code)
         return
 
     if json:
@@ -89,64 +89,6 @@ def _print_table(waiting: list[PendingRun], home: Path | None) -> None:
     show(table(rows, headers))
     approve_command = "hansa approve RUN --key FILE" if needs_signatures else "hansa approve RUN"
     show(f"see its plan: hansa pending RUN{same_home(home)}; then {approve_command}, or hansa reject RUN")
-
-
-def _review(home_dir: Path, request: PendingRun, details: bool, save_code: Path | None) -> None:
-    """Print everything that an owner needs to decide on a run: its review, its code bundle if it has one, and its plan."""
-    _print_review(request, details)
-    if save_code or (request.facts and request.facts.bundle):
-        review_code(home_dir, request.run, save_code)
-    _print_plan(request)
-
-
-def _print_review(request: PendingRun, details: bool) -> None:
-    """Print the sections of the console's approval page on standard error."""
-    from hansa.deployment.node.review.sections import compare_plans, review_run
-
-    width = min(terminal() or _REVIEW_WIDTH, _REVIEW_WIDTH)
-    lines = []
-    sections = review_run(request)
-    for section in sections:
-        lines += [section.title.upper(), *_wrap(section.lead, "  ", width)]
-        for item in section.items:
-            if details or not item.is_detail:
-                lines += _format_item(item, width)
-        lines.append("")
-
-    comparison, diff = compare_plans(request)
-    lines += ["CHANGES", *_wrap(comparison, "  ", width), *(f"  {line}" for line in diff), ""]
-    if not details and any(item.is_detail for section in sections for item in section.items):
-        lines += [f"for every protocol message and threat model: hansa pending {request.run} --details", ""]
-
-    hint("\n".join(lines))
-
-
-def _format_item(item: Item, width: int) -> list[str]:
-    """Return the lines of one item of a review. An item that needs the owner's attention is marked with ``!``."""
-    parts = [", ".join(item.names), item.text]
-    text = " ".join(part for part in parts if part)
-    marker = "! " if item.tone in ("open", "bad") else "  "
-
-    lines = _wrap(f"{item.label}: {text}", marker, width, indent="    ")
-    for point in item.points:
-        lines += _wrap(point, "    - ", width)
-    return lines
-
-
-def _print_plan(request: PendingRun) -> None:
-    """Print the plan's text alone on standard output, so that it can be redirected to a file."""
-    from hansa.deployment.node.review.sections import list_plan_lines
-
-    hint(f"PLAN with digest {request.facts.digest}" if request.facts else "PLAN")
-    show("\n".join(line for line, _ in list_plan_lines(request)))
-
-
-def _wrap(text: str, prefix: str, width: int, indent: str = "") -> list[str]:
-    """Wrap text after ``prefix``. Further lines start with ``indent``, or else with as many spaces."""
-    indent = indent or " " * len(prefix)
-    return textwrap.wrap(
-        text, width, initial_indent=prefix, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
-    )
 
 
 def approve(
@@ -187,7 +129,7 @@ def _decide_interactively(home_dir: Path, key: Path | None) -> None:
 
         request = unseen[0]
         shown.add(request.run)
-        _review(home_dir, request, details=False, save_code=None)
+        print_run_review(home_dir, request, details=False, save_code=None)
         hint(f"approve run {request.run}? Type yes, no to reject it, or nothing to decide later")
 
         answer = sys.stdin.readline().strip().lower()

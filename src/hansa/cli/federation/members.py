@@ -117,7 +117,8 @@ def _join_as_node(home: Path, file: Path, quiet: bool) -> None:
     from hansa.deployment.identity.invitation import read_invitation
 
     from_stdin = str(file) == STDIN
-    if not from_stdin and has_identity(home) and not file.exists():
+    has_used_and_deleted_invitation = not from_stdin and has_identity(home) and not file.exists()
+    if has_used_and_deleted_invitation:
         return
 
     text = _read_token(STDIN) if from_stdin else read_text(file)
@@ -125,9 +126,10 @@ def _join_as_node(home: Path, file: Path, quiet: bool) -> None:
     if invitation.kind != "node":
         raise ConfigError(f"this invitation is for the {invitation.kind} '{invitation.name}'; use it with: hansa join")
 
-    credentials = None
+    credentials = None  # stays None if the home has already joined with this invitation
     if not joined(home, invitation, time.time()):
         credentials = client.join(home, text)
+
     settings_file = daemon.write_node_file(home)
     if credentials is not None and not quiet:
         assert credentials.certificate.sealing is not None
@@ -172,11 +174,11 @@ def join(
     assert keys is not None
 
     # A node gets its settings file, node.toml.
-    file: Path | None = None
+    settings_file: Path | None = None
     if identity.kind == "node":
         from hansa.deployment.daemon import write_node_file
 
-        file = write_node_file(home_dir)
+        settings_file = write_node_file(home_dir)
 
     if json:
         emit(
@@ -186,7 +188,7 @@ def join(
                 "name": identity.name,
                 "fingerprint": keys.fingerprint,
                 "expires": credentials.certificate.not_after,
-                "file": None if file is None else str(file),
+                "file": None if settings_file is None else str(settings_file),
             }
         )
         return
@@ -199,8 +201,8 @@ def join(
     show(f"key fingerprint: {keys.fingerprint}")
     show("the operator can verify it with: hansa members")
 
-    if file is not None:
-        show(f"next: configure your datasets and policy in {file},")
+    if settings_file is not None:
+        show(f"next: configure your datasets and policy in {settings_file},")
         show(f"      then hansa doctor{same_home(home)}, then hansa node{same_home(home)}")
     else:
         show(f"next: hansa runs{same_home(home)}")

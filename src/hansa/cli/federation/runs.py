@@ -235,6 +235,7 @@ def _explain_remainder(credentials: Credentials, view: RunView, node: str, label
         labels: the kinds of result that were fetched, as ``_RESULT_FILES`` calls them.
     """
     from hansa.deployment.results import describe_remainder, locate_results
+    from hansa.deployment.wire.results import PERSONALIZED_MODEL
 
     if view.status != "completed":
         return [] if labels else [f"no result was fetched: the run is {view.status}"]
@@ -244,7 +245,7 @@ def _explain_remainder(credentials: Credentials, view: RunView, node: str, label
         return [] if labels else [_UNKNOWN_LOCATION]
 
     sentences = describe_remainder(results, view.run, node)
-    expects_personal_model = any(result.holds == _PERSONAL and node in result.hosts for result in results)
+    expects_personal_model = any(result.holds == PERSONALIZED_MODEL and node in result.hosts for result in results)
     if expects_personal_model and _PERSONAL not in labels:
         reason = "this party has no state from any round" if "model" in labels else "it needs the global model"
         sentences.append(f"no {_PERSONAL} was written: {reason}")

@@ -16,7 +16,7 @@ from hansa.cli.home import hint, terminal
 from hansa.cli.local.components import Component, list_components
 from hansa.cli.output import Json, emit, show
 from hansa.config import registry
-from hansa.errors import ConfigError, nearest
+from hansa.errors import ConfigError, find_closest, nearest
 
 _DEFAULT_WIDTH: Final = 100
 """The line width when the output is not a terminal."""
@@ -100,10 +100,11 @@ def _look_up(query: str, json: bool) -> None:
             matches = _search(query, _list_all(registry.GROUPS))
 
     if not matches:
-        suggestion = nearest(name, [*registry.GROUPS, *(component.name for component in components)])
-        has_close_match = suggestion.startswith("did")  # "did you mean ...?"
-        if not has_close_match:
+        known_names = [*registry.GROUPS, *(component.name for component in components)]
+        if find_closest(name, known_names) is None:
             suggestion = f"kinds: {', '.join(registry.GROUPS)}"
+        else:
+            suggestion = nearest(name, known_names)
         raise ConfigError(f"no kind or component matches {query!r}; {suggestion}; see: hansa list {kinds[0]}")
 
     if json:
@@ -174,7 +175,7 @@ def _format_families(components: Sequence[Component], indent: str) -> str:
 def _format_settings(component: Component) -> str:
     """Format a component's description, followed by its settings."""
     lines = [f"{component.name} ({component.kind}: {component.family}){_origin(component)}"]
-    for paragraph in dict.fromkeys((component.summary, component.details.about)):
+    for paragraph in dict.fromkeys((component.summary, component.details.about)):  # the two may be the same
         lines += _wrap(paragraph, 2)
 
     rows = [(_format_setting(setting), setting["about"]) for setting in component.details.settings]

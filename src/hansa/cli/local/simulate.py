@@ -86,7 +86,10 @@ def simulate(
     if isinstance(data, FederatedData):
         _check_data(plan, data)
 
-    folder = resume or numbered(out or Path("runs", f"{plan.name or file.stem}-*"))
+    if resume is not None:
+        folder = resume
+    else:
+        folder = numbered(out or Path("runs", f"{plan.name or file.stem}-*"))  # the next number replaces the *
     trackers = [progress(json)]
     for name in tracker or []:
         trackers.append(create_tracker(name, plan.name, folder))
@@ -127,7 +130,8 @@ def _check_data(plan: Plan, data: FederatedData) -> None:
     if spec is None:
         return
 
-    has_several_files = "*" in spec.source.partition("?")[0]
+    source_path, _, _ = spec.source.partition("?")  # the options follow the question mark
+    has_several_files = "*" in source_path
     is_repartitioned = not isinstance(spec.partition, ByColumn | None)
     if has_several_files and is_repartitioned:
         hint(

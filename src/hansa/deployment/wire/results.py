@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from hansa.core.message import Message
+
+PERSONALIZED_MODEL: Final = "personalized model"
+"""The value of :attr:`RoleResult.holds` for parties that keep a personalized model."""
 
 
 class ListResults(Message, frozen=True):

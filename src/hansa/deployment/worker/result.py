@@ -17,6 +17,7 @@ from hansa.core.params import Params
 from hansa.core.party import HasParams
 from hansa.core.protocol import Role
 from hansa.core.tensor import Tensor
+from hansa.deployment.wire.results import PERSONALIZED_MODEL
 from hansa.deployment.wire.worker_messages import Result
 from hansa.errors import ConfigError, MalformedMessage
 
@@ -29,7 +30,7 @@ def name_result(role: Role) -> str:
     if role.result is Params:
         return "model"
     if role.personal is not None or role.tuned is not None:
-        return "personalized model"
+        return PERSONALIZED_MODEL
 
     default = "result table" if hasattr(role.result, "table") else ""
     return getattr(role.result, "holds", default)

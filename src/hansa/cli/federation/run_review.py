@@ -1,0 +1,75 @@
+"""Print a pending run in the terminal as the console's approval page shows it, for the node's owner to review."""
+
+from __future__ import annotations
+
+import textwrap
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from hansa.cli.federation.bundle_review import review_code
+from hansa.cli.home import hint, terminal
+from hansa.cli.output import show
+
+if TYPE_CHECKING:
+    from hansa.deployment.node.owner_messages import PendingRun
+    from hansa.deployment.node.review.model import Item
+
+_REVIEW_WIDTH: Final = 120
+
+
+def print_run_review(home_dir: Path, request: PendingRun, details: bool, save_code: Path | None) -> None:
+    """Print everything that an owner needs to decide on a run: its review, its code bundle if it has one, and its plan."""
+    _print_sections(request, details)
+    if save_code or (request.facts and request.facts.bundle):
+        review_code(home_dir, request.run, save_code)
+    _print_plan(request)
+
+
+def _print_sections(request: PendingRun, details: bool) -> None:
+    """Print the sections of the console's approval page on standard error."""
+    from hansa.deployment.node.review.sections import compare_plans, review_run
+
+    width = min(terminal() or _REVIEW_WIDTH, _REVIEW_WIDTH)
+    lines = []
+    sections = review_run(request)
+    for section in sections:
+        lines += [section.title.upper(), *_wrap(section.lead, "  ", width)]
+        for item in section.items:
+            if details or not item.is_detail:
+                lines += _format_item(item, width)
+        lines.append("")
+
+    comparison, diff = compare_plans(request)
+    lines += ["CHANGES", *_wrap(comparison, "  ", width), *(f"  {line}" for line in diff), ""]
+    if not details and any(item.is_detail for section in sections for item in section.items):
+        lines += [f"for every protocol message and threat model: hansa pending {request.run} --details", ""]
+
+    hint("\n".join(lines))
+
+
+def _format_item(item: Item, width: int) -> list[str]:
+    """Return the lines of one item of a review. An item that needs the owner's attention is marked with ``!``."""
+    parts = [", ".join(item.names), item.text]
+    text = " ".join(part for part in parts if part)
+    marker = "! " if item.tone in ("open", "bad") else "  "
+
+    lines = _wrap(f"{item.label}: {text}", marker, width, indent="    ")
+    for point in item.points:
+        lines += _wrap(point, "    - ", width)
+    return lines
+
+
+def _print_plan(request: PendingRun) -> None:
+    """Print the plan's text alone on standard output, so that it can be redirected to a file."""
+    from hansa.deployment.node.review.sections import list_plan_lines
+
+    hint(f"PLAN with digest {request.facts.digest}" if request.facts else "PLAN")
+    show("\n".join(line for line, _ in list_plan_lines(request)))
+
+
+def _wrap(text: str, prefix: str, width: int, indent: str = "") -> list[str]:
+    """Wrap text after ``prefix``. Further lines start with ``indent``, or else with as many spaces."""
+    indent = indent or " " * len(prefix)
+    return textwrap.wrap(
+        text, width, initial_indent=prefix, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )
