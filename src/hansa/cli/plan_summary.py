@@ -93,29 +93,36 @@ class Explanation:
         if self.waits:
             lines += ["", "each round", *(f"  {sentence}" for sentence in self.waits)]
 
+        lines += self._describe_disclosures()
+        lines += ["", "aggregation stages", *self._describe_stages()]
+        lines += ["", "threat model", *(f"  {text}" for text in self.threat_models)]
+        if self.remark:
+            lines += ["", self.remark]
+        return "\n".join(lines)
+
+    def _describe_disclosures(self) -> list[str]:
+        """Return a paragraph for each receiver, with a line for each type of message that it gets."""
+        lines = []
         for receiver in dict.fromkeys(disclosure.receiver for disclosure in self.disclosures):
             lines += ["", f"{receiver} receives"]
             for disclosure in self.disclosures:
                 if disclosure.receiver == receiver:
                     size = self._describe_size(disclosure)
                     lines.append(f"  {disclosure.message} from {disclosure.senders} ({size}): {disclosure.discloses}")
+        return lines
 
-        lines += ["", "aggregation stages"]
-        for name, effect in self.protections:
-            lines.append(f"  {registry.standard_name('stages', name)}: {effect}")
+    def _describe_stages(self) -> list[str]:
+        """Return the lines about the aggregation: each stage's effect, the clients' weights, and the notes."""
+        lines = [f"  {registry.standard_name('stages', name)}: {effect}" for name, effect in self.protections]
         if not self.protections:
             lines.append("  none: this protocol has no aggregation")
         if self.client_weights:
             lines.append(f"  clients are weighted {self.client_weights}")
         lines += [f"  note: {note}" for note in self.stage_notes]
-
-        lines += ["", "threat model"]
-        lines += [f"  {text}" for text in self.threat_models]
-        if self.remark:
-            lines += ["", self.remark]
-        return "\n".join(lines)
+        return lines
 
     def _describe_size(self, disclosure: Disclosure) -> str:
+        """Describe a message's size. ``disclosure.models`` is the number of copies of the model that it carries."""
         if not disclosure.models:
             return "small" if disclosure.small else "size varies"
         if self.model_bytes is None:
@@ -188,14 +195,14 @@ def explanation(plan: Plan) -> Explanation:
     privacy = statement(plan, measured.population, measured.party_sizes)
     privacy = privacy.with_lineage(trace_plan(plan, Path("runs")), fingerprints)
 
-    kind = type(plan.protocol)
+    protocol_class = type(plan.protocol)
     settings = _get_settings(plan.protocol)
-    standard_tables = to_standard({"protocol": {**settings, "name": schema.type_name(kind)}})
+    standard_tables = to_standard({"protocol": {**settings, "name": schema.type_name(protocol_class)}})
 
     return Explanation(
         name=plan.name,
         digest=str(plan.digest),
-        protocol=spellings.get_former_class_name(kind),
+        protocol=spellings.get_former_class_name(protocol_class),
         settings=settings,
         waits=_describe_round(plan, plan.protocol.terms(), measured.population, measured.model_bytes),
         disclosures=list(privacy.disclosures),
@@ -204,7 +211,7 @@ def explanation(plan: Plan) -> Explanation:
         guarantee=privacy.guarantee,
         model_bytes=measured.model_bytes,
         remark="\n".join(remarks),
-        display_protocol=kind.__name__,
+        display_protocol=protocol_class.__name__,
         display_settings=standard_tables["protocol"],
         privacy=privacy,
         training=list_effective_settings(plan),
@@ -259,24 +266,30 @@ def _describe_round(plan: Plan, terms: Terms, population: int | None, model_byte
     if "aggregation" not in plan.protocol.uses or cohort_size is None:
         return lines
 
-    fallback = "the round is skipped" if terms.skips else "the run fails and names the missing parties"
+    lines.append(_describe_quorum(terms, cohort_size))
+    return lines + _describe_traffic(plan, cohort_size, model_bytes)
+
+
+def _describe_quorum(terms: Terms, cohort_size: int) -> str:
+    """Describe how many parties must answer, and what happens otherwise."""
     quorum = share_of(cohort_size, terms.quorum)
     has_one_aggregate_per_round = terms.reports is None
-    if has_one_aggregate_per_round:
-        lines.append(f"cohort {cohort_size}, quorum {quorum}; below the quorum {fallback}")
-    else:
-        lines.append(
-            f"cohort {cohort_size} and quorum {quorum} per aggregate; an aggregate below the quorum is dropped"
-        )
+    if not has_one_aggregate_per_round:
+        return f"cohort {cohort_size} and quorum {quorum} per aggregate; an aggregate below the quorum is dropped"
 
+    fallback = "the round is skipped" if terms.skips else "the run fails and names the missing parties"
+    return f"cohort {cohort_size}, quorum {quorum}; below the quorum {fallback}"
+
+
+def _describe_traffic(plan: Plan, cohort_size: int, model_bytes: int | None) -> list[str]:
+    """Return the line about a round's uplink and downlink, or none if their size is unknown."""
     payload = find_payload(plan.protocol.roles(plan.learner, plan.aggregation))
     if payload is not None and not payload.has_model:
-        lines.append(f"uplink: only {' and '.join(payload.extras)}; downlink: the model once, then the broadcast state")
-        return lines
+        return [f"uplink: only {' and '.join(payload.extras)}; downlink: the model once, then the broadcast state"]
 
     updates = [kind.__name__ for kind in plan.aggregation.messages if models_in(kind, plan)]
-    if model_bytes is not None and updates:
-        uplink = f"at least {_format_bytes(cohort_size * model_bytes)} of {' and '.join(updates)}"
-        lines.append(f"uplink: {uplink}; downlink: the model to every sampled party")
+    if model_bytes is None or not updates:
+        return []
 
-    return lines
+    uplink = f"at least {_format_bytes(cohort_size * model_bytes)} of {' and '.join(updates)}"
+    return [f"uplink: {uplink}; downlink: the model to every sampled party"]

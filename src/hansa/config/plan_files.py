@@ -30,11 +30,13 @@ FILES: Final = FILE_SCHEMES
 LAZY_PATHS: Final = frozenset({"folder", "text", "site"})
 """The lazy schemes whose location is a path."""
 LAZY: Final = LAZY_PATHS | {"loader"}
+"""All lazy schemes."""
 
 _PATH_OPTION: Final = re.compile(r"(?:^|[_-])(?:path|root|dir|directory|folder|file)$")
-_FILE: Final = "file:"
+"""Matches the key of a user's option that may hold a path, such as ``data_dir``."""
+_FILE_PREFIX: Final = "file:"
 _OBJECT_REFERENCE: Final = re.compile(r"(?:python:|loader:)?([A-Za-z_]\w*)[\w.]*:[A-Za-z_]\w*")
-"""Matches a ``module:object`` reference in a plan."""
+"""Matches a ``module:object`` reference in a plan. Its group is the module's top-level package."""
 
 
 def open_modules(folder: Path, plan: Mapping[str, Any]) -> None:
@@ -102,8 +104,8 @@ def replace_files_by_digest(inputs: Mapping[str, str], folder: Path) -> tuple[di
     references = dict(inputs)
     files = {}
     for name, reference in inputs.items():
-        if reference.startswith(_FILE):
-            files[name] = folder / reference.removeprefix(_FILE)
+        if reference.startswith(_FILE_PREFIX):
+            files[name] = folder / reference.removeprefix(_FILE_PREFIX)
             references[name] = content_of(files[name])
     return references, files
 
@@ -139,6 +141,7 @@ def resolve_source_paths(source: str, folder: Path) -> str:
     if scheme in LAZY:
         return resolve_lazy_source(source, folder, search_cwd=True)
 
+    # The location of an SQL source has a prefix, such as "sqlite:///", before its path.
     prefix, path = split_path(scheme, location) if scheme in FILES else ("", location)
     resolved = f"{scheme}:{prefix}{_resolve_path(path, folder, scheme)}"
     if not query:

@@ -149,12 +149,12 @@ def _respell(key: str, value: Any, standard: bool) -> Any:
 
     table = _respell_table(key, value, standard)
     if key == "data":
-        table |= _respell_sources(table, standard)
-    elif isinstance(table.get("name"), str):
-        if group is not None:
-            table["name"] = _respell_name(group, table["name"], standard)
-        elif key == "align":  # It holds the PSI protocol.
-            table["name"] = _respell_name("protocols", table["name"], standard)
+        return table | _respell_sources(table, standard)
+
+    # The table "align" of a vertical protocol holds the PSI protocol, although it is not in ``_GROUPS``.
+    name_group = "protocols" if key == "align" else group
+    if name_group is not None and isinstance(table.get("name"), str):
+        table["name"] = _respell_name(name_group, table["name"], standard)
     return table
 
 
@@ -170,8 +170,11 @@ def _respell_table(key: str, table: Mapping[str, Any], standard: bool) -> dict[s
 
     respelled = {}
     for setting, value in table.items():
-        # A setting in both spellings stays as it is, so that the reader reports it.
-        new_key = setting if respell_key(setting) in table else respell_key(setting)
+        # A setting that is given in both spellings keeps its key, so that the reader reports it.
+        new_key = respell_key(setting)
+        if new_key in table:
+            new_key = setting
+
         inner_key = _COLLECTIONS.get(key, renames.former(setting))
         respelled[new_key] = _respell(inner_key, respell_value(setting, value), standard)
     return respelled

@@ -131,28 +131,7 @@ class Lines:
     @staticmethod
     def of(text: str, source: str) -> Lines:
         """Read the lines of headers and plain assignments; any other key gets the line of its table."""
-        numbers: dict[str, int] = {}
-        array_lengths: dict[str, int] = {}  # how often each [[header]] has occurred so far
-        table_prefix = ""
-        for number, line in enumerate(text.splitlines(), start=1):
-            line = line.strip()
-            header = _HEADER.match(line)
-            if header:
-                brackets, key = header.groups()
-                name = _unquote(key)
-                if brackets == "[[":
-                    index = array_lengths.get(name, 0)
-                    array_lengths[name] = index + 1
-                    numbers.setdefault(name, number)
-                    name = f"{name}[{index}]"
-
-                table_prefix = f"{name}."
-                numbers.setdefault(name, number)
-                continue
-
-            assignment = _ASSIGNMENT.match(line)
-            if assignment:
-                numbers.setdefault(table_prefix + _unquote(assignment[1]), number)
+        numbers = _find_key_lines(text)
 
         # Errors name a setting by its standard spelling, whichever one the file has.
         for path, number in list(numbers.items()):
@@ -173,6 +152,34 @@ class Lines:
         """Return the file's name and, where it is known, the line of ``place``, as the start of an error."""
         line = self.find(place)
         return f"{self.source} line {line}" if line else self.source
+
+
+def _find_key_lines(text: str) -> dict[str, int]:
+    """Return the first line of each header and plain assignment, by its dotted path as the file spells it."""
+    numbers: dict[str, int] = {}
+    array_lengths: dict[str, int] = {}  # how often each [[header]] has occurred so far
+    table_prefix = ""
+    for number, line in enumerate(text.splitlines(), start=1):
+        line = line.strip()
+        header = _HEADER.match(line)
+        if header:
+            brackets, key = header.groups()
+            name = _unquote(key)
+            if brackets == "[[":
+                index = array_lengths.get(name, 0)
+                array_lengths[name] = index + 1
+                numbers.setdefault(name, number)
+                name = f"{name}[{index}]"
+
+            table_prefix = f"{name}."
+            numbers.setdefault(name, number)
+            continue
+
+        assignment = _ASSIGNMENT.match(line)
+        if assignment:
+            numbers.setdefault(table_prefix + _unquote(assignment[1]), number)
+
+    return numbers
 
 
 def _unquote(key: str) -> str:

@@ -143,7 +143,7 @@ class Console:
         self._show_link = show_link
         self._owner_view = MemberView(source, member)
         self._oidc = oidc
-        self._exclusive = oidc is not None and oidc.settings.exclusive
+        self._is_sso_only = oidc is not None and oidc.settings.exclusive
         self._get_view = lru_cache(_VIEW_CACHE_SIZE)(self._open_view)
 
         app = Starlette(
@@ -213,7 +213,7 @@ class Console:
         """
         token = _session_token(request)
         session = self._require_member(token)
-        if session.principal is None:
+        if session.principal is None:  # The owner's session has no principal.
             certificate = ""
             view = self._owner_view
         else:
@@ -221,6 +221,7 @@ class Console:
             view = self._get_view(session.principal)
 
         def is_cached() -> bool:
+            """Return whether ``reauthenticate`` can answer without asking the hub. Raise if the session has ended."""
             self._sessions.require(token)
             if certificate and self._guests is not None:
                 return self._guests.is_cached(certificate)
@@ -251,7 +252,7 @@ class Console:
         """Show the login page, or start a session for the secret or the login token that the page posts."""
         if request.method == "GET":
             return self._show_login_page()
-        if self._exclusive:
+        if self._is_sso_only:
             return PlainTextResponse("this console accepts only single sign-on", 403)
 
         # Only its length tells a guest's signed token from the secret of the owner's link.
@@ -278,7 +279,7 @@ class Console:
         provider = "" if self._oidc is None else urlsplit(self._oidc.settings.issuer).netloc
         admits_guests = self._guests is not None
         federation = self._owner_view.federation
-        return HTMLResponse(pages.login(admits_guests, federation, provider=provider, exclusive=self._exclusive))
+        return HTMLResponse(pages.login(admits_guests, federation, provider=provider, exclusive=self._is_sso_only))
 
     def _confirm_login(self, request: Request, session_token: str) -> Response:
         """Return the reply to a successful login, which sets the session's cookie."""
@@ -295,7 +296,7 @@ class Console:
 
     def _offer_link(self) -> None:
         """Show a new login link unless one is pending, so that unauthenticated requests cannot invalidate the owner's link."""
-        if not self._exclusive and not self._sessions.has_link:
+        if not self._is_sso_only and not self._sessions.has_link:
             self._show_link(self._sessions.link())
 
     def _logout(self, context: Context) -> Response:
@@ -320,8 +321,9 @@ class Console:
             return pages.header({"Log in": "/login"}, view.federation)
 
         principal: Principal = session.principal or view.owner
+        is_owner = session.principal is None
         is_oidc_user_at_node = principal.user is not None and view.owner.role == "node"
-        if session.principal is None or is_oidc_user_at_node:
+        if is_owner or is_oidc_user_at_node:
             links = view.links
         else:
             links = view.member.list_links(principal.role, owner=False)

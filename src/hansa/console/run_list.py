@@ -222,21 +222,26 @@ def _render_sort_link(key: str, label: str, rows: Sequence[RunRow], selection: S
     """Render a link that sorts by a column, best or newest first, or reverses the current order."""
     content = text(label).replace(".", ".<wbr>")  # A dotted setting may wrap after each dot.
 
-    kind, _, name = key.partition(":")
     if selection.sort == key:
         content += "&nbsp;↑"
-        descending = True
+        next_sort = f"-{key}"
     elif selection.sort == f"-{key}":
         content += "&nbsp;↓"
-        descending = False
-    elif kind in ("final", "best"):
-        directions = {metric: better for row in rows for metric, better in row.directions.items()}
-        descending = not smaller_is_better(name, directions=directions)
+        next_sort = key
     else:
-        descending = key == "began"
+        next_sort = f"-{key}" if _sorts_descending_first(key, rows) else key
 
-    url = _make_url(replace(selection, sort=f"-{key}" if descending else key))
+    url = _make_url(replace(selection, sort=next_sort))
     return f'<a href="{url}" aria-label="Sort by {text(_label(key))}">{content}</a>'
+
+
+def _sorts_descending_first(key: str, rows: Sequence[RunRow]) -> bool:
+    """Return whether the first click on a column sorts downwards, which puts the best or the newest run first."""
+    kind, _, name = key.partition(":")
+    if kind in ("final", "best"):
+        directions = {metric: better for row in rows for metric, better in row.directions.items()}
+        return not smaller_is_better(name, directions=directions)
+    return key == "began"
 
 
 def _get_css_class(key: str) -> str:
@@ -299,6 +304,7 @@ def _render_cell(row: RunRow, key: str) -> str:
     if key == "round":
         return _render_rounds(row, value)
     if key == "epsilon":
+        # Until the run reports what it has spent, the row has only the epsilon of its plan.
         is_upper_bound = "epsilon" not in row.final and row.status != "completed"
         return f"≤ {value:.3g}" if is_upper_bound else f"{value:.3g}"
     if key == "seconds":

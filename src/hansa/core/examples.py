@@ -81,7 +81,7 @@ class Examples:
         Raises:
             DataError: the examples have no targets.
         """
-        targets = self.base[1]
+        _, targets = self.base
         return targets if self.rows is None else targets[self.rows]
 
     @property
@@ -252,6 +252,7 @@ class LocalData(Examples):
         return 1 if size is None else size
 
     def _count(self) -> int | None:
+        """Return the number of examples, or None if it is unknown. The first call may open the data to count them."""
         if not self._size:
             size = None if self._load is None else count_examples(self._load())
             self._size.append(size)
@@ -343,7 +344,8 @@ def make_empty_like(examples: Examples) -> Examples:
     """Return no examples, of the same kind and shape."""
     if isinstance(examples, LocalData):
         return LocalData.empty(examples.shape)
-    return Examples(*examples.base, np.zeros(0, np.int64))
+    x, y = examples.base
+    return Examples(x, y, rows=np.zeros(0, np.int64))
 
 
 def weights_of(parts: Sequence[Examples]) -> Array | None:

@@ -150,30 +150,8 @@ class Bundle:
         if not data.startswith(_MAGIC):
             _reject("unknown format")
 
-        files: dict[str, str] = {}
-        offset = len(_MAGIC)
-        previous_path = b""
-        while offset < len(data):
-            header = _HEADER.match(data, offset)
-            if header is None:
-                _reject(f"malformed file header at byte {offset}")
-            if len(files) == MAX_FILES:
-                _reject(f"it has more than {MAX_FILES} files")
-
-            size, path = header.groups()
-            if path <= previous_path:
-                _reject("its files are repeated or out of order")
-            previous_path = path
-
-            content_end = header.end() + int(size)
-            try:
-                files[path.decode()] = data[header.end() : content_end].decode()
-            except UnicodeDecodeError:
-                _reject(f"{path[:MAX_PATH_BYTES]!r} is not UTF-8 text")
-            offset = content_end + len(b"\n")
-
-        # The loop has not checked the newline after each file, nor that its content is complete. Re-encoding checks both.
-        bundle = Bundle(files)
+        # The parser checks neither the newline after each file nor that its content is complete. Re-encoding checks both.
+        bundle = Bundle(_parse_files(data))
         if bundle.encoded != data:
             _reject("a file does not have its stated size")
 
@@ -221,6 +199,33 @@ class Code:
 
     digest: str
     bundle: Bundle | None = field(default=None, compare=False)
+
+
+def _parse_files(data: bytes) -> dict[str, str]:
+    """Return the text of each file in an encoding whose first line has been checked."""
+    files: dict[str, str] = {}
+    offset = len(_MAGIC)
+    previous_path = b""
+    while offset < len(data):
+        header = _HEADER.match(data, offset)
+        if header is None:
+            _reject(f"malformed file header at byte {offset}")
+        if len(files) == MAX_FILES:
+            _reject(f"it has more than {MAX_FILES} files")
+
+        size, path = header.groups()
+        if path <= previous_path:
+            _reject("its files are repeated or out of order")
+        previous_path = path
+
+        content_end = header.end() + int(size)
+        try:
+            files[path.decode()] = data[header.end() : content_end].decode()
+        except UnicodeDecodeError:
+            _reject(f"{path[:MAX_PATH_BYTES]!r} is not UTF-8 text")
+        offset = content_end + len(b"\n")
+
+    return files
 
 
 def is_visible(character: str) -> bool:
