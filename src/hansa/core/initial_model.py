@@ -114,20 +114,20 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
         ConfigError: the file holds a different model; the message names the first mismatch.
     """
     has_fingerprint = bool(given.layout.frozen)
-    if fresh.layout.omits_base and has_fingerprint:
+    if fresh.layout.omits_base and has_fingerprint:  # the file holds an adapter that Hansa trained
         return load_trained_tensors(learner, fresh, given)
 
     loaded = given.tensors()
     layout = fresh.layout
-    is_adapter = layout.omits_base and all(name.startswith(_PEFT_PREFIX) for name in loaded)
-    if is_adapter and not set(layout.names).issubset(loaded):
+    is_peft_adapter = layout.omits_base and all(name.startswith(_PEFT_PREFIX) for name in loaded)
+    if is_peft_adapter and not set(layout.names).issubset(loaded):
         loaded = _rename_from_peft(loaded, layout)
 
     _check_sent_tensors(loaded, fresh)
     model = fresh.replaced(np.concatenate([np.ravel(loaded[name]) for name in layout.names]))
 
     # What remains is to verify the parts of the model that are not in the flat vector.
-    has_same_frozen_parts = is_adapter or layout.frozen == given.layout.frozen
+    has_same_frozen_parts = is_peft_adapter or layout.frozen == given.layout.frozen
     has_only_sent_tensors = set(loaded) == set(layout.names)
     if has_same_frozen_parts and has_only_sent_tensors:
         return model

@@ -33,6 +33,8 @@ MAX_NORM: Final = 1e19
 _BLOCK_SIZE = 16_384
 """Elements upcast at a time, chosen to fit in the CPU cache."""
 _BFLOAT16_NAN: Final = 0x7FC0
+_UNDER_HALF_A_PLACE: Final = 0x7FFF
+"""Among a float32's bits, the largest value below half of a bfloat16's last place."""
 
 
 class Rows(ABC):
@@ -166,9 +168,10 @@ class Tensor:
         scale: float = 1.0,
         dtype: np.dtype[Any] | None = None,
     ) -> None:
-        # Reading ``array`` sets the first for a row, and sets both for a received 16-bit array, which it widens.
+        # `_array` caches the values: reading `array` materializes a row into it, and widens a received 16-bit array.
         self._array = array
-        self._dtype = dtype  # The wire dtype if it is a 16-bit float that the values are not stored in; else None.
+        # The wire dtype if it is a 16-bit float that `_array` is not stored in, and otherwise None.
+        self._dtype = dtype
         self.rows = rows
         self.index = index
         self.scale = scale
@@ -312,7 +315,7 @@ def downcast(array: Array, dtype: np.dtype[Any]) -> Array:
         # its last bit too sends a tie to the even neighbour.
         single: Array = np.ascontiguousarray(array, dtype=np.float32)
         bits = single.view(np.uint32)
-        nearest = (bits + (0x7FFF + ((bits >> 16) & 1))) >> 16
+        nearest = (bits + (_UNDER_HALF_A_PLACE + ((bits >> 16) & 1))) >> 16
 
     nearest[np.isnan(single)] = _BFLOAT16_NAN  # rounding up could turn a NaN into an infinity
     return nearest.astype("<u2").view(BFLOAT16).reshape(array.shape)

@@ -20,7 +20,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import fields
 from functools import partial
 from hashlib import sha256
@@ -224,8 +224,13 @@ def _write_test_set(folder: Path, data: Packed, *, is_reordered: bool) -> None:
 def _write_tables(folder: Path, data: Packed) -> dict[str, Any]:
     """Write the parties' typed tables, which queries read, and return their entry in the metadata."""
     tables = data.origin.tables
-    is_large = data.x.size > _MAX_DUPLICATED_CELLS and data.standardize == "none"
-    if tables is None or (is_large and not data.recipe.get("reading")):
+    if tables is None:
+        return {}
+
+    # A query can read a large matrix through its features, unless they are standardized or come from a table's columns.
+    is_large = data.x.size > _MAX_DUPLICATED_CELLS
+    features_hold_source_values = data.standardize == "none" and not data.recipe.get("reading")
+    if is_large and features_hold_source_values:
         return {}
 
     # All parties' rows go into one table: in one step if they are a plain selection from the source's, else party by party.
@@ -236,21 +241,29 @@ def _write_tables(folder: Path, data: Packed) -> dict[str, Any]:
         parts = [tables(party) for party in range(len(data))]
         offsets = np.cumsum([0, *map(len, parts)])
 
+    columns = _write_columns(folder, parts)
+
+    np.save(folder / "table_offsets.npy", offsets)
     first = parts[0]
+    settings = {key: getattr(first, key) for key in ("target", "weight", "threshold", "infers_ordinal")}
+    return {"table": {"columns": columns, "ordinal": dict(first.ordinal), "error": data.origin.raw.error, **settings}}
+
+
+def _write_columns(folder: Path, parts: Sequence[Table]) -> dict[str, list[Any]]:
+    """Write the concatenation of some tables, and return each column's file number, kind and categories by name."""
     columns = {}
-    for index, name in enumerate(first.names):
+    for index, name in enumerate(parts[0].names):
         try:
             column = Column.concatenate([part[name] for part in parts])
         except DataError:  # no query could read it from the source either
             continue
+
         np.save(folder / f"column_{index}.npy", column.values)
         if not column.valid.all():
             np.save(folder / f"column_{index}_valid.npy", column.valid)
         columns[name] = [index, column.kind, column.categories]
 
-    np.save(folder / "table_offsets.npy", offsets)
-    settings = {key: getattr(first, key) for key in ("target", "weight", "threshold", "infers_ordinal")}
-    return {"table": {"columns": columns, "ordinal": dict(first.ordinal), "error": data.origin.raw.error, **settings}}
+    return columns
 
 
 def _read_tables(folder: Path, entry: dict[str, Any]) -> dict[str, Any]:
@@ -287,7 +300,7 @@ def write_npy_header(file: BinaryIO, dtype: np.dtype[Any], shape: tuple[int, ...
 
 def _copy(path: Path, source: Array, order: npt.NDArray[np.integer]) -> None:
     """Write rows of an array, which may be larger than memory."""
-    rows_per_block = max(1, _COPY_BLOCK_BYTES * len(source) // max(1, source.nbytes))
+    rows_per_block = max(1, _COPY_BLOCK_BYTES * len(source) // max(1, source.nbytes))  # the block's size over a row's
     with path.open("wb") as file:
         write_npy_header(file, source.dtype, (len(order), *source.shape[1:]))
         for start in range(0, len(order), rows_per_block):
@@ -328,14 +341,7 @@ def _map_population(folder: Path, metadata: dict[str, Any]) -> Packed:
     train = _map_array(folder, "train")
     weights = _map_array(folder, "weights", optional=True)
 
-    central_rows = _map_array(folder, "central", optional=True)
-    test_x = _map_array(folder, "test_x", optional=True)
-    if test_x is not None:
-        test = Examples(test_x, _map_array(folder, "test_y"), weights=_map_array(folder, "test_weights", optional=True))
-    elif central_rows is not None:
-        test = Examples(x, y, central_rows, weights=weights)
-    else:
-        test = None
+    test = _map_test_set(folder, x, y, weights)
 
     tables = _read_tables(folder, metadata["table"]) if "table" in metadata else {}
     if "origin" in metadata:
@@ -360,6 +366,17 @@ def _map_population(folder: Path, metadata: dict[str, Any]) -> Packed:
         weights=weights,
         origin=origin,
     )
+
+
+def _map_test_set(folder: Path, x: Array, y: Array, weights: Array | None) -> Examples | None:
+    """Return what :func:`_write_test_set` wrote: a predefined test set, or a selection from these examples; else None."""
+    central_rows = _map_array(folder, "central", optional=True)
+    test_x = _map_array(folder, "test_x", optional=True)
+    if test_x is not None:
+        return Examples(test_x, _map_array(folder, "test_y"), weights=_map_array(folder, "test_weights", optional=True))
+    if central_rows is not None:
+        return Examples(x, y, central_rows, weights=weights)
+    return None
 
 
 def _describe_unknown_origin(offsets: Array, train: Array) -> Origin:

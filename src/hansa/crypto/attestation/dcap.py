@@ -52,6 +52,9 @@ HEADER_BYTES: Final = 48
 """The size of a quote's header in bytes."""
 _SIGNATURE_BYTES: Final = 64
 _KEY_BYTES: Final = 64
+"""The sizes of a raw ECDSA P-256 signature (r and s) and of a raw public key (x and y)."""
+_UNCOMPRESSED_POINT: Final = b"\x04"
+"""The SEC 1 prefix of a point with both coordinates."""
 _TCB_SIGNER_NAME: Final = b"Intel SGX TCB Signing"
 _DER_SEQUENCE: Final = 0x30
 
@@ -331,17 +334,21 @@ def _parse_quote(quote: bytes, layout: Layout) -> _Quote:
     attestation_key = take(_KEY_BYTES)
 
     if layout.nested:
-        if take_int(2) != _QE_REPORT_DATA_TYPE:
+        envelope_type = take_int(2)
+        if envelope_type != _QE_REPORT_DATA_TYPE:
             raise TrustError("the quote's key is not certified by a quoting enclave")
         take(4)  # the size of the envelope's content
 
     qe_report = take(_QE_REPORT_BYTES)
     qe_signature = take(_SIGNATURE_BYTES)
-    qe_authentication_data = take(take_int(2))
+    authentication_size = take_int(2)
+    qe_authentication_data = take(authentication_size)
 
-    if take_int(2) != _PEM_CHAIN:
+    certification_type = take_int(2)
+    if certification_type != _PEM_CHAIN:
         raise TrustError("the quote lacks the certificates of its processor")
-    pem = take(take_int(4)).decode("latin-1")
+    pem_size = take_int(4)
+    pem = take(pem_size).decode("latin-1")
 
     return _Quote(
         signed=signed,
@@ -357,7 +364,7 @@ def _parse_quote(quote: bytes, layout: Layout) -> _Quote:
 def _public_key(point: bytes) -> bytes:
     """Convert a raw 64-byte P-256 point to a DER SubjectPublicKeyInfo."""
     try:
-        key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), b"\x04" + point)
+        key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), _UNCOMPRESSED_POINT + point)
     except ValueError:
         raise TrustError("the quote's attestation key is not a valid P-256 point") from None
     return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
@@ -418,15 +425,22 @@ def level_status(levels: Sequence[Mapping[str, Any]], version: int) -> str:
 
 def _check_qe_identity(report: bytes, identity: Mapping[str, Any]) -> str:
     """Check the quoting enclave against Intel's QE identity, and return its TCB status."""
-    if (
-        apply_mask(report[_MISCSELECT], identity["miscselectMask"]) != bytes.fromhex(identity["miscselect"])
-        or apply_mask(report[_ATTRIBUTES], identity["attributesMask"]) != bytes.fromhex(identity["attributes"])
-        or report[_MRSIGNER] != bytes.fromhex(identity["mrsigner"])
-        or int.from_bytes(report[_ISVPRODID], "little") != identity["isvprodid"]
-    ):
+    if not _matches_qe_identity(report, identity):
         raise TrustError("QE identity mismatch: the quote was not signed by Intel's quoting enclave")
 
-    return level_status(identity["tcbLevels"], int.from_bytes(report[_ISVSVN], "little"))
+    security_version = int.from_bytes(report[_ISVSVN], "little")
+    return level_status(identity["tcbLevels"], security_version)
+
+
+def _matches_qe_identity(report: bytes, identity: Mapping[str, Any]) -> bool:
+    """Return whether a report has the features, the attributes, the signer and the product ID of Intel's enclave."""
+    if apply_mask(report[_MISCSELECT], identity["miscselectMask"]) != bytes.fromhex(identity["miscselect"]):
+        return False
+    if apply_mask(report[_ATTRIBUTES], identity["attributesMask"]) != bytes.fromhex(identity["attributes"]):
+        return False
+    if report[_MRSIGNER] != bytes.fromhex(identity["mrsigner"]):
+        return False
+    return bool(int.from_bytes(report[_ISVPRODID], "little") == identity["isvprodid"])
 
 
 def _parse_sgx_extension(extension: bytes) -> dict[str, bytes]:

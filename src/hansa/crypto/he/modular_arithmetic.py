@@ -27,6 +27,11 @@ from hansa.errors import MessageError
 
 ONE: Final[int] = mpz(1)
 _SIEVE_LENGTH: Final = 1 << 16
+"""The number of safe-prime candidates that are sieved at a time."""
+_SIEVE_BOUND: Final = 1 << 14
+"""The sieve uses the odd primes below this."""
+_SPARE_BYTES: Final = 8
+"""The random bytes beyond a bound's own, which keep the bias of a reduction modulo that bound below 2^-64."""
 _BLOCK_ROWS: Final = 256
 """The rows that :func:`compute_residues` processes at a time, so that their integers stay in the CPU cache."""
 
@@ -69,7 +74,7 @@ def sample_below(secret: bytes, count: int, bound: int) -> list[int]:
 
 def sample_wide(secret: bytes, count: int, bound: int) -> Array:
     """Return the integers of :func:`sample_below` before their reduction modulo ``bound``, as a byte matrix."""
-    width = byte_length(bound) + 8
+    width = byte_length(bound) + _SPARE_BYTES
     return np.frombuffer(keystream(secret, width * count), np.uint8).reshape(count, width)
 
 
@@ -138,7 +143,7 @@ def _sieve(start: int) -> list[int]:
 
 @cache
 def _list_sieve_primes() -> list[int]:
-    return [number for number in range(3, 1 << 14, 2) if is_prime(number)]
+    return [number for number in range(3, _SIEVE_BOUND, 2) if is_prime(number)]
 
 
 def to_bytes(number: int) -> bytes:
@@ -349,14 +354,7 @@ class PrimeSquareTable:
         table_starts = np.arange(exponents.shape[1]) << self.digit
         indices = exponents.T + table_starts[:, None]  # shape (windows, count)
 
-        # Multiply the a of all windows. `factors` has one entry per window, which yields one a per exponent.
-        factors: list[Iterable[int]] = [map(mpz.from_bytes, strings) for strings in self._a.take(indices).tolist()]
-        products = factors.pop()
-        while len(factors) >= 3:  # three half-width factors share one reduction
-            triples = zip(products, factors.pop(), factors.pop(), factors.pop(), strict=True)
-            products = [a0 * a1 * a2 * a % square for a, a0, a1, a2 in triples]
-        for column in factors:
-            products = [a * a0 % square for a, a0 in zip(products, column, strict=True)]
+        products = self._multiply_a(indices, square)
 
         # Add the b limb by limb. The upper half of a limb's 64-bit sum is its carry into the next limb.
         limb_sums = self._b.take(indices, axis=0).sum(axis=0, dtype=np.uint64)
@@ -368,6 +366,19 @@ class PrimeSquareTable:
             (a + (a * (low + (carry << 32)) % prime) * prime) % square
             for a, low, carry in zip(products, lows, carries, strict=True)
         ]
+
+    def _multiply_a(self, indices: Array, square: int) -> Iterable[int]:
+        """Return each exponent's product of the a of all windows modulo p^2; ``indices`` has the shape (windows, count)."""
+        # `factors` has one entry per window, which yields one a per exponent.
+        factors: list[Iterable[int]] = [map(mpz.from_bytes, strings) for strings in self._a.take(indices).tolist()]
+        products = factors.pop()
+        while len(factors) >= 3:  # three half-width factors share one reduction
+            triples = zip(products, factors.pop(), factors.pop(), factors.pop(), strict=True)
+            products = [a0 * a1 * a2 * a % square for a, a0, a1, a2 in triples]
+
+        for column in factors:
+            products = [a * a0 % square for a, a0 in zip(products, column, strict=True)]
+        return products
 
     def _list_powers(self, base: int) -> list[int]:
         """Return a and b of ``base ** d`` for each digit d, interleaved."""

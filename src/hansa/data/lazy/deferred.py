@@ -32,6 +32,8 @@ _INDEX_PARTITIONERS: Final = (IID, Dirichlet, LabelLimited, QuantitySkew, Shards
 """The partitioners that read no features."""
 _MAX_TABLE_CELLS: Final = 1 << 24
 """The largest lazy dataset of flat feature vectors that is also read as a table, for a run folder's schema."""
+_DEFAULTED_ATTRIBUTES: Final = ("codes", "standardize", "mixed_by", "recipe", "origin")
+"""The attributes for which :class:`FederatedData` has defaults, so that ``__getattr__`` is never asked for them."""
 
 
 @final
@@ -91,6 +93,7 @@ class DeferredDataset(Dataset):
         lazy_parties = lazy.partition(how, parties=parties, seed=seed, test=test)
         data = DeferredParties(partition_arrays, lazy_parties, self.in_memory)
 
+        # Such data may also be read as a table, from which a run folder takes its schema.
         shape = lazy.train.shape
         is_small_table = len(shape) == 1 and len(lazy) * shape[0] <= _MAX_TABLE_CELLS
         if is_small_table:
@@ -136,8 +139,7 @@ class DeferredParties(FederatedData):
         return self.arrays
 
     def __getattribute__(self, name: str) -> Any:
-        # The base class has defaults for these, so __getattr__ would never be asked for them.
-        if name in ("codes", "standardize", "mixed_by", "recipe", "origin"):
+        if name in _DEFAULTED_ATTRIBUTES:
             return getattr(self.arrays, name)
         return super().__getattribute__(name)
 
@@ -171,7 +173,9 @@ class DeferredParties(FederatedData):
 def is_lazy(value: object) -> bool:
     """Return whether ``value`` is a dataset, loader or stream that can stay lazy, or a (train, test) pair of these."""
     parts = _list_parts(value)
-    return has_torch() and all(map(_is_source, parts)) and not all(_is_tensor_pair(part) for part in parts)
+    if not has_torch() or not all(map(_is_source, parts)):
+        return False
+    return not all(map(_is_tensor_pair, parts))  # plain tensors in memory are read as arrays
 
 
 def _list_parts(value: Any) -> list[Any]:

@@ -78,17 +78,17 @@ class LocalDataset:
             DataError: the data has no index, or the partitioner needs features or labels that it lacks.
         """
         # Partition a stand-in that has one empty row per example, and then select the examples at its row numbers.
-        index = self._make_index(how).partition(how, parties=parties, seed=seed, test=test)
+        stand_in = self._make_stand_in(how).partition(how, parties=parties, seed=seed, test=test)
         datasets = {}
-        for party, name in enumerate(index.names):
-            shard = index.shard(party)
+        for party, name in enumerate(stand_in.names):
+            shard = stand_in.shard(party)
             datasets[name] = self.select(shard.train.rows, shard.test.rows)  # type: ignore[arg-type]
 
         if self.test is not None and len(self.test):
             return LocalParties(datasets, central=self.test)
-        return LocalParties(datasets, central=self._select_test(index.central_test.rows))  # type: ignore[arg-type]
+        return LocalParties(datasets, central=self._select_test(stand_in.central_test.rows))  # type: ignore[arg-type]
 
-    def _make_index(self, how: Partitioner) -> Dataset:
+    def _make_stand_in(self, how: Partitioner) -> Dataset:
         """Return a dataset without features that has a row for each example, with its label if ``how`` reads labels."""
         if not self.train.has_loader:
             raise DataError(f"{self.name} is read by your own program, so Hansa cannot partition it; use [data.sites]")
@@ -216,30 +216,33 @@ def federate(parties: Mapping[str, LocalDataset], seed: int, test: float, apart:
 
     # A stream is split by the position of its items, and indexed data by a random permutation.
     datasets = dict(parties)
-    indexed = []
+    indexed_parties = []
     for name, data in parties.items():
         if test and data.test is None:
-            split = _split_stream(data, test)
-            if split is None:
-                indexed.append(name)
+            split_stream = _split_stream(data, test)
+            if split_stream is None:
+                indexed_parties.append(name)
             else:
-                datasets[name] = split
+                datasets[name] = split_stream
 
-    if indexed:
-        datasets |= _split_indexed(parties, indexed, test, key, apart)
+    if indexed_parties:
+        datasets |= _split_indexed(parties, indexed_parties, test, key, apart)
 
-    test_sets = [data.test for data in datasets.values() if data.test is not None]
-
-    # The server can evaluate only on data that Hansa itself can open.
-    central = None
-    if all(part.has_loader for part in test_sets):
-        central = pool_local(test_sets, train=False)
+    central = _pool_test_sets(datasets)
 
     # Under client-level DP, the caller repeats the split so that no party's size affects another party's.
     split_apart = None
-    if indexed and not apart:
+    if indexed_parties and not apart:
         split_apart = partial(federate, parties, seed, test, apart=True)
     return LocalParties(datasets, central, split_apart)
+
+
+def _pool_test_sets(parties: Mapping[str, LocalDataset]) -> LocalData | None:
+    """Return the union of the parties' test sets; None if Hansa cannot open one, so that the server cannot evaluate."""
+    test_sets = [data.test for data in parties.values() if data.test is not None]
+    if all(part.has_loader for part in test_sets):
+        return pool_local(test_sets, train=False)
+    return None
 
 
 def _split_indexed(
@@ -275,7 +278,12 @@ def _count_rows(data: LocalDataset, indexed: bool) -> int:
 
 
 def _split_stream(data: LocalDataset, test: float) -> LocalDataset | None:
-    """Hold out a stream's items by their position; return None if the data has an index."""
+    """Hold out a stream's items by their position.
+
+    Returns:
+        None if the data has an index, and so is no stream. A stream from which nothing can be held out is returned
+        unchanged.
+    """
     from hansa.data.lazy import views
 
     source = data.train.open()

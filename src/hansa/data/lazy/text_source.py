@@ -87,10 +87,8 @@ def read_text(
     train_records = _open_records(rest, format, dialect)
     test_records = _open_records(test, format, dialect) if test else None
 
-    # Many records are sampled, because a first one that lacks a field would silently change the task.
-    keys = dict.fromkeys(key for record in islice(train_records, _SCHEMA_RECORDS) for key in record)
     chosen_fields = Fields(text=text, label=label, prompt=prompt, response=response, messages=messages)
-    fields = find_fields(list(keys), chosen_fields, task, name)
+    fields = find_fields(_list_keys(train_records), chosen_fields, task, name)
     train_split = _validate(train_records, fields)
     test_split = None if test_records is None else _validate(test_records, fields)
 
@@ -98,11 +96,13 @@ def read_text(
     length = min(length, encoder.model_max_length)
 
     has_classes = bool(fields.label) and task != "regression"
-    declared = parse_list(classes) or get_categories(codebook, fields.label) or get_categories(codebook, "label")
-    inferred: tuple[str, ...] = ()
-    if has_classes and not declared:
+    declared_classes = (
+        parse_list(classes) or get_categories(codebook, fields.label) or get_categories(codebook, "label")
+    )
+    inferred_classes: tuple[str, ...] = ()
+    if has_classes and not declared_classes:
         test_labels = [] if test_split is None else test_split.labels
-        inferred = _infer_classes(train_split.labels + test_labels, name)
+        inferred_classes = _infer_classes(train_split.labels + test_labels, name)
 
     # The dataset is built by a function of the classes, so that it can be rebuilt with the union of all parties' classes.
     def open_split(split: _Split, class_names: tuple[str, ...]) -> LocalData:
@@ -125,8 +125,8 @@ def read_text(
             identity=train_split.digest,
         )
 
-    dataset = with_classes(declared or inferred)
-    return replace(dataset, inferred_classes="distinct") if inferred else dataset
+    dataset = with_classes(declared_classes or inferred_classes)
+    return replace(dataset, inferred_classes="distinct") if inferred_classes else dataset
 
 
 def _check_options(name: str, has_tokenizer: bool, max_length: int, task: str, file_format: str) -> None:
@@ -160,6 +160,11 @@ def _open_records(pattern: str, file_format: str, dialect: CsvDialect) -> Record
     return records
 
 
+def _list_keys(records: Records) -> list[str]:
+    """Return the records' keys. Many are sampled, because a first record that lacks one would silently change the task."""
+    return list(dict.fromkeys(key for record in islice(records, _SCHEMA_RECORDS) for key in record))
+
+
 def _validate(records: Records, fields: Fields) -> _Split:
     """Check every record before the run, without tokenizing it."""
     digest = sha256()
@@ -181,7 +186,7 @@ def _infer_classes(labels: Sequence[str], name: str) -> tuple[str, ...]:
     if all(label.isdecimal() for label in names):
         return ()
 
-    are_numbers = all(label.removeprefix("-").replace(".", "", 1).isdecimal() for label in names)
+    are_numbers = all(map(_is_decimal_number, names))
     if are_numbers and any("." in label for label in names):
         raise DataError(f"{name}: the labels are real numbers; set task=regression, or list them in classes=")
 
@@ -189,6 +194,11 @@ def _infer_classes(labels: Sequence[str], name: str) -> tuple[str, ...]:
     if collision:
         raise conversion.case_collision_error(collision, name)
     return names
+
+
+def _is_decimal_number(label: str) -> bool:
+    """Return whether a label consists of digits, with at most a minus sign and one decimal point."""
+    return label.removeprefix("-").replace(".", "", 1).isdecimal()
 
 
 def _encode_classes(split: _Split, classes: tuple[str, ...]) -> list[int]:

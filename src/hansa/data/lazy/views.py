@@ -35,6 +35,7 @@ Rows = npt.NDArray[np.integer]
 _GOLDEN_RATIO: Final = (5**0.5 - 1) / 2
 """The golden ratio minus 1. Its multiples modulo 1 are spread evenly over the unit interval."""
 _POOLED_BATCH_SIZE: Final = 32
+"""The batch size of a dataset that is pooled with sources that have their own batches."""
 
 
 class Selection(Subset[Any]):
@@ -87,7 +88,7 @@ def _get_sampler(loader: DataLoader[Any]) -> Any:
 def replace_loader(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any]:
     """Return a copy with other attributes. The constructors of subclasses, as in MONAI and PyG, take other arguments."""
     clone = copy.copy(loader)
-    vars(clone).update(attributes, _iterator=None)
+    vars(clone).update(attributes, _iterator=None)  # the original's persistent workers must not serve the copy
     return clone
 
 
@@ -186,7 +187,8 @@ class _StreamSplit:
         self._train = train
 
     def __iter__(self) -> Iterator[Any]:
-        return (item for i, item in enumerate(self._stream) if is_held_out(i, self._fraction) != self._train)
+        wants_held_out = not self._train
+        return (item for i, item in enumerate(self._stream) if is_held_out(i, self._fraction) == wants_held_out)
 
     def __len__(self) -> int:
         held_out = int(is_held_out(np.arange(len(self._stream)), self._fraction).sum())  # type: ignore[arg-type]
