@@ -17,6 +17,7 @@ from hansa.learners import DPSGDConfig, Torch
 from hansa.learners.optimizers import AdamW
 from hansa.learners.schedules import StepDecay
 from hansa.learners.torch.lazy.training import fit_lazy
+from hansa.testing import laws
 
 RNG = np.random.default_rng(0)
 X = torch.tensor(RNG.normal(size=(22, 4)), dtype=torch.float32)
@@ -239,3 +240,10 @@ def test_integer_features_are_cast_and_a_double_softmax_is_rejected():
     np.testing.assert_allclose(fit(Torch(model=net), data)[1].delta.array, expected.delta.array, atol=1e-6)
     with pytest.raises(ConfigError, match="softmax"):
         fit(Torch(model=lambda: nn.Sequential(net(), nn.Softmax(1))), data)
+
+
+@pytest.mark.slow
+def test_the_network_check_gives_the_nodes_their_own_loaders():
+    loader = DataLoader(Pairs([*zip(X, Y, strict=True)]), batch_size=3)
+    data = hs.data.from_parties(dict.fromkeys("ab", (loader, loader)))
+    laws.runs_over_a_network(hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=net)), data)

@@ -511,6 +511,13 @@ def test_a_mistake_in_the_algorithm_is_explained(work, message):
         fit(PLAIN, **work)
 
 
+def test_a_loss_term_without_a_gradient_gives_a_warning():
+    with pytest.warns(UserWarning, match="has no effect"):
+        fit(PLAIN, loss_term=lambda batch: batch.outputs.detach().square().mean())
+
+    fit(PLAIN, loss_term=lambda batch: torch.zeros(()))  # a term that is switched off; a warning would fail the test
+
+
 @dataclass(frozen=True, kw_only=True)
 class Customized(Synchronous):
     """Gives each client another value of one field of its work."""

@@ -197,11 +197,21 @@ def test_resumes_identically_detects_stateful_learner() -> None:
         laws.resumes_identically(make_plan(TamperingLearner(counted)), DATA)
 
 
+class Unregistered(hs.FedAvg):
+    pass
+
+
+def test_runs_over_a_network_names_a_missing_entry_point() -> None:
+    plan = hs.Plan(Unregistered(rounds=1, cohort=4), hs.learners.Linear())
+    with pytest.raises(hs.errors.ConfigError, match=r"Unregistered has no name.*hansa\.protocols"):
+        laws.runs_over_a_network(plan, DATA)
+
+
 def test_runs_over_a_network_detects_different_result(monkeypatch: pytest.MonkeyPatch) -> None:
     softmax = hs.Plan(hs.FedAvg(rounds=1, cohort=4), hs.learners.Linear())
-    monkeypatch.setattr("hansa.testing.loopback.run", lambda *_: {"server": Params.of({"w": np.zeros(4)})})
+    monkeypatch.setattr("hansa.testing.loopback.run", lambda *_, **__: {"server": Params.of({"w": np.zeros(4)})})
     with pytest.raises(AssertionError, match="the result of server"):
         laws.runs_over_a_network(softmax, DATA)
-    monkeypatch.setattr("hansa.testing.loopback.run", lambda *_: {})
+    monkeypatch.setattr("hansa.testing.loopback.run", lambda *_, **__: {})
     with pytest.raises(AssertionError, match=r"results of \[\]"):
         laws.runs_over_a_network(softmax, DATA)

@@ -26,6 +26,8 @@ This is FedProx:
 
 An algorithm never runs a training loop. It describes the training in a :class:`LocalWork`, with a :data:`StepRule` or a
 :data:`LossTerm` if it changes the step itself, and the learner carries that out with the user's optimizer, epochs and data.
+A step rule maps a :class:`StepContext` to the step's gradient, in NumPy. A loss term maps a :class:`TrainingBatch` to a
+scalar PyTorch tensor.
 """
 
 from hansa.config.settings import LearnerDefault
@@ -42,7 +44,7 @@ from hansa.core.capabilities.features import PARTIAL_TRAINING
 from hansa.core.capabilities.records import FULL_BATCH
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Extra
-from hansa.core.learner import Learner, LocalWork, SupportsRepresentations
+from hansa.core.learner import Learner, LocalWork, SupportsGradients, SupportsRepresentations
 from hansa.core.local_step import ForwardPass, LossTerm, StepContext, StepRule, TrainingBatch, VectorizedRule
 from hansa.core.params import Layout, Params
 from hansa.core.privacy.threat_model import ThreatModel
@@ -79,6 +81,7 @@ __all__ = [
     "Extra",
     "Learner",
     "LocalWork",
+    "SupportsGradients",
     "SupportsRepresentations",
     "ForwardPass",
     "LossTerm",

@@ -20,10 +20,10 @@ U = TypeVar("U")
 
 
 class Update(msgspec.Struct, frozen=True, gc=False):
-    """One party's model update.
+    """One party's model update. It is immutable; ``msgspec.structs.replace`` returns a changed copy.
 
     Args:
-        delta: new minus old parameters, shape (size,).
+        delta: new minus old parameters, shape (size,); ``delta.array`` is the NumPy array.
         weight: the update's weight in an example-weighted average: the number of training examples.
         scalars: values averaged with the update (``loss``, ``steps``, ...).
     """

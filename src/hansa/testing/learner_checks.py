@@ -15,6 +15,8 @@ from hansa.core.examples import Shard
 from hansa.core.learner import Learner
 from hansa.core.rng import Key
 from hansa.core.site import RunContext, Site, SupportsSite
+from hansa.core.tensor import Tensor
+from hansa.core.update import Update
 from hansa.data import FederatedData, from_parties
 from hansa.errors import PlanError
 from hansa.horizontal import FedAvg
@@ -84,6 +86,7 @@ def check_learner(
             tolerance=tolerance,
         )
         if set(declared) - {Feature.TRAINING_LOSS}:
+            _check_update_form(trial)
             _check_plain_training(trial)
             _check_optimizer_state(trial, programs or {})
 
@@ -124,6 +127,20 @@ def _check_undeclared_features(learner: Learner) -> None:
         raise AssertionError(
             f"{capabilities.name} does not declare {', '.join(accepted)}, yet a plan that needs them is not rejected. Give"
             " its class a method capabilities() that returns Capabilities(features=...)."
+        )
+
+
+def _check_update_form(trial: LearnerTrial) -> None:
+    """Check what the later checks and the algorithms take for granted about the result of ``fit``."""
+    update = trial.fit(trial.batch, **trial.request_steps(1))
+    is_well_formed = isinstance(update, Update) and isinstance(update.delta, Tensor)
+    if not is_well_formed:
+        raise AssertionError(f"{trial.name}.fit must return Update(Tensor(delta), weight, scalars).")
+
+    if trial.request_steps(1) and "steps" not in update.scalars:
+        raise AssertionError(
+            f"{trial.name}.fit must report the number of steps that it took as 'steps' in Update.scalars, because SCAFFOLD"
+            " and FedNova divide by it."
         )
 
 

@@ -17,14 +17,18 @@ from typing import Any, Final, NamedTuple, final
 import msgspec
 import numpy as np
 
-from hansa.core.examples import Examples, Shard
+from hansa.config.schema import type_name
+from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.message import Message, decode, encode
 from hansa.core.params import Params
 from hansa.core.patterns.progress import decode_progress
+from hansa.core.pipeline import stages
 from hansa.core.protocol import Progress, Role
 from hansa.core.table import Reading
 from hansa.data import FederatedData
 from hansa.data.forms import convert_form
+from hansa.data.lazy.choice import reads_lazily
+from hansa.data.lazy.deferred import DeferredParties
 from hansa.data.neighbours import split_for_unit
 from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.hub.hub import Hub
@@ -45,7 +49,7 @@ from hansa.deployment.wire.data_shape import shape_of, shape_of_reading
 from hansa.deployment.wire.worker_messages import Body, Described, Measured, Receiver, Result, Setup
 from hansa.deployment.worker.binding import DP_UNIT, FORM, Binding
 from hansa.deployment.worker.inline import InlineWorker, InlineWorkers
-from hansa.errors import RunError
+from hansa.errors import ConfigError, RunError
 from hansa.plan import Plan
 
 TIMEOUT: Final = 60.0
@@ -105,6 +109,11 @@ def run(
     """
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     role_data = data if isinstance(data, Mapping) else {name: data for name, role in roles.items() if role.owns_data}
+    plans = [plan] if earlier is None else [earlier, plan]
+    for each in plans:
+        _require_registered(each)
+
+    role_data = {role: _select_lazy_form(plans, population) for role, population in role_data.items()}
     kinds = [role.result for role in roles.values() if role.result is not None and issubclass(role.result, Message)]
 
     machines = _name_nodes(roles, role_data)
@@ -127,6 +136,29 @@ def run(
             return results | dict(zip(exchanges, responses, strict=True))
 
     return asyncio.run(run_federation())
+
+
+def _require_registered(plan: Plan) -> None:
+    """Raise ``ConfigError`` if the plan's TOML could not name one of its components."""
+    components: list[tuple[str, object]] = [("protocols", plan.protocol)]
+    if "learner" in plan.protocol.uses:
+        components.append(("learners", plan.learner))
+    components.extend(("stages", stage) for stage in stages(plan.aggregation))
+
+    for group, component in components:
+        kind = type(component)
+        if type_name(kind) is None and not kind.__module__.startswith("hansa."):
+            raise ConfigError(
+                f"a hub sends a plan as TOML, in which {kind.__name__} has no name; install its package with an entry point"
+                f' in the group "hansa.{group}", such as {kind.__name__.lower()} = "your_package:{kind.__name__}"'
+            )
+
+
+def _select_lazy_form(plans: Sequence[Plan], data: FederatedData) -> FederatedData:
+    """Return the parties' own datasets and loaders if real nodes would read those, and otherwise ``data`` itself."""
+    if isinstance(data, DeferredParties) and all(reads_lazily(plan, data.in_memory) for plan in plans):
+        return data.lazy
+    return data
 
 
 def _name_nodes(roles: Mapping[str, Role], role_data: Mapping[str, FederatedData]) -> dict[str, _NodeData]:
@@ -310,4 +342,7 @@ class _Workers:
             return data.shard(self._index)
 
         central = data.central_test
-        return Shard(Examples(*central.base, np.zeros(0, np.int64)), central)
+        no_rows = np.zeros(0, np.int64)
+        if isinstance(central, LocalData):
+            return Shard(central.subset(no_rows), central)
+        return Shard(Examples(*central.base, no_rows), central)

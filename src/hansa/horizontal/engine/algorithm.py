@@ -36,7 +36,7 @@ _NO_EXAMPLES: Final = Examples(np.zeros((0, 0)), np.zeros(0, np.int64))
 
 
 class ClientRound(msgspec.Struct, metaclass=RenamedStruct, former_names=CLIENT_ROUND, frozen=True, gc=False):
-    """A client's inputs to one round.
+    """A client's inputs to one round. A hook must not write to ``params`` or ``server_state``, which clients may share.
 
     Args:
         round: the round number.
@@ -119,12 +119,14 @@ class Algorithm:
     """The hooks that specialize the synchronous round of :mod:`hansa.horizontal.engine.server` to one algorithm.
 
     Args:
-        server_step: the server step. Maps (model, slots, mean update, round, participation fraction) to the next flat model
-            and slots.
-        init_server_state: returns the initial server state.
+        server_step: maps (model, server state, mean update, round, participation fraction) to the next flat model and state.
+            The fraction is the number of contributors over that of all clients. The model's running statistics are
+            averaged, whatever the step returns for them.
+        init_server_state: maps the initial model to the initial server state, a dict of arrays.
         broadcast_state: the names of the slots that are broadcast with the model.
-        work: returns a client's local work.
-        report: maps a client's update to the update that it sends and the state that it stores.
+        work: maps a client's :class:`ClientRound` to its local work. Pass on ``round``, which learning-rate schedules need.
+        report: maps a client's round and its update to the update that it sends and the state that it stores, a dict of
+            arrays.
         scalars: the names of the scalars sent with the update whose means ``server_step`` needs; secure aggregation sums them
             too. They must be non-negative, and an aggregator that sees individual values rejects negative ones.
         metrics: returns the metrics that a run reports about the server state.

@@ -546,10 +546,9 @@ async def evaluate(
 def _to_arrays(tensors: Mapping[str, Tensor]) -> Slots:
     if tensors:
         return {name: tensor.array for name, tensor in tensors.items()}
-    return _NO_SLOTS
+    return {}  # a new dict for each client, because a hook may add to it
 
 
-_NO_SLOTS: Slots = {}
 _SHARED_PREFIX: Final = "shared/"
 """The prefix of the algorithm's broadcast state among the hints of a :class:`RoundContext`."""
 _ATTEMPT: Final = "attempt"

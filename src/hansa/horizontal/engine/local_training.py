@@ -11,6 +11,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.core.capabilities import Feature, check_work, get_capabilities
+from hansa.core.capabilities.features import list_features
 from hansa.core.extra_tensors import SentExtra
 from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.model.roles import has_local_tensors, list_local
@@ -51,10 +52,19 @@ def guard_work(algorithm: Algorithm, learner: Learner) -> Algorithm:
     A plan is checked against what its algorithm declares, so this matters only if that declaration is incomplete.
     """
 
+    def check(work: LocalWork) -> None:
+        try:
+            check_work(learner, work)
+        except ConfigError as error:
+            features = ", ".join(f"Feature.{feature.name}" for feature in list_features(work))
+            raise ConfigError(
+                f"{error}. To have such a plan rejected before round 1, list {features} in the algorithm's requirements()"
+            ) from error
+
     def guard(make_work: Callable[[ClientRound], LocalWork]) -> Callable[[ClientRound], LocalWork]:
         def make_checked_work(local: ClientRound) -> LocalWork:
             work = make_work(local)
-            check_work(learner, work)
+            check(work)
             return work
 
         return make_checked_work
@@ -64,7 +74,7 @@ def guard_work(algorithm: Algorithm, learner: Learner) -> Algorithm:
         passes = algorithm.passes(local)
         for local_pass in passes:
             if local_pass.fit is None and algorithm.fit is None:
-                check_work(learner, local_pass.work)
+                check(local_pass.work)
         return passes
 
     reaches_learner = algorithm.fit is None and not algorithm.has_default_work

@@ -285,10 +285,10 @@ def apply_step(
     for name in algorithm.scalars:
         if name not in mean.scalars:
             raise RunError(
-                f"the algorithm needs the mean of the client scalar {name!r}, which DP stages do not release",
+                f"the algorithm needs the mean of the client scalar {name!r}, which this round's aggregate lacks",
                 party=server,
                 round=round,
-                remedy="use an aggregation without noise, or FedAvg",
+                remedy="have the learner or the hook report put it into Update.scalars, and use an aggregation without noise",
             )
 
     arrays: Slots = {name: tensor.array for name, tensor in state.slots.items()}

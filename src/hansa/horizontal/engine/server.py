@@ -58,6 +58,7 @@ from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.emulation import emulate_features
 from hansa.horizontal.engine.evaluation import Evaluation, Scores, check_stop, make_best_model_getter, report
 from hansa.horizontal.engine.extra_tensors import check_extras, list_contribution_kinds, size_extras
+from hansa.horizontal.engine.hook_guards import guard_hooks
 from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, require_group_support, select_head
 from hansa.horizontal.engine.local_settings import select_restated
 from hansa.horizontal.engine.local_training import add_local_tensors, guard_work
@@ -293,7 +294,7 @@ class Synchronous(Protocol):
         algorithm = add_local_tensors(self.algorithm(learner), learner)
         self._check_combination(algorithm, learner, aggregation)
         if not type(self).__module__.startswith("hansa."):  # tests verify the declarations of Hansa's own algorithms
-            algorithm = guard_work(algorithm, learner)
+            algorithm = guard_work(guard_hooks(algorithm), learner)
         algorithm = emulate_features(algorithm, self, learner)
 
         scores = (Scores,) if self.allowance is None else ()  # under a privacy budget, clients never evaluate

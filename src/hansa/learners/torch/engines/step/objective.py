@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
@@ -163,6 +164,14 @@ class Objective:
         if term.numel() != 1:
             raise ConfigError(
                 f"the algorithm's loss term must return a scalar, not the shape {tuple(term.shape)}; take the mean"
+            )
+
+        # This is no error, because a correct term has no gradient either while the layers that it depends on are frozen.
+        if prediction.loss.requires_grad and not term.requires_grad and term != 0:
+            warnings.warn(
+                "the algorithm's loss term depends on no trained parameter, so it has no effect; compute it from"
+                " batch.outputs or batch.representation, without detach() or NumPy",
+                stacklevel=1,
             )
 
         return prediction, term.reshape(())
