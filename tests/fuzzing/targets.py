@@ -255,7 +255,7 @@ def ethereum_folder(responses: bytes, transaction: bytes = TRANSACTION) -> Itera
 
 
 def anchor(responses: bytes) -> object:
-    with ethereum_folder(responses) as folder, patch.object(ethereum, "_account_key", lambda _: bytes([1] * 32)):
+    with ethereum_folder(responses) as folder, patch.object(ethereum, "_load_or_create_key", lambda _: bytes([1] * 32)):
         anchors = ethereum.anchor_on_ethereum(OLD_NOTE, folder, "http://127.0.0.1:1", folder / "key")
     return [date(anchored.time) for anchored in anchors]
 

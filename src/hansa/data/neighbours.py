@@ -4,6 +4,9 @@ A DP mechanism bounds the effect of one training example, or of one client's tra
 the raw tables only if neighbouring tables give neighbouring training sets, that is, if preprocessing is 1-stable
 (McSherry, "Privacy Integrated Queries", SIGMOD 2009). :func:`split_for_unit` makes the train/test split stable, and
 :func:`find_dependence` names any other step that is not.
+
+The data's :class:`~hansa.data.federated.Origin` records how they were made. ``test`` is the test fraction, ``unit`` the
+DP unit for which they are already split, and ``natural`` says that the source, not a partitioner, defines the parties.
 """
 
 from __future__ import annotations
@@ -81,14 +84,16 @@ def _needs_split(origin: Origin, unit: str) -> bool:
     if not origin.test or origin.unit == unit:
         return False
     if unit == "example":
-        return not origin.unstable_split
-    return unit == "client" and origin.natural and not origin.unit
+        return not origin.unstable_split  # a hash cannot repair such a split, so `find_dependence` reports it
+
+    is_split_for_a_unit = bool(origin.unit)
+    return unit == "client" and origin.natural and not is_split_for_a_unit
 
 
 def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
     """Split every party's rows again by their keyed hashes; see :func:`split_for_unit`."""
     origin = data.origin
-    rows, train = _choose_split(data, unit, key)
+    rows, n_train = _choose_split(data, unit, key)
 
     # Per-party moments come from the training rows, so they change with the split.
     x = data.x
@@ -96,12 +101,12 @@ def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
     recipe = data.recipe
     if origin.unscaled is not None:
         assignment = Assignment(rows, data.offsets, tuple(data.names))
-        x, central = standardize_features(origin.unscaled, rows, assignment, train)
-        recipe = build_recipe(origin.unscaled, rows, assignment, train)
+        x, central = standardize_features(origin.unscaled, rows, assignment, n_train)
+        recipe = build_recipe(origin.unscaled, rows, assignment, n_train)
 
     if central is None or central.rows is not None:  # pooled from the parties' test rows
         # Party order, unlike row indices, is the same in memory and in a stored population.
-        test_rows = rows[mask_test_rows(data.offsets, train)]
+        test_rows = rows[mask_test_rows(data.offsets, n_train)]
         _, first_positions = np.unique(test_rows, return_index=True)
         central = Examples(x, data.y, test_rows[np.sort(first_positions)], weights=data.weights)
 
@@ -110,7 +115,7 @@ def _split_packed(data: Packed, unit: str, key: bytes) -> Packed:
         data.y,
         rows,
         data.offsets,
-        train.astype(np.int32),
+        n_train.astype(np.int32),
         names=data.names,
         classes=data.classes,
         features=data.features,
@@ -151,13 +156,13 @@ def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
     if unit != "example":  # each party keeps its number of training rows
         return rows, data.train.astype(np.int64)
 
-    train = np.bincount(owner[~is_test], minlength=len(sizes))
-    if origin.groups is not None and not train.all():
+    n_train = np.bincount(owner[~is_test], minlength=len(sizes))
+    if origin.groups is not None and not n_train.all():
         raise DataError(
-            f"split_by=group holds out every group of party '{data.names[int(train.argmin())]}'; lower test, "
+            f"split_by=group holds out every group of party '{data.names[int(n_train.argmin())]}'; lower test, "
             "or use split_by=column:COLUMN"
         )
-    return rows, np.maximum(train, 1)  # every party keeps a training row
+    return rows, np.maximum(n_train, 1)  # every party keeps a training row
 
 
 def find_dependence(data: FederatedData, unit: str, *, trains: bool = True, counts_classes: bool = True) -> str:
@@ -261,7 +266,8 @@ def _list_vocabularies(data: Packed) -> Iterator[_Vocabulary]:
     origin = data.origin
     x = data.x if origin.unscaled is None else origin.unscaled.x
     for column, start, end in origin.inferred_categories:
-        codes = x[:, start:end] @ np.arange(1, end - start + 1, dtype=np.float32)  # one number per category
+        # The columns from start to end are the column's one-hot encoding, so this gives one number per category.
+        codes = x[:, start:end] @ np.arange(1, end - start + 1, dtype=np.float32)
         yield _Vocabulary(f"categories inferred from column '{column}'", codes, only_largest=False)
 
     if origin.inferred_classes:
@@ -282,28 +288,36 @@ def _has_rare_value(data: Packed, values: Array, unit: str, only_largest: bool) 
 
     # A large table is searched twice: first only its prefix, which ends the search if it shows two holders of each value.
     total = len(values) if unit == "example" else len(data.rows)
-    counts = [_PREFIX_ROWS, total] if total > _PREFIX_ROWS else [total]
+    searched_sizes = [_PREFIX_ROWS, total] if total > _PREFIX_ROWS else [total]
 
-    is_rare = False
-    for count in counts:
-        rows: Array = np.arange(count)
-        holders = rows
-        if unit == "client":
-            rows = data.rows[:count]
-            holders = np.searchsorted(data.offsets, holders, side="right")
-
-        # A value has a single holder if its first and last holder are the same.
-        codes = np.searchsorted(distinct, values[rows])
-        first_holder = np.full(len(distinct), np.iinfo(np.int64).max)
-        last_holder = np.full(len(distinct), -1)
-        np.minimum.at(first_holder, codes, holders)
-        np.maximum.at(last_holder, codes, holders)
+    for n_rows in searched_sizes:
+        first_holder, last_holder = _find_first_and_last_holders(data, values, distinct, unit, n_rows)
         if (first_holder < last_holder)[watched].all():
             return False
 
-        is_rare = bool((first_holder == last_holder)[watched].any())
+    return bool((first_holder == last_holder)[watched].any())
 
-    return is_rare
+
+def _find_first_and_last_holders(
+    data: Packed, values: Array, distinct: Array, unit: str, n_rows: int
+) -> tuple[Array, Array]:
+    """Return for each distinct value the lowest and the highest row or client that holds it, among ``n_rows`` rows.
+
+    They are equal if the value has a single holder. For a value without one, the first exceeds the last.
+    """
+    positions = np.arange(n_rows)
+    rows: Array = positions
+    holders: Array = positions
+    if unit == "client":
+        rows = data.rows[:n_rows]
+        holders = np.searchsorted(data.offsets, positions, side="right")
+
+    codes = np.searchsorted(distinct, values[rows])
+    first_holder = np.full(len(distinct), np.iinfo(np.int64).max)
+    last_holder = np.full(len(distinct), -1)
+    np.minimum.at(first_holder, codes, holders)
+    np.maximum.at(last_holder, codes, holders)
+    return first_holder, last_holder
 
 
 def require_independent_clients(step: str) -> None:

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from hansa.config.bundles.format import Bundle
 from hansa.console.approval.code_review import render_code
 from hansa.core.platforms import remove_tree
-from hansa.deployment.bundles.review import PendingBundle, build_review, escape_source
+from hansa.deployment.bundles.review import PendingBundle, build_review
+from hansa.deployment.bundles.source_diff import escape_source
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.errors import ConfigError
 from hansa.learners.script.bundle_code import Launch

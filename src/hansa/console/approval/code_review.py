@@ -9,7 +9,8 @@ from hansa.reporting.html import paragraph
 from hansa.reporting.svg_charts import text
 
 if TYPE_CHECKING:
-    from hansa.deployment.bundles.review import FileReview, Line, PendingBundle
+    from hansa.deployment.bundles.review import FileReview, PendingBundle
+    from hansa.deployment.bundles.source_diff import Line
 
 _TONES: Final = {"added": "good", "changed": "open", "removed": "bad", "unchanged": ""}
 

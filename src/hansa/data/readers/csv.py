@@ -93,7 +93,10 @@ def read_csv(path: Path, layout: CsvDialect, *, wanted: Collection[str] = ()) ->
 
 
 def _infer_encoding(raw: bytes, dialect: CsvDialect) -> tuple[CsvDialect, str]:
-    """Return the dialect with the encoding that the bytes suggest, and that encoding; empty if none is needed."""
+    """Return the dialect with the encoding that the bytes suggest, and that encoding.
+
+    Nothing is inferred, and the second result is empty, if the options or a byte-order mark name the encoding.
+    """
     if dialect.encoding or _find_bom_codec(raw):
         return dialect, ""
 
@@ -114,7 +117,7 @@ def _parse_text(
         table = _transpose_rows(rows, dialect.header, path, FileLayout(delimiter, inferred_encoding, skipped))
     except csv.Error as error:
         message = f"{path} cannot be read as CSV: {error}"
-        if "limit" in str(error):
+        if "limit" in str(error):  # the csv module's error for a field that is too long
             message += "; close its quote, or raise the environment variable HANSA_MAX_FIELD_LENGTH"
         raise DataError(message) from error
 
@@ -182,7 +185,8 @@ def _read_head(path: Path, lines: int) -> bytes:
             lines_read += chunk.count(b"\n")
             if lines_read > lines and len(head) >= _MIN_LARGE_BYTES:
                 remainder = head.split(b"\n", lines)[-1]
-                end = find_block_end(head, len(head) - len(remainder))
+                size_of_first_lines = len(head) - len(remainder)
+                end = find_block_end(head, size_of_first_lines)
                 return bytes(head[:end])
 
     raise IrregularCsv
@@ -290,7 +294,7 @@ def _count_used_fields(row: Sequence[str]) -> int:
 def _validate_header(
     names: list[str], columns: Sequence[Sequence[str]], ragged: Sequence[_RaggedRow], path: Path
 ) -> list[str]:
-    """Validate the header, and return the column names without trailing blank columns."""
+    """Remove the trailing blank columns from ``names``, check that the others are named and distinct, and return them."""
     # Trailing delimiters leave last columns that have neither a name nor values.
     while len(names) > 1 and not names[-1] and not any(columns[len(names) - 1]):
         if any(row.used_fields >= len(names) for row in ragged):
@@ -332,6 +336,8 @@ def _decode(raw: bytes, path: Path, encoding: str) -> str:
     if raw[_TAR_MAGIC_POSITION] == b"ustar":
         raise DataError(f"{path} is a tar archive; extract it and load its files")
 
+    # NUL is valid UTF-8, but usually means UTF-16 without a byte-order mark. It is looked for before decoding too,
+    # because such a file may also fail to decode, and this error helps more.
     codec_name = _choose_codec(raw, encoding)
     nul_error = DataError(
         f"{path} cannot be read as text: it holds NUL characters; try encoding=utf-16-le, or save it as UTF-8"

@@ -5,7 +5,8 @@
 The operator's account sends itself a transaction whose data is the SHA-256 of a signed checkpoint, and pays the fee.
 The signed transaction is persisted before it is broadcast, and rebroadcast while the chain lacks it, so no checkpoint
 is paid for twice and an Ethereum node cannot substitute another transaction. Nodes index only recent transactions by
-hash, so the block is recorded next to the transaction once it is known.
+hash, so the block is recorded next to the transaction once it is known. A *node* in this module is always an Ethereum
+node, and a *nonce* is a transaction's number in its account, which the chain accepts only once.
 
 **Not verified:** the block, its timestamp and its confirmations are taken on trust from the queried Ethereum node.
 Query your own node, or several.
@@ -98,7 +99,7 @@ def anchor_on_ethereum(note: str, folder: Path, address: str, key: Path) -> list
 
     transaction_file = checkpoint_file.with_name(checkpoint_file.stem + suffix)
     if not transaction_file.exists():
-        account_key = _account_key(key)
+        account_key = _load_or_create_key(key)
         digest = hashlib.sha256(read_private(checkpoint_file)).digest()
         write_private(transaction_file, _build_transaction(node, chain, account_key, digest))
         anchors.append(node.send(transaction_file))
@@ -140,7 +141,7 @@ def _list_transactions(folder: Path, suffix: str) -> list[Path]:
 def _refresh(node: Node, file: Path) -> Anchored:
     """Return a stored transaction's status; record its block, or rebroadcast it if it can still be mined."""
     status = node.find(file, record=True)
-    if status:
+    if status is not None:
         return status
     if node.is_nonce_spent(file):
         _, pending = _load_transaction(file)
@@ -185,7 +186,7 @@ def _load_transaction(file: Path) -> tuple[bytes, Anchored]:
     return signed, Anchored(size=int(size), transaction=hash_transaction(signed), time=0, blocks=0)
 
 
-def _account_key(file: Path) -> bytes:
+def _load_or_create_key(file: Path) -> bytes:
     """Load the account key from ``file``, generating it if the file does not exist."""
     if not file.exists():
         private_folder(file.parent)
@@ -193,7 +194,7 @@ def _account_key(file: Path) -> bytes:
 
     try:
         key = bytes.fromhex(read_private(file).decode("ascii").strip().removeprefix("0x"))
-        derive_address(key)
+        derive_address(key)  # raises if the bytes are not a valid key
     except ValueError:
         raise ConfigError(f"{file} is not an Ethereum private key of 64 hexadecimal digits") from None
 

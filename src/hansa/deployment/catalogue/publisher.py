@@ -127,7 +127,7 @@ class Publisher:
         settings = self._settings()
         published = {name: binding for name, binding in sorted(settings.data.items()) if binding.publish}
         self._described = {name: cached for name, cached in self._described.items() if name in published}
-        is_complete = bool(published) and len(published) == len(settings.data)
+        is_complete = bool(published) and len(published) == len(settings.data)  # the node has no other dataset
 
         def assemble(entries: Iterable[DatasetEntry]) -> Catalogue:
             publications = (Publication(entry, _list_submitters(settings.policy, entry.name)) for entry in entries)
@@ -137,11 +137,7 @@ class Publisher:
         # So a preliminary one is sent first, which reuses the entries whose submitters are unchanged.
         stored = self._table.get(_THIS_NODE)
         if stored is not None:
-            reusable = {
-                publication.dataset.name: publication.dataset
-                for publication in decode(stored.frame, Catalogue).publications
-                if publication.submitters == _list_submitters(settings.policy, publication.dataset.name)
-            }
+            reusable = _list_reusable_entries(stored, settings.policy)
             entries = [self._get_unread(name, binding, reusable.get(name)) for name, binding in published.items()]
             self._send(assemble(entries), await self._hub_version())
 
@@ -171,6 +167,7 @@ class Publisher:
         lifetime = math.inf if files else MAX_AGE
         try:
             async with asyncio.timeout(self._settings().limits.data_load_timeout):
+                # The key SCHEMA asks the worker for the dataset's columns instead of its shape.
                 measured = await self._workers.measure(binding.plain() | {SCHEMA: True})
             assert isinstance(measured.schema, DatasetEntry)
             entry = structs.replace(measured.schema, name=name, description=binding.description)
@@ -256,6 +253,15 @@ class Publisher:
         }
         for part in _split_lists(lists):
             self._audit.append("published", data=dataset.name, catalogue=digest, **fields, **part)
+
+
+def _list_reusable_entries(stored: StoredCatalogue, policy: Policy) -> dict[str, DatasetEntry]:
+    """Return by name the entries of the last sent catalogue whose submitters are the same under ``policy``."""
+    return {
+        publication.dataset.name: publication.dataset
+        for publication in decode(stored.frame, Catalogue).publications
+        if publication.submitters == _list_submitters(policy, publication.dataset.name)
+    }
 
 
 def _split_lists(lists: dict[str, list[str]]) -> Iterator[dict[str, list[str]]]:

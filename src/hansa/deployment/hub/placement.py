@@ -167,7 +167,7 @@ def require_enough(plan: Described, request: Submit, parties: Sequence[str]) -> 
 
     Args:
         plan: the submitted plan.
-        request: its field ``least`` is ``min_parties``, and ``seconds`` is the join window.
+        request: the submission, with its minimum number of parties and its join window.
         parties: the invited parties of the multi-party roles.
 
     Raises:
@@ -182,13 +182,15 @@ def require_enough(plan: Described, request: Submit, parties: Sequence[str]) -> 
             )
 
     n_invited = len(parties)
-    if not 0 <= request.least <= n_invited:
-        raise ConfigError(f"min_parties must be between 0 and the {n_invited} invited parties, not {request.least}")
-    if not 0 <= request.seconds <= MAX_JOIN_WINDOW:
-        raise ConfigError(f"the join window must be between 0 and {MAX_JOIN_WINDOW:g} seconds, not {request.seconds}")
+    requested_minimum = request.least
+    join_window = request.seconds
+    if not 0 <= requested_minimum <= n_invited:
+        raise ConfigError(f"min_parties must be between 0 and the {n_invited} invited parties, not {requested_minimum}")
+    if not 0 <= join_window <= MAX_JOIN_WINDOW:
+        raise ConfigError(f"the join window must be between 0 and {MAX_JOIN_WINDOW:g} seconds, not {join_window}")
 
     # The plan counts all data owners. That includes those of single-party roles, such as a guest, who always take part.
-    min_parties = request.least or n_invited
+    min_parties = requested_minimum or n_invited  # 0 requires all
     single_owners = [role for role in plan.roles.values() if role.owns and not role.many]
     if min_parties + len(single_owners) < terms.min_parties:
         raise ConfigError.from_code(

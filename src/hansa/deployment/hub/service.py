@@ -30,7 +30,7 @@ from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.pagination import page
 from hansa.deployment.hub.reports.summaries import Summaries
-from hansa.deployment.hub.run_files import Access, list_results, select_files
+from hansa.deployment.hub.result_access import Access, list_results, select_files
 from hansa.deployment.hub.run_folders import RunFolders
 from hansa.deployment.identity.certificates import Certificate
 from hansa.deployment.identity.oidc_users import Actor, describe_actor

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from hansa.data.readers.detection.dates import DAY_FIRST, MONTH_FIRST, DateFields, split_date
 from hansa.data.readers.detection.evidence import MIN_LEAD
@@ -19,6 +19,8 @@ from hansa.errors import DataError
 
 _Group: TypeAlias = dict[str, Quantity | DateFields | None]
 """Cells of one kind, each with its parts, or with None if the options already parse it."""
+_DATES: Final = None
+"""The key of the group of dates. The groups of numbers have their unit as the key."""
 
 
 def read_by_majority(
@@ -48,9 +50,9 @@ def read_by_majority(
         return {}
 
     # Keep the unit, or the dates, that most rows have. Sorting first breaks a tie independently of the rows' order.
-    unit = max(sorted(groups, key=str), key=lambda unit: _count_rows(groups[unit], counts))
-    group = groups[unit]
-    holds_dates = unit is None
+    majority_key = max(sorted(groups, key=str), key=lambda key: _count_rows(groups[key], counts))
+    group = groups[majority_key]
+    holds_dates = majority_key is _DATES
 
     # Rank the readings by the number of rows that are valid under them.
     conventions: Sequence[str] = (DAY_FIRST, MONTH_FIRST) if holds_dates else (marks or ["."])
@@ -67,7 +69,8 @@ def read_by_majority(
     if holds_dates:
         settled = {text: value for text, value in winner.items() if runner_up.get(text) == value}
     else:  # a period is a decimal point by default
-        settled = {text: value for text, value in readings[0].items() if "," not in text}
+        default_reading = readings[0]
+        settled = {text: value for text, value in default_reading.items() if "," not in text}
 
     unsettled_rows = _count_rows(group.keys() - settled.keys(), counts)
     if lead <= 1 and unsettled_rows <= 1:
@@ -83,7 +86,7 @@ def read_by_majority(
 def _group_cells(
     texts: Collection[str], plain: Mapping[str, float], marks: Sequence[str], *, is_date: bool, units: bool
 ) -> dict[str | None, _Group]:
-    """Group the cells that are numbers by their unit, and those that are dates under the key None."""
+    """Group the cells that are numbers by their unit, and those that are dates under :data:`_DATES`."""
     groups: dict[str | None, _Group] = defaultdict(dict)
     for text in texts:
         quantity = None if is_date else split_quantity(text)
@@ -91,12 +94,14 @@ def _group_cells(
             if quantity.unit in ("", "%") or (units and is_known_unit(quantity.unit)):
                 groups[quantity.unit][text] = quantity
         elif text in plain and is_date:
-            groups[None][text] = None
+            groups[_DATES][text] = None
         elif text in plain:
             unit = "%" if text.endswith("%") else ""
             groups[unit][text] = None
-        elif date := split_date(text):
-            groups[None][text] = date
+        else:
+            date = split_date(text)
+            if date:
+                groups[_DATES][text] = date
 
     return groups
 

@@ -43,7 +43,8 @@ def check_dense_size(path: Path, rows: int, columns: int) -> None:
     """Raise if a sparse file, such as libsvm or JSON Lines, is too large as a dense table."""
     limits.check_columns(path, columns)
     limit = limits.get_limit("HANSA_MAX_FEATURE_BYTES", limits.get_memory_limit() // 4)
-    if 8 * rows * columns > limit:
+    dense_bytes = rows * columns * np.dtype(np.float64).itemsize
+    if dense_bytes > limit:
         raise DataError(
             f"{path}: {rows:,} rows of {columns:,} columns take more than the limit of {limit:,} bytes as a dense table; "
             "select or hash the features first, or raise the environment variable HANSA_MAX_FEATURE_BYTES"
@@ -77,7 +78,8 @@ def build_table(
         pa.nulls(len(origins)) if name in options.drop else _convert_column(pa, values, name, where, options)
         for name, values in zip(names, columns, strict=True)
     ]
-    return replace(read_frame(pa.table(arrays, names=names), options.drop, where), origins=origins, files=(stem,))
+    table = read_frame(pa.table(arrays, names=names), options.drop, where)
+    return replace(table, origins=origins, files=(stem,))
 
 
 def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableOptions) -> Any:

@@ -1,4 +1,8 @@
-"""Read a worksheet of an Excel (xlsx, xlsb, xls) or OpenDocument (ods) workbook with python-calamine."""
+"""Read a worksheet of an Excel (xlsx, xlsb, xls) or OpenDocument (ods) workbook with python-calamine.
+
+The *wanted* names are those of the columns that the options refer to, such as the target. They decide which of several
+sheets holds the table, and which row is its header.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,7 @@ def read_excel(
     layout = FileLayout(lines_above=rows[start].number - 1)
     text_columns = {name: _format_cells(cells) for name, cells in zip(names, columns, strict=True)}
     text = RawTable(text_columns, origins, (path.stem,), layouts=[layout])
-    return _build(names, columns, text, where, options)
+    return _build_without_extra_rows(names, columns, text, where, options)
 
 
 def _read_sheet(
@@ -122,12 +126,12 @@ def _select_sheet(workbook: Any, calamine: Any, sheet: str | int, options: Table
             return workbook.get_sheet_by_index(int(sheet))
         raise DataError(f"{path} has no sheet '{sheet}': {nearest(str(sheet), names)}")
 
-    sheets = [
+    visible_sheets = [
         workbook.get_sheet_by_name(entry.name)
         for entry in workbook.sheets_metadata
         if entry.visible == calamine.SheetVisibleEnum.Visible and entry.typ == calamine.SheetTypeEnum.WorkSheet
     ]
-    sheets = [entry for entry in sheets if entry.height]
+    sheets = [worksheet for worksheet in visible_sheets if worksheet.height > 0]
     if not sheets:
         raise DataError(f"{path} has no rows")
     if len(sheets) == 1:
@@ -165,7 +169,7 @@ def _read_rows(worksheet: Any, skipped: int, limit: int | None = None) -> list[_
     return rows
 
 
-def _build(
+def _build_without_extra_rows(
     names: Sequence[str], columns: Sequence[Sequence[Any]], text: RawTable, where: str, options: TableOptions
 ) -> RawTable:
     """Build the typed table of the rows that are data. Totals, units and notes would turn their columns into text."""
@@ -192,8 +196,10 @@ def _find_first_full_row(rows: Sequence[_Row]) -> int:
     sample = [_format_cells(row.cells) for row in rows[: 4 * _HEADER_SEARCH_ROWS]]
 
     # Ignore the columns that are empty in the second half of the sample, which is data.
-    used_columns = [column for column in zip(*sample, strict=True) if any(column[len(sample) // 2 :])]
-    return find_header(list(zip(*used_columns, strict=True)))
+    columns = zip(*sample, strict=True)
+    used_columns = [column for column in columns if any(column[len(sample) // 2 :])]
+    trimmed_rows = list(zip(*used_columns, strict=True))
+    return find_header(trimmed_rows)
 
 
 def _format_cells(cells: Sequence[Any]) -> list[str]:

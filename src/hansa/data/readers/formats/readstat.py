@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Any, Final
 
@@ -96,23 +96,30 @@ def _apply_labels(
     codes = {cell: format_cell(cell) for cell in set(cells) if cell is not None and cell == cell}  # noqa: PLR0124
     present = {cell: text for cell, text in codes.items() if text not in markers and labels.get(cell) not in markers}
 
-    if name in (options.weight, options.exposure, *options.ids):
-        use_labels = False
-    elif name in options.codebook:
-        label_texts = {label.strip() for label in labels.values()}
-        use_labels = not label_texts.isdisjoint(options.codebook[name].categories)
-    elif name == options.target and (options.threshold is not None or options.task == "regression"):
-        use_labels = False
-    elif use_labels is None and is_screening():
-        # With differential privacy, one unlabelled value must not change the encoding of the other rows.
-        use_labels = len(labels) > 1
-    elif use_labels is None:
-        use_labels = present.keys() <= labels.keys()  # every code has a label
-
-    if use_labels:
+    if _uses_labels(name, present.keys(), labels, use_labels, options):
         replacements = {cell: labels.get(cell, text) for cell, text in present.items()}
     else:
         replacements = {cell: cell for cell in present}
 
     # A cell without a replacement becomes missing.
     return [replacements.get(cell) for cell in cells]
+
+
+def _uses_labels(
+    name: str, codes: Set[Any], labels: Mapping[Any, str], requested: bool | None, options: TableOptions
+) -> bool:
+    """Return whether a column with these ``codes`` is read as their labels. ``requested`` is the option ``value_labels``."""
+    if name in (options.weight, options.exposure, *options.ids):
+        return False
+    if name in options.codebook:
+        label_texts = {label.strip() for label in labels.values()}
+        return not label_texts.isdisjoint(options.codebook[name].categories)
+    if name == options.target and (options.threshold is not None or options.task == "regression"):
+        return False
+
+    if requested is not None:
+        return requested
+    if is_screening():
+        # With differential privacy, one unlabelled value must not change the encoding of the other rows.
+        return len(labels) > 1
+    return codes <= labels.keys()  # every code has a label

@@ -16,7 +16,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final, final
+from typing import Final, NamedTuple, final
 from unicodedata import normalize
 
 import numpy as np
@@ -69,17 +69,45 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
         raise IrregularCsv
 
     source = _TextSource(body)
+    numbers, strings, line_numbers = _read_first_pass(body)
 
-    # Every column starts as numbers, and stays so until a block shows that it is not plain.
+    # A column that turned out to be text after the first block has lost its earlier cells, and takes a second pass.
+    columns = {column: builder.finish() for column, builder in strings.items()}
+    late_text_columns = set(range(body.width)) - numbers.keys() - strings.keys()
+    columns |= _read_strings(body, late_text_columns)
+
+    source.unread = set(numbers)
+    for column, buffer in numbers.items():
+        columns[column] = NumberCells(np.frombuffer(buffer), None, partial(source.read, column), is_text=True)
+
+    return [columns[column] for column in range(body.width)], np.frombuffer(line_numbers, np.uint32)
+
+
+class _FirstPass(NamedTuple):
+    """What one pass over a file yields. A column that turned out to be text after the first block is in neither dict.
+
+    Args:
+        numbers: the float64 values of each plain column, by its index.
+        strings: the cells of each column that was text from the first block on.
+        line_numbers: the line on which each row ends, as uint32.
+    """
+
+    numbers: dict[int, bytearray]
+    strings: dict[int, _StringBuilder]
+    line_numbers: bytearray
+
+
+def _read_first_pass(body: CsvBody) -> _FirstPass:
+    """Read every column as numbers, until a block shows that it is not plain."""
     # A bytearray grows in place, whereas concatenating blocks at the end would double the peak memory.
     numbers = {column: bytearray() for column in range(body.width)}
     strings: dict[int, _StringBuilder] = {}
     line_numbers = bytearray()
-    line = body.skipped
+    lines_before = body.skipped
 
     # The tokenizer reads the keys of both dicts anew for each block, so it follows the changes below.
-    for block, row_lines, lines in _tokenize(body, numeric=numbers, textual=strings):
-        is_first_block = line == body.skipped
+    for block, row_lines, n_lines in _tokenize(body, numeric=numbers, textual=strings):
+        is_first_block = lines_before == body.skipped
         for column in list(numbers):
             values = block.read_numbers(column)
             if values is not None:
@@ -92,19 +120,10 @@ def read_body(body: CsvBody) -> tuple[list[Sequence[str]], Array]:
         for column, builder in strings.items():
             builder.extend(*block.read_strings(column))
 
-        line_numbers += (row_lines + line).astype(np.uint32).data
-        line += lines
+        line_numbers += (row_lines + lines_before).astype(np.uint32).data
+        lines_before += n_lines
 
-    # A column that turned out to be text after the first block has lost its earlier cells, and takes a second pass.
-    columns = {column: builder.finish() for column, builder in strings.items()}
-    late_text_columns = set(range(body.width)) - numbers.keys() - strings.keys()
-    columns |= _read_strings(body, late_text_columns)
-
-    source.unread = set(numbers)
-    for column, buffer in numbers.items():
-        columns[column] = NumberCells(np.frombuffer(buffer), None, partial(source.read, column), is_text=True)
-
-    return [columns[column] for column in range(body.width)], np.frombuffer(line_numbers, np.uint32)
+    return _FirstPass(numbers, strings, line_numbers)
 
 
 def find_blank_rows(columns: Sequence[Sequence[str]]) -> Array:
@@ -236,12 +255,16 @@ class _StringBuilder:
         self._codes.append(np.array(recode, np.min_scalar_type(len(self._index)))[codes])
 
         if len(self._index) > _MAX_DICTIONARY:
-            self._plain = StringColumn()
-            dictionary = list(self._index)
-            for part in self._codes:
-                self._plain.extend(map(dictionary.__getitem__, part.tolist()))
-            self._index = {}
-            self._codes = []
+            self._switch_to_plain()
+
+    def _switch_to_plain(self) -> None:
+        """Decode the cells so far, and store all further ones as text too."""
+        self._plain = StringColumn()
+        dictionary = list(self._index)
+        for part in self._codes:
+            self._plain.extend(map(dictionary.__getitem__, part.tolist()))
+        self._index = {}
+        self._codes = []
 
     def finish(self) -> Sequence[str]:
         if self._plain is not None:
