@@ -150,10 +150,11 @@ def _render_data(run: SavedRun) -> list[str]:
     if source:
         lines.append(f"Source: {_escape_markdown(source)}.\n")
 
-    # Client-level DP protects participation, which a list of names would reveal.
     contributors = facts.list_contributors(run)
-    joined = [name for name, reason in run.table("members").items() if not reason]
+    joined = [name for name, absence_reason in run.table("members").items() if not absence_reason]
     members = contributors or joined
+
+    # Client-level DP protects participation, which a list of names would reveal.
     if members and not _hides_participation(run):
         label = "Parties" if contributors else "Parties that joined the run"
         listed = ", ".join(_escape_markdown(facts.name_party(run, name)) for name in members[:_MAX_LISTED_PARTIES])

@@ -25,6 +25,9 @@ from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.numpy import MLP, Linear, Softmax
 
 _OPSET: Final = 18
+"""The version of ONNX's operator set."""
+_IR_VERSION: Final = 10
+"""The version of ONNX's file format, for the graphs that are built here rather than by a converter."""
 _MAX_BYTES: Final = 2**31 - 2**24
 """An ONNX file is one protobuf message of at most 2 GiB; the rest is room for the graph."""
 _TRACED_LENGTH: Final = 8
@@ -101,7 +104,7 @@ def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...
         return _build_torch_graph(learner, params, restored, shape, are_integers)
 
     if not isinstance(learner, SupportsPredict):
-        raise ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
+        raise _reject_without_predict(learner)
 
     is_estimator = sklearn is not None and isinstance(restored, sklearn.BaseEstimator)
     if not (is_dense or is_estimator):
@@ -140,7 +143,7 @@ def _build_torch_graph(
 
     is_text_model = torch_onnx.is_text_model(module)
     if not is_text_model and not isinstance(learner, SupportsPredict):
-        raise ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
+        raise _reject_without_predict(learner)
 
     if not shape and any(torch_onnx.is_text_model(layer) for layer in module.modules()):
         shape = (_TRACED_LENGTH,)
@@ -160,6 +163,11 @@ def _build_torch_graph(
         _check_parity(model, inputs, expected)
 
     return model
+
+
+def _reject_without_predict(learner: Learner) -> ConfigError:
+    """Return the error for a learner whose graph could not be compared with its predictions."""
+    return ConfigError(f"{type(learner).__name__} does not support prediction, so it cannot be exported")
 
 
 def _require_size(size: int) -> None:
@@ -212,7 +220,7 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
     features = helper.make_tensor_value_info("features", elem_type, ["rows", network.widths[0]])
     output = helper.make_tensor_value_info("output", elem_type, ["rows", network.widths[-1]])
     graph = helper.make_graph(nodes, "hansa", [features], [output], tensors)
-    return helper.make_model(graph, opset_imports=[helper.make_opsetid("", _OPSET)], ir_version=10)
+    return helper.make_model(graph, opset_imports=[helper.make_opsetid("", _OPSET)], ir_version=_IR_VERSION)
 
 
 def _convert_sklearn(estimator: Any, shape: tuple[int, ...]) -> Any:

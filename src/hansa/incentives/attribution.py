@@ -188,13 +188,10 @@ class Attribution:
         valuation = None
         try:
             if self.method == "comfedsv":
-                # ComFedSV values the whole run, so a round's credit is the change in each party's value.
                 valuation = update_valuation(before, names, self._make_utility(vectors, weights, evaluated))
-                earlier_values = 0.0 if before is None else before.values
-                estimate = _as_estimate(np.subtract(valuation.values, earlier_values))
-                groups = [(party,) for party in valuation.parties]
+                credits = _credit_change(before, valuation)
             else:
-                estimate = self._compute_values(vectors, weights, evaluated, rng)
+                credits = _share_credits(groups, self._compute_values(vectors, weights, evaluated, rng))
         except NonFinite as error:
             return {}, {"attribution": f"no credits in this round, because {error.what}"}, before
 
@@ -203,7 +200,7 @@ class Attribution:
             late = [party for party in names if party not in valuation.parties]
             notes |= dict.fromkeys(late, "has no credit, because it missed the first round")
 
-        return _share_credits(groups, estimate), notes, valuation
+        return credits, notes, valuation
 
     def _compute_values(self, vectors: Vectors, weights: Floats, evaluated: Evaluator | None, rng: Key) -> Estimate:
         """Return the value of each player in this round's game, for any method but ComFedSV."""
@@ -231,6 +228,13 @@ class Attribution:
         if self.metric:
             raise ConfigError("attribution: the server cannot evaluate the model on test rows, so remove the metric")
         return _make_alignment_utility(_compute_alignments(vectors, weights), weights)
+
+
+def _credit_change(before: Valuation | None, after: Valuation) -> dict[str, Credit]:
+    """Return a round's credits under ComFedSV. It values the whole run, so they are the change in each party's value."""
+    earlier_values = 0.0 if before is None else before.values
+    changes = np.subtract(after.values, earlier_values)
+    return _share_credits([(party,) for party in after.parties], _as_estimate(changes))
 
 
 def _share_credits(groups: Sequence[Sequence[str]], estimate: Estimate) -> dict[str, Credit]:

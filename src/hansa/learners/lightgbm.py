@@ -23,6 +23,7 @@ from hansa.learners.boosting.external_trees import (
     PER_MACHINE,
     LibraryTrees,
     ParsedNode,
+    ParsedSplit,
     compute_gradients,
     convert_tree,
     derive_seed,
@@ -226,6 +227,7 @@ def _parse_tree(root: Mapping[str, Any], bins: int) -> Tree:
         # If a feature has no missing values at this party, LightGBM treats NaN as 0, the first bin.
         missing_goes_left = node["missing_type"] != "NaN" or bool(node["default_left"])
         goes_left = np.append(values <= node["threshold"], missing_goes_left)
-        return node["split_feature"], goes_left, node["split_gain"], node["left_child"], node["right_child"]
+        children = (node["left_child"], node["right_child"])
+        return ParsedSplit(node["split_feature"], goes_left, node["split_gain"], children)
 
     return convert_tree(root, parse_node, bins)

@@ -26,6 +26,7 @@ from hansa.learners.boosting.external_trees import (
     PER_MACHINE,
     LibraryTrees,
     ParsedNode,
+    ParsedSplit,
     compute_gradients,
     convert_tree,
     derive_seed,
@@ -205,6 +206,6 @@ def _parse_tree(tree: Mapping[str, Any], bins: int) -> Tree:
             return float(condition)
 
         goes_left = np.append(bin_indices < condition, bool(tree["default_left"][node]))
-        return tree["split_indices"][node], goes_left, tree["loss_changes"][node], left, right
+        return ParsedSplit(tree["split_indices"][node], goes_left, tree["loss_changes"][node], children=(left, right))
 
     return convert_tree(0, parse_node, bins)

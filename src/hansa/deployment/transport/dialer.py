@@ -45,6 +45,8 @@ DIAL_TIMEOUT: Final = 8.0
 """Default timeout for all layers together, in seconds. It is below the 10 s of a client's first call."""
 USE_TUNNEL: Final = "ask the hub's operator for its wss:// address"
 """The remedy for a network that admits only HTTPS."""
+THE_HUB: Final = "the hub"
+"""What error messages call the other side if it is a hub."""
 
 _UNTRUSTED_ISSUER: Final = frozenset((2, 18, 19, 20, 21))
 """OpenSSL's codes for a chain that ends in no trusted CA (x509_vfy.h)."""
@@ -78,13 +80,14 @@ class Dialer:
         ConfigError: the address or the proxy's URL is invalid.
     """
 
-    def __init__(self, address: str, route: Route, peer: str = "the hub") -> None:
+    def __init__(self, address: str, route: Route, peer: str = THE_HUB) -> None:
         self.target = parse_hub_address(address)
         self.tunnel = self.target if isinstance(self.target, TunnelUrl) else None
         self.endpoint = self.target.endpoint if isinstance(self.target, TunnelUrl) else self.target
         self.proxy = find_proxy(self.endpoint, route)
         self._ca_file = route.ca_file
         self._peer = peer
+        self._peer_is_hub = peer == THE_HUB  # some remedies apply to a hub only
 
     def __str__(self) -> str:
         if self.proxy is None:
@@ -150,7 +153,7 @@ class Dialer:
         """Return the likely cause of a refused TCP connection."""
         if self.proxy is not None:
             return "connection refused; check the proxy's address"
-        if self.direct and self.endpoint.loopback and self._peer == "the hub":
+        if self.direct and self.endpoint.loopback and self._peer_is_hub:
             return (
                 "connection refused: nothing is listening on this loopback address. If the hub is on another "
                 "machine, its operator must set listen and address in hub.toml, and issue a new invitation"
@@ -186,7 +189,7 @@ class Dialer:
             return f": it cannot connect to {self.endpoint}; check the address, and that {self._peer} is running"
 
         advice = f": ask its administrator to allow CONNECT to {self.endpoint}"
-        if self.tunnel is None and self._peer == "the hub":
+        if self.tunnel is None and self._peer_is_hub:
             advice += f", or {USE_TUNNEL}"
         return advice
 

@@ -18,7 +18,7 @@ from hansa.deployment.process.address import DEFAULT_ROUTE, Route
 from hansa.deployment.process.limits import raise_file_limit
 from hansa.deployment.process.tls import require_tls13
 from hansa.deployment.transport.bridge import bridge
-from hansa.deployment.transport.dialer import Dialer
+from hansa.deployment.transport.dialer import THE_HUB, Dialer
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import MAX_PACKET
 from hansa.errors import (
@@ -52,6 +52,11 @@ ERRORS: Final[dict[str, type[HansaError]]] = {
     for kind in (ConfigError, IdentityError, NotAuthorized, MessageError, LinkError, VersionMismatch, StoreError)
 }
 """The error classes that keep their type across an RPC; any other arrives as a LinkError."""
+_MAX_ERROR_LINES: Final = 100
+_MAX_ERROR_LINE_LENGTH: Final = 1000
+"""How much of a peer's error message is kept."""
+_MAX_REASON_LENGTH: Final = 300
+"""How many characters of gRPC's reason for an unreachable peer are kept."""
 
 _SHARED: Final[tuple[tuple[str, Any], ...]] = (
     ("grpc.max_receive_message_length", MAX_PACKET),
@@ -160,7 +165,7 @@ def channel(
         ConfigError: gRPC in this process is not restricted to TLS 1.3, or the address or the proxy is invalid.
     """
     require_tls13()
-    dialer = Dialer(address, route, f"node '{node}'" if node else "the hub")
+    dialer = Dialer(address, route, f"node '{node}'" if node else THE_HUB)
     credentials = grpc.ssl_channel_credentials(authority_pem, key_pem, certificate_pem)
 
     server_name = tls_name(node) if node else HUB_TLS_NAME
@@ -303,10 +308,10 @@ def parse_error(text: str) -> HansaError:
     kind, colon, message = text.partition(": ")
 
     # The text is untrusted and may be printed to a terminal.
-    lines = [printable(line, 1000) for line in message.splitlines()[:100]]
+    lines = [printable(line, _MAX_ERROR_LINE_LENGTH) for line in message.splitlines()[:_MAX_ERROR_LINES]]
     if colon and kind in ERRORS:
         return ERRORS[kind]("\n".join(lines))
-    return LinkError(printable(text, 1000))
+    return LinkError(printable(text, _MAX_ERROR_LINE_LENGTH))
 
 
 class DeadlineExceeded(LinkError):
@@ -333,11 +338,9 @@ def from_grpc(error: grpc.aio.AioRpcError, address: str) -> HansaError:
 
 def _explain_unavailable(details: str) -> str:
     """Return gRPC's reason for an unreachable peer, shortened, with a hint if it points to a rejected certificate."""
-    lower = details.lower()
-    if "certificate" in lower or "handshake" in lower or "ssl" in lower:
+    shortened = details[:_MAX_REASON_LENGTH]
+    if any(word in details.lower() for word in ("certificate", "handshake", "ssl")):
         return (
-            "TLS handshake failed: one side rejected the other's certificate (hansa doctor shows which): "
-            + details[:300]
+            f"TLS handshake failed: one side rejected the other's certificate (hansa doctor shows which): {shortened}"
         )
-
-    return details[:300]
+    return shortened

@@ -33,6 +33,7 @@ _MAX_DIMENSIONS = 8
 _MAX_EXAMPLE_ELEMENTS = 1 << 28
 _LAZY = "lazy:"
 _QUERY = "query:"
+"""The prefixes of :attr:`DataShape.names` for lazy data and for a query."""
 
 Side = Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]
 """The length of one axis."""
@@ -86,6 +87,11 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return not self.features or self.names.startswith(_LAZY)
 
     @property
+    def _is_query(self) -> bool:
+        """Whether the shape describes how a query's columns are read, rather than a whole dataset."""
+        return self.names.startswith(_QUERY)
+
+    @property
     def _class_count(self) -> int:
         """``classes``, without the largest token or mask value that a node of 0.2.0 reports."""
         return min(self.classes, 1) if math.prod(self.targets) > 1 else self.classes
@@ -113,7 +119,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return Examples(x, y, no_rows)
 
     def __str__(self) -> str:
-        if self.names.startswith(_QUERY):
+        if self._is_query:
             return "the columns of the query"
         if self.is_lazy:
             return "examples that the learner reads lazily"
@@ -138,9 +144,9 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         Raises:
             DataError: they differ. The message is phrased about the party that has this shape.
         """
-        is_same = self.names == earlier.names or self._folded == earlier._folded
-        is_query = any(shape.names.startswith(_QUERY) for shape in (self, earlier))
-        if not (is_same or self.is_lazy or earlier.is_lazy or is_query):
+        if self.is_lazy or earlier.is_lazy or self._is_query or earlier._is_query:
+            return  # such a shape has no digest of the columns
+        if self.names != earlier.names and self._folded != earlier._folded:
             raise DataError("its columns or classes differ in name or order from those of the run in [inputs] model")
 
     def require_same(self, other: DataShape) -> None:
@@ -149,7 +155,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         Raises:
             DataError: the shapes differ. The message is phrased about the party that has this shape.
         """
-        if self.names.startswith(_QUERY):
+        if self._is_query:
             self._require_same_reading(other)
 
         if self.is_lazy or other.is_lazy:

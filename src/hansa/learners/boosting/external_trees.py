@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Final, Protocol, TypeAlias, runtime_checkable
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 
@@ -52,8 +52,26 @@ _UNIT_POWERS: Final = {
     **dict.fromkeys(("gamma", "min_split_loss", "min_split_gain", "min_gain_to_split"), 2),
 }
 """The parameters that carry the target's unit, with its power."""
-ParsedNode: TypeAlias = float | tuple[int, Array, float, Any, Any]
-"""A node of a library's tree: a leaf value, or a split as (feature, bins that go left, gain, left child, right child)."""
+
+
+class ParsedSplit(NamedTuple):
+    """A split in a library's tree.
+
+    Args:
+        column: the feature.
+        goes_left: whether the rows of each bin go to the left child.
+        gain: the gain as the library reports it.
+        children: the left and the right child, as the library identifies nodes.
+    """
+
+    column: int
+    goes_left: Array
+    gain: float
+    children: tuple[Any, Any]
+
+
+ParsedNode: TypeAlias = float | ParsedSplit
+"""A node of a library's tree: a leaf's value, or a split."""
 
 
 @runtime_checkable
@@ -333,7 +351,8 @@ def to_matrix(codes: Array, bins: int) -> Array:
 def convert_tree(root: Any, parse_node: Callable[[Any], ParsedNode], bins: int) -> Tree:
     """Convert a library's tree to a :class:`~hansa.learners.boosting.grower.Tree`.
 
-    >>> tree = convert_tree("root", {"root": (0, np.array([True, False, False]), 3.0, "a", "b"), "a": 1.0, "b": 2.0}.get, 3)
+    >>> split = ParsedSplit(column=0, goes_left=np.array([True, False, False]), gain=3.0, children=("a", "b"))
+    >>> tree = convert_tree("root", {"root": split, "a": 1.0, "b": 2.0}.get, bins=3)
     >>> tree.value[tree.leaves(np.array([[0, 1, 2]]))].tolist()
     [1.0, 2.0, 2.0]
 
@@ -344,30 +363,30 @@ def convert_tree(root: Any, parse_node: Callable[[Any], ParsedNode], bins: int) 
     """
     nodes = [root]
     columns = []
-    left = []
+    goes_left = []
     children = []
     values = []
     gains = []
     for index, node in enumerate(nodes):  # the list grows with each split, so this is a breadth-first traversal
         content = parse_node(node)
-        if isinstance(content, tuple):
-            column, goes_left, gain, left_child, right_child = content
-            columns.append(column)
-            left.append(goes_left)
+        if isinstance(content, ParsedSplit):
+            columns.append(content.column)
+            goes_left.append(content.goes_left)
             children.append(len(nodes))
             values.append(0.0)
-            gains.append(gain)
-            nodes += [left_child, right_child]
+            gains.append(content.gain)
+            nodes += content.children
         else:
+            # In a Tree, a leaf has the column -1 and is its own child.
             columns.append(-1)
-            left.append(np.zeros(bins, np.bool_))
+            goes_left.append(np.zeros(bins, np.bool_))
             children.append(index)
             values.append(content)
             gains.append(0.0)
 
     return Tree(
         column=np.array(columns, np.int32),
-        left=np.stack(left),
+        left=np.stack(goes_left),
         child=np.array(children, np.int32),
         value=np.array(values),
         gain=np.array(gains),

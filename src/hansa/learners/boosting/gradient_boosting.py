@@ -65,8 +65,8 @@ class Trees:
         """Return each feature's fraction of the total split gain, shape (columns,); zeros if there is no split."""
         gains: Array = np.zeros(len(self.bins.edges))
         for tree in self.trees:
-            inner = tree.column >= 0
-            np.add.at(gains, tree.column[inner], tree.gain[inner])
+            is_split = tree.column >= 0
+            np.add.at(gains, tree.column[is_split], tree.gain[is_split])
 
         gains /= max(gains.sum(), np.finfo(float).tiny)
         return gains
@@ -237,8 +237,8 @@ class Training:
     @property
     def best_tree_count(self) -> int:
         """The number of trees to keep: those up to the round with the lowest validation loss."""
-        best = int(np.argmin(self.history)) + 1 if self.history else self.settings.rounds
-        return best * len(self.start)
+        best_round = int(np.argmin(self.history)) + 1 if self.history else self.settings.rounds
+        return best_round * len(self.start)
 
     def next_tree(self) -> Growth | None:
         """Start the next tree, or return None if training has ended."""
@@ -247,21 +247,25 @@ class Training:
             if self._should_stop(round):
                 return None
 
-            train = self.train_rows
-            self._grad_hess = np.zeros((len(self.y), len(self.start), 2))
-            self._grad_hess[train] = LOSSES[self.loss].differentiate(
-                self.scores[train], self.y[train], self.weights[train]
-            )
+            self._grad_hess = self._differentiate_loss()
 
-        grad_hess, rows = self._sample_goss(self._grad_hess[:, output], self.rng.child("sample", round, output))
-        sampled = None
-        if len(rows) != len(self.scores):
-            sampled = np.isin(np.arange(len(self.scores)), rows)
+        grad_hess, sampled_rows = self._sample_goss(self._grad_hess[:, output], self.rng.child("sample", round, output))
+        n_scored = len(self.scores)
+        is_sampled = None  # None stands for all rows
+        if len(sampled_rows) != n_scored:
+            is_sampled = np.isin(np.arange(n_scored), sampled_rows)
 
         # The test rows have no gradients; they are only routed to their leaves.
-        padded = np.zeros((len(self.scores), 2))
+        padded = np.zeros((n_scored, 2))
         padded[: len(grad_hess)] = quantize(grad_hess)
-        return Growth(padded, sampled, self.settings.limits, self.categorical)
+        return Growth(padded, is_sampled, self.settings.limits, self.categorical)
+
+    def _differentiate_loss(self) -> Array:
+        """Return the gradients and Hessians at the current scores, shape (rows, outputs, 2); 0 for rows not trained on."""
+        train = self.train_rows
+        grad_hess = np.zeros((len(self.y), len(self.start), 2))
+        grad_hess[train] = LOSSES[self.loss].differentiate(self.scores[train], self.y[train], self.weights[train])
+        return grad_hess
 
     def _should_stop(self, round: int) -> bool:
         """Return whether all rounds are done, or the validation loss has not improved for ``patience`` rounds."""

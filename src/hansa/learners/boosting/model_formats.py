@@ -78,9 +78,9 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
     Warns:
         UserWarning: float32, to which XGBoost rounds its inputs, cannot resolve the splits on some features.
     """
-    coarse = _find_unresolved_columns(trees, recipe or {})
-    if coarse:
-        listed = ", ".join(repr(names[column]) if names else str(column) for column in coarse)
+    unresolved = _find_unresolved_columns(trees, recipe or {})
+    if unresolved:
+        listed = ", ".join(repr(names[column]) if names else str(column) for column in unresolved)
         warnings.warn(
             f"XGBoost rounds features to float32, which cannot resolve the splits on column {listed}, so its"
             " predictions differ from the model's; export for LightGBM (.txt), or subtract the column's offset",
@@ -202,9 +202,9 @@ def _prepend_base_scores(trees: Trees) -> list[Tree]:
 def _encode_xgboost_tree(trees: Trees, tree: Tree, index: int, recipe: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of ``tree``, which is at position ``index`` in the file. Each list has an entry per node."""
     count = len(tree.column)
-    inner = tree.column >= 0
+    is_split = tree.column >= 0
     parents = np.full(count, _NO_PARENT)
-    for node in np.flatnonzero(inner):
+    for node in np.flatnonzero(is_split):
         parents[tree.child[node] + np.arange(2)] = node
 
     # XGBoost stores a leaf's value where a split has its threshold.
@@ -215,7 +215,8 @@ def _encode_xgboost_tree(trees: Trees, tree: Tree, index: int, recipe: Mapping[s
         else:
             conditions.append(_round_to_float32(value))
 
-    goes_left_if_missing = inner & tree.left[:, -1]
+    goes_left_if_missing = is_split & tree.left[:, -1]
+    hessians, _ = compute_covers(tree, trees.bins).T
     return {
         "base_weights": tree.value.tolist(),
         "categories": [],
@@ -224,14 +225,14 @@ def _encode_xgboost_tree(trees: Trees, tree: Tree, index: int, recipe: Mapping[s
         "categories_sizes": [],
         "default_left": goes_left_if_missing.astype(int).tolist(),
         "id": index,
-        "left_children": np.where(inner, tree.child, -1).tolist(),
+        "left_children": np.where(is_split, tree.child, -1).tolist(),
         "loss_changes": tree.gain.tolist(),
         "parents": parents.tolist(),
-        "right_children": np.where(inner, tree.child + 1, -1).tolist(),
+        "right_children": np.where(is_split, tree.child + 1, -1).tolist(),
         "split_conditions": conditions,
         "split_indices": np.maximum(tree.column, 0).tolist(),
         "split_type": [0] * count,
-        "sum_hessian": compute_covers(tree, trees.bins)[:, 0].tolist(),
+        "sum_hessian": hessians.tolist(),
         "tree_param": {
             "num_deleted": "0",
             "num_feature": str(len(trees.bins.edges)),
@@ -316,12 +317,12 @@ def lightgbm_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names:
 
 def _encode_lightgbm_tree(trees: Trees, tree: Tree, recipe: Mapping[str, Any]) -> dict[str, Any]:
     """Return a tree's fields. LightGBM numbers splits and leaves separately, and refers to leaf ``n`` as ``-n - 1``."""
-    inner = tree.column >= 0
-    splits = np.flatnonzero(inner)
-    leaves = np.flatnonzero(~inner)
-    split_numbers = np.cumsum(inner) - 1
-    leaf_numbers = np.cumsum(~inner, dtype=np.int64) - 1
-    node_ids = np.where(inner, split_numbers, -leaf_numbers - 1)
+    is_split = tree.column >= 0
+    splits = np.flatnonzero(is_split)
+    leaves = np.flatnonzero(~is_split)
+    split_numbers = np.cumsum(is_split) - 1
+    leaf_numbers = np.cumsum(~is_split, dtype=np.int64) - 1
+    node_ids = np.where(is_split, split_numbers, -leaf_numbers - 1)
 
     edges = [
         _raw_threshold(trees.bins.edges[tree.column[node]], tree.left[node], tree.column[node], recipe)

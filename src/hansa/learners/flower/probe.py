@@ -200,6 +200,7 @@ class _Grid:
         return list(range(_FIRST_CLIENT_NODE, _FIRST_CLIENT_NODE + self._parties))
 
     def __getattr__(self, name: str) -> NoReturn:
+        # An app that needs more of the grid than its nodes runs its own loop, so it has no strategy.
         raise Started(None)
 
 
@@ -319,6 +320,29 @@ def _run_until_start(server: Any, request: dict[str, Any]) -> Started | None:
     return None
 
 
+def _describe_start(
+    started: Started, client: Any, modules: list[Any], request: dict[str, Any]
+) -> tuple[Arrays, dict[str, Any]]:
+    """Return the initial arrays and the result for an app that starts a strategy, with either of Flower's APIs."""
+    legacy = "config" in started.arguments
+    if legacy:
+        model, entries = _read_legacy_start(started, client, request)
+    else:
+        model, entries = _read_start(started)
+
+    arrays = {} if model is None else read_arrays(model)
+    arrays, roles = _declare_roles(arrays, modules, named=not legacy)
+    mods = [getattr(mod, "__name__", type(mod).__name__) for mod in getattr(client, "_mods", ())]
+    return arrays, {
+        **entries,
+        "legacy": legacy,
+        "names": list(arrays),
+        "roles": roles,
+        "mods": mods,
+        "strategy": _describe_strategy(started.strategy),
+    }
+
+
 def main(exchange: Path) -> None:
     """Write the result, which is empty if the app starts no strategy."""
     request = json.loads((exchange / "request.json").read_text(encoding="utf-8"))
@@ -336,19 +360,8 @@ def main(exchange: Path) -> None:
 
     result: dict[str, Any] = {}
     if started is not None:
-        legacy = "config" in started.arguments
-        if legacy:
-            model, result = _read_legacy_start(started, client, request)
-        else:
-            model, result = _read_start(started)
-
-        arrays = {} if model is None else read_arrays(model)
-        arrays, roles = _declare_roles(arrays, modules, named=not legacy)
+        arrays, result = _describe_start(started, client, modules, request)
         np.savez(exchange / "arrays.npz", *arrays.values())
-
-        mods = [getattr(mod, "__name__", type(mod).__name__) for mod in getattr(client, "_mods", ())]
-        result |= {"legacy": legacy, "names": list(arrays), "roles": roles, "mods": mods}
-        result["strategy"] = _describe_strategy(started.strategy)
 
     (exchange / "result.json").write_text(json.dumps(result, default=_reject_value), encoding="utf-8")
 
