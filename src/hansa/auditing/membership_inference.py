@@ -30,6 +30,7 @@ from hansa.errors import ConfigError
 from hansa.plan import Plan
 from hansa.privacy import AuditResult, Guarantee, account, one_run_bound
 from hansa.privacy.budget import accounting_terms
+from hansa.privacy.claims import estimate_exposure
 from hansa.privacy.empirical_epsilon import check_claim
 from hansa.simulation.modified_data import TransformedData
 from hansa.simulation.plan_data import split_for_audit
@@ -290,8 +291,7 @@ def _derive_claim(plan: Plan, data: FederatedData, delta: float) -> Guarantee | 
     by_size = (example_release(plan.learner, size) for size in set(data.sizes.tolist()) if size)
     releases = [release for release in by_size if release]
     if releases:
-        # Epsilon grows with q sqrt(T), for the sampling probability q and T steps.
-        worst = max(releases, key=lambda entry: entry.probability * entry.steps**0.5)
+        worst = max(releases, key=estimate_exposure)
         guarantees.append(account(terms.event(worst, len(data)), delta))
 
     return min(guarantees, key=lambda entry: entry.epsilon, default=None)

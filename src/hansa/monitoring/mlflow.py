@@ -26,6 +26,8 @@ _BATCH: Final = 100
 _MIN_SECRET_LENGTH: Final = 8
 """A shorter value in a URI's query is not masked, because masking one such as that of ssl=1 would garble the message."""
 _FILE_STORE: Final = "MLFLOW_ALLOW_FILE_STORE"
+_NOTHING_LOGGED: Final = -1
+"""Stands for the last logged round if there is none. Round 0 is the evaluation of the initial model."""
 
 
 @final
@@ -72,7 +74,7 @@ class MLflow:
         self._run = ""  # the ID of the MLflow run
         self._is_remote = False
         self._last_round = 0
-        self._already_logged = -1  # the last round that an earlier tracker logged
+        self._already_logged = _NOTHING_LOGGED  # the last round that an earlier tracker logged
         self._has_traffic = False  # whether an earlier tracker logged the traffic up to the last round
 
         try:
@@ -107,8 +109,9 @@ class MLflow:
             self._begin(info)
 
     def _begin(self, info: RunInfo) -> None:
+        """Reopen the MLflow run of a networked run, which has a ``run_id``, or else create one."""
         self._is_remote = bool(info.run_id)
-        self._already_logged = -1
+        self._already_logged = _NOTHING_LOGGED
         self._has_traffic = False
         if info.run_id and self._reopen(info.run_id):
             return
@@ -140,7 +143,7 @@ class MLflow:
         run = matches[0]
         self._run = run.info.run_id
         history = self._client.get_metric_history(self._run, "real_seconds")  # every round logs this metric
-        self._already_logged = max((point.step for point in history), default=-1)
+        self._already_logged = max((point.step for point in history), default=_NOTHING_LOGGED)
         self._last_round = max(self._already_logged, 0)
         self._has_traffic = any(name.startswith("traffic/") for name in run.data.metrics)
         self._client.update_run(self._run, status="RUNNING")
@@ -170,7 +173,7 @@ class MLflow:
 
         with self._masking_errors():
             self._client.set_tag(self._run, "hansa.status", end.status)
-            was_reopened = self._already_logged >= 0
+            was_reopened = self._already_logged > _NOTHING_LOGGED
             if end.cause or was_reopened:  # an empty cause replaces that of a run's earlier end
                 self._client.set_tag(self._run, "hansa.cause", end.cause[:_MAX_VALUE_LENGTH])
             self._client.set_terminated(self._run, _STATUS[end.status])

@@ -55,6 +55,20 @@ from hansa.errors import ConfigError, ResumeError
 from hansa.privacy.lineage import Ancestor
 from hansa.reporting.report import report
 
+_RESULTS = (
+    "status.json",
+    "metrics.csv",
+    "parties.csv",
+    "model.safetensors",
+    "best.safetensors",
+    "states.bin",
+    "messages.json",
+    "report.html",
+    checkpoint_file.FILE,
+    BUNDLE_FILE,
+)
+"""Files that a new run must delete because it does not overwrite them at the start."""
+
 
 @final
 class RunFolder:
@@ -98,8 +112,8 @@ class RunFolder:
         self._hash = checkpoint_file.start_checksum(b"")
         self._size = 0
 
-        self._status: dict[str, Any] = {}
-        self._lineage = ""
+        self._status: dict[str, Any] = {}  # the content of status.json
+        self._lineage = ""  # the model's ancestors, which `begin` sets and `write_model` records
 
     def begin(self, info: RunInfo) -> None:
         """Write the plan, environment and initial status."""
@@ -199,6 +213,7 @@ class RunFolder:
             history: the round records so far.
             keep: whether to also retain it as ``checkpoint-R.bin``.
         """
+        # The checkpoint must cover exactly `history`, so the log is written again if it holds other rounds.
         if len(history) != len(self._records):
             self._records = list(history)
             self._rewrite(b"".join(_encode_record(record) for record in history))
@@ -310,21 +325,6 @@ def record_lineage(folder: Path) -> None:
             model_file.replace_lineage(path, run.statement.dump_lineage(str(run.status.get("name") or "")))
 
 
-_RESULTS = (
-    "status.json",
-    "metrics.csv",
-    "parties.csv",
-    "model.safetensors",
-    "best.safetensors",
-    "states.bin",
-    "messages.json",
-    "report.html",
-    checkpoint_file.FILE,
-    BUNDLE_FILE,
-)
-"""Files that a new run must delete because it does not overwrite them at the start."""
-
-
 def retained_checkpoints(path: Path) -> dict[int, Path]:
     """Return the retained checkpoints in a run folder, keyed by round."""
     by_suffix = {file.stem.removeprefix("checkpoint-"): file for file in path.glob("checkpoint-*.bin")}
@@ -385,6 +385,7 @@ def _decode_record(line: bytes) -> RoundRecord:
 
 
 def _decode_metrics(data: Mapping[str, float | None]) -> dict[str, float]:
+    """Restore the NaN that JSON stores as null."""
     return {name: math.nan if value is None else value for name, value in data.items()}
 
 

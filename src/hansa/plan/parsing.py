@@ -58,7 +58,8 @@ def parse_file(text: str, tables: Mapping[str, Any], source: str, folder: Path |
         document = tables_of(text)
         if folder is not None:
             # A bundle's learner is imported only where the bundle may run.
-            open_modules(folder, {**document, "learner": None} if document.get("code") else document)
+            importable_tables = {**document, "learner": None} if document.get("code") else document
+            open_modules(folder, importable_tables)
     except ConfigError as error:
         raise PlanError([str(error)], source) from None
 
@@ -136,11 +137,11 @@ def _parse_learner(document: Mapping[str, Any], folder: Path | None, note: schem
     if "learner" not in document:
         return {"code": code}
 
-    given = document["learner"]
-    table = {"name": given} if isinstance(given, str) else given
+    name_or_table = document["learner"]
+    table = {"name": name_or_table} if isinstance(name_or_table, str) else name_or_table
     would_import_bundle = code and isinstance(table, Mapping) and table.get("name") not in ("script", "flower")
     if not would_import_bundle:
-        return {"code": code, "learner": schema.read(Learner, given, "learner", note)}
+        return {"code": code, "learner": schema.read(Learner, name_or_table, "learner", note)}
 
     try:
         return {"code": code, "learner": wrap_learner(table, Code(""))}  # the plan binds it to the bundle
@@ -164,6 +165,7 @@ def _parse_inputs(table: Any, folder: Path | None, note: schema.Note) -> dict[st
 
 
 def _parse_aggregation(tables: Any, note: schema.Note) -> Any:
+    """Return the pipeline of the ``[[aggregation]]`` tables, after checking the order of its stages."""
     if not isinstance(tables, list) or not tables:
         note("aggregation", "expected a list of stages: [[aggregation]] tables with a name each")
         return schema.MISSING
@@ -188,11 +190,13 @@ def _parse_stage(table: Any, location: str, note: schema.Note) -> Any:
 
 
 def _parse_data_spec(table: Any, folder: Path | None, note: schema.Note) -> Any:
+    """Return the ``[data]`` table with its partitioner built, and with the folder of its relative paths."""
     spec = schema.read(DataSpec, table, "data", note)
     if spec is schema.MISSING:
         return schema.MISSING
 
-    if bool(spec.source) == bool(spec.roles):
+    has_exactly_one = bool(spec.source) != bool(spec.roles)
+    if not has_exactly_one:
         note("data", "needs either source, or roles with a source each")
         return schema.MISSING
     if spec.sites and (spec.roles or spec.partition or spec.parties):

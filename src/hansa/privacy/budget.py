@@ -225,7 +225,7 @@ def _fit_rounds(budget: PrivacyBudget, aggregation: Aggregation[Any, Any], terms
         else:
             high = middle
 
-    if not low:
+    if low == 0:
         first = account(allowance.after(1), budget.delta)
         raise ConfigError(
             f"privacy: a single round spends {first.format()}, which exceeds the budget of {budget.epsilon:g}; remove the"
@@ -271,6 +271,7 @@ def _choose_aggregation(aggregation: Aggregation[Any, Any], terms: Terms) -> Agg
 
     secure: Aggregation[Any, Any] = registry.find("stages", "secure_sum")()
     try:
+        # The multiplier is a placeholder: only the presence of distributed noise matters for this check.
         secure.check(terms, before=[registry.find("stages", "skellam")(1.0)])
     except ConfigError:  # the cohort is too small or too large for secure aggregation
         return aggregation
@@ -281,9 +282,10 @@ def _choose_aggregation(aggregation: Aggregation[Any, Any], terms: Terms) -> Agg
 def _choose_sampling(protocol: Protocol, aggregation: Aggregation[Any, Any], population: int) -> Protocol:
     """Replace uniform sampling by the scheme that needs the least noise."""
     terms = protocol.terms()
-    is_sampled = terms.sampling == "uniform" and (terms.cohort or population) < population
-    if not is_sampled:
+    samples_a_subset = terms.sampling == "uniform" and (terms.cohort or population) < population
+    if not samples_a_subset:
         return protocol
+
     sampling = registry.find("samplings", "round_robin" if aggregation.is_secure else "poisson")()
     return replace(protocol, sampling=sampling)  # type: ignore[type-var]
 
@@ -296,6 +298,7 @@ def _add_calibrated_noise(
     Raises:
         ConfigError: calibration fails, or the stages are incompatible with noise.
     """
+    # Weights by examples would let a large party exceed the sensitivity for which the noise is calibrated.
     make_mean = registry.find("stages", "mean")
     parts = [make_mean("uniform") if part == make_mean() else part for part in stages(aggregation)]
 
@@ -307,7 +310,8 @@ def _add_calibrated_noise(
     aggregator_index = next(index for index, part in enumerate(parts) if isinstance(part, Aggregation))
     noise_index = aggregator_index if aggregation.is_secure else aggregator_index + 1
     parts.insert(noise_index, make_noise(_round_up(multiplier)))
-    if Pipeline(tuple(parts)).bound is None:
+    has_clipping = Pipeline(tuple(parts)).bound is not None
+    if not has_clipping:
         parts.insert(0, registry.find("stages", "clip")(_DEFAULT_CLIP_NORM))
 
     try:
@@ -324,6 +328,7 @@ def _choose_noise(
     if aggregation.is_secure:
         noise = _make_rdp_skellam if published_only else registry.find("stages", "skellam")
     else:
+        # If a party's turns are several rounds apart, noise that is correlated across rounds (DP-FTRL) needs less.
         separation = terms.separation(population)
         noise = _make_blt_factory(separation) if separation > 1 else registry.find("stages", "gaussian")
     return noise

@@ -200,18 +200,16 @@ def compose(claim: DPClaim, ancestors: Sequence[Ancestor], fingerprints: Collect
     voided_by = list[str]()
     not_covered = list[str]()
     for ancestor in ancestors:
-        bounds = _convert_all(ancestor.claims or (), target)
-        if bounds:
-            tightest = min(bounds, key=lambda candidate: bounds[candidate])
-            epsilon, _ = bounds[tightest]
-            if math.isfinite(epsilon):
-                claims.append(tightest)
+        tightest = _find_tightest_claim(ancestor, target)
+        if tightest is not None:
+            if math.isfinite(tightest.epsilon):
+                claims.append(tightest.claim)
                 composed.append(ancestor.name)
             else:
                 not_covered.append(f"{ancestor.name} (epsilon unknown)")
         elif ancestor.claims is None:
             not_covered.append(f"{ancestor.name} (origin unknown)")
-        elif set(ancestor.fingerprints).isdisjoint(fingerprints):
+        elif set(ancestor.fingerprints).isdisjoint(fingerprints):  # it used other data
             not_covered.append(f"{ancestor.name} (no such guarantee)")
         else:
             voided_by.append(ancestor.name)
@@ -274,14 +272,22 @@ def _compose_gaussian(releases: Sequence[GaussianReleases], losses: Sequence[Pri
     return PrivacyLoss(epsilon, delta, replace_epsilon)
 
 
-def _convert_all(claims: Iterable[DPClaim], target: Relation) -> dict[DPClaim, tuple[float, float]]:
-    """Return the claims that imply a guarantee under ``target``, each with that (epsilon, delta)."""
-    bounds = {}
-    for claim in claims:
+class _ConvertedClaim(NamedTuple):
+    """A claim, with the guarantee that it implies under another relation."""
+
+    claim: DPClaim
+    epsilon: float
+    delta: float
+
+
+def _find_tightest_claim(ancestor: Ancestor, target: Relation) -> _ConvertedClaim | None:
+    """Return the ancestor's claim with the smallest epsilon under ``target``; None if none implies a guarantee."""
+    converted = []
+    for claim in ancestor.claims or ():
         bound = _convert(claim, target)
         if bound is not None:
-            bounds[claim] = bound
-    return bounds
+            converted.append(_ConvertedClaim(claim, *bound))
+    return min(converted, key=lambda candidate: (candidate.epsilon, candidate.delta), default=None)
 
 
 def _convert(claim: DPClaim, target: Relation) -> tuple[float, float] | None:

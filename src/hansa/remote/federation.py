@@ -195,9 +195,9 @@ class Federation:
                 join_timeout=join_timeout,
                 roles=roles,
             )
-            texts = check_source(credentials, source) if check else list_plan_warnings(source)
-            for text in texts:
-                warnings.warn(text, stacklevel=2)
+            plan_warnings = check_source(credentials, source) if check else list_plan_warnings(source)
+            for plan_warning in plan_warnings:
+                warnings.warn(plan_warning, stacklevel=2)
 
             run = submit_source(credentials, source, build_model, notify)
 
@@ -235,8 +235,8 @@ class Federation:
         protocol = Analysis(query=query, record_level_dp=record_level_dp, min_rows=min_rows)
         plan = Plan(
             protocol,
-            aggregation=aggregation or clip(1.0) | secure_sum(),
-            name=get_former_class_name(type(query)).lower(),
+            aggregation=aggregation or (clip(1.0) | secure_sum()),
+            name=get_former_class_name(type(query)).lower(),  # the name enters the digest, so it ignores renames
         )
         try:
             job = self.submit(plan, data, **options)

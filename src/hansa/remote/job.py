@@ -143,6 +143,7 @@ class Job:
     ) -> None:
         """Pass the run's events to the trackers, the progress display and ``on_event``, until the run ends."""
         credentials = self._credentials
+        # A node may not stream events. It polls, unless the caller asks for them and so should see the hub's refusal.
         if credentials.identity.kind == "node" and not (trackers or on_event):
             self._poll(timeout)
             return
@@ -193,12 +194,7 @@ class Job:
         try:
             fetched = download(self._home, credentials, view.run, target, warn)
 
-            # Some results never leave the nodes, so the run says where they are.
-            located = locate_results(credentials, view.run) if view.status == "completed" else ()
-            elsewhere = [printable(sentence, 1000) for sentence in describe_remainder(located, view.run, fetched.here)]
-            if joint_prediction.is_split_model(located):
-                elsewhere.append("Job.predict(NAME) predicts the rows that the guest binds as NAME")
-
+            elsewhere = _describe_other_results(credentials, view, fetched.here)
             saved = read_run(target.absolute(), trust_code=self._trust_code)
             run = RemoteRun(view, saved, fetched=fetched, elsewhere=elsewhere, is_kept=scratch is None, plan=self._plan)
         except BaseException:
@@ -270,6 +266,15 @@ class Job:
 
     def _repr_html_(self) -> str:
         return render_table(HEADS, [self.to_row()])
+
+
+def _describe_other_results(credentials: Credentials, view: api.RunView, node: str) -> list[str]:
+    """Return sentences on the results that never leave the nodes, apart from those that were read on ``node``."""
+    located = locate_results(credentials, view.run) if view.status == "completed" else ()
+    sentences = [printable(sentence, 1000) for sentence in describe_remainder(located, view.run, node)]
+    if joint_prediction.is_split_model(located):
+        sentences.append("Job.predict(NAME) predicts the rows that the guest binds as NAME")
+    return sentences
 
 
 @final

@@ -129,9 +129,9 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
     """
     if isinstance(given, Plan):
         table = _to_tables(given)
-        label = "the plan"
         apply_overrides(table, overrides)
         text = plans.to_toml(table)
+        label = "the plan"
         folder = (given.data and given.data.folder) or Path()
         name = ""
     else:
@@ -147,6 +147,7 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
     plan = None
     other_tables: dict[str, Any] = {}
     missing = None
+    # The simulation settings matter only to a bundle, whose initial model is built with their programs.
     extra_schemas = {"simulation": Simulation} if table.get("code") else {}
     try:
         plan, other_tables = plans.parse(text, extra_schemas, label, folder)
@@ -161,7 +162,7 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
     if isinstance(given, Plan) and plan is not None and plan.code and plan.code == given.code:
         plan = replace(plan, bundle=given.bundle)
 
-    schema.read(dict[str, str], table.get("inputs", {}), "inputs", reject)
+    schema.read(dict[str, str], table.get("inputs", {}), "inputs", reject)  # `pack` reads them even of an unparsed plan
     return PlanSource(
         text=text,
         table=table,
@@ -237,23 +238,28 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
 
     plan = source.plan
     inputs = dict(source.table.get("inputs", {}))
-    bundled: dict[str, Path] = {}
+    bundle_upload: dict[str, Path] = {}
     if plan and scratch:
+        initial_model = None
         if plan.code:
-            bundled = _write_bundle(plan, source.settings, scratch, notify)
-            if "model" in bundled:
-                inputs["model"] = f"file:{bundled.pop('model')}"
+            bundle_upload = {UPLOAD: _write_bundle(plan, scratch, notify)}
+            if _needs_bundle_model(plan):
+                initial_model = scratch / "initial.safetensors"
+                notify("building the initial model")
+                save_bundle_model(plan, source.settings, initial_model)
         elif "model" not in inputs and _builds_model_here(plan, build_model):
-            notify("building the initial model")
             initial_model = scratch / "initial.safetensors"
+            notify("building the initial model")
             save_initial_model(plan, source.label, initial_model)
+
+        if initial_model is not None:
             inputs["model"] = f"file:{initial_model}"
 
-    inputs, files = replace_files_by_digest(inputs, source.folder)
-    for path in files.values():
+    inputs, model_files = replace_files_by_digest(inputs, source.folder)
+    for path in model_files.values():
         model_file.load_initial_model(path)  # this rejects an invalid file before it is uploaded
 
-    return _format_for_hub(source, inputs if files else None), files | bundled
+    return _format_for_hub(source, inputs if model_files else None), model_files | bundle_upload
 
 
 def _builds_model_here(plan: Plan, build_model: bool) -> bool:
@@ -278,20 +284,19 @@ def _format_for_hub(source: PlanSource, inputs: Mapping[str, str] | None) -> str
     return source.text if canonical == source.table else plans.to_toml(canonical)
 
 
-def _write_bundle(plan: Plan, settings: Simulation, scratch: Path, notify: Notify) -> dict[str, Path]:
-    """List a plan's bundle, and write it and the initial model that it builds. Return the files by upload name."""
+def _write_bundle(plan: Plan, scratch: Path, notify: Notify) -> Path:
+    """List a plan's bundle for the user, write it into ``scratch``, and return its file."""
     if plan.bundle is None:
         raise ConfigError("the plan has only the digest of its code bundle; name the folder with --code")
 
     notify("\n".join(describe_bundle(plan.bundle)))
-    files = {UPLOAD: scratch / "code.bundle"}
-    files[UPLOAD].write_bytes(plan.bundle.encoded)
+    path = scratch / "code.bundle"
+    path.write_bytes(plan.bundle.encoded)
+    return path
 
+
+def _needs_bundle_model(plan: Plan) -> bool:
+    """Return whether a plan's bundle must build its initial model, or convert the model file that it names."""
     # Only a wrapped learner converts a model file; a script or a Flower app takes it as it is.
     needs_conversion = "model" in plan.files and hasattr(plan.learner, "table")
-    if "model" not in plan.inputs or needs_conversion:
-        notify("building the initial model")
-        files["model"] = scratch / "initial.safetensors"
-        save_bundle_model(plan, settings, files["model"])
-
-    return files
+    return "model" not in plan.inputs or needs_conversion

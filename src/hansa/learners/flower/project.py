@@ -118,36 +118,30 @@ def import_project(
             f"the number of parties (num-supernodes) must be a positive integer, not {declared_parties!r}"
         )
 
-    count = declared_parties or _DEFAULT_PARTIES
-    node_config = {"partition-id": 0, "num-partitions": count}
-    request = {**components, "run_config": run_config, "parties": count, "node_config": node_config}
+    # Run the ServerApp to learn its strategy and its initial model.
+    n_parties = declared_parties or _DEFAULT_PARTIES
+    node_config = {"partition-id": 0, "num-partitions": n_parties}
+    request = {**components, "run_config": run_config, "parties": n_parties, "node_config": node_config}
     start, arrays = _run_probe(folder, request, python or sys.executable)
 
     notes = []
     if declared_parties is None:
-        count = _count_required_parties(start)
+        n_parties = _count_required_parties(start)
         notes.append(
-            f"the project sets no num-supernodes, so the plan has the strategy's minimum of {count}; see --parties"
+            f"the project sets no num-supernodes, so the plan has the strategy's minimum of {n_parties}; see --parties"
         )
 
-    tables = map_strategy(start, count, ignore_overrides)
+    # Translate what it found into the plan's tables.
+    tables = map_strategy(start, n_parties, ignore_overrides)
     notes += _list_array_notes(start, arrays)
 
     client_app = components["clientapp"]
-    learner: dict[str, Any] = {"name": "flower"}
-    if python:
-        learner["program"] = PROGRAM
-    else:
-        learner["app"] = client_app
-    if run_config:
-        learner["run_config"] = run_config
-
     plan = {
         "name": str(subtable(pyproject, "project").get("name") or folder.resolve().name),
         "protocol": tables.protocol,
-        "learner": learner | tables.learner,
+        "learner": _make_learner_table(client_app, run_config, as_program=bool(python)) | tables.learner,
         "aggregation": tables.stages,
-        "data": {"source": "site:", "parties": count},
+        "data": {"source": "site:", "parties": n_parties},
     }
     params = pack_arrays(arrays, declared=start.roles or {}, overrides={})
 
@@ -158,6 +152,18 @@ def import_project(
         params=params,
         notes=tuple(dict.fromkeys([*tables.notes, *notes])),
     )
+
+
+def _make_learner_table(client_app: str, run_config: Mapping[str, Any], as_program: bool) -> dict[str, Any]:
+    """Return the settings of ``[learner]`` that come from the project, and not from its strategy."""
+    learner: dict[str, Any] = {"name": "flower"}
+    if as_program:
+        learner["program"] = PROGRAM
+    else:
+        learner["app"] = client_app
+    if run_config:
+        learner["run_config"] = run_config
+    return learner
 
 
 def _count_required_parties(start: Start) -> int:
@@ -254,7 +260,11 @@ def _read_num_supernodes(flwr: Mapping[str, Any]) -> Any:
 
 
 def _run_probe(folder: Path, request: Mapping[str, Any], python: str) -> tuple[Start, dict[str, Array]]:
-    """Run the ``ServerApp`` until it starts its strategy; return that start and the initial arrays."""
+    """Run the ``ServerApp`` until it starts its strategy; return that start and the initial arrays.
+
+    The two processes exchange files in a temporary folder. The probe leaves no result file if the app fails, and an
+    empty result if the app ends without starting a strategy.
+    """
     with tempfile.TemporaryDirectory(prefix="hansa-") as exchange:
         Path(exchange, "request.json").write_text(json.dumps(request), encoding="utf-8")
         stderr = _run_probe_script(folder, exchange, python)
