@@ -38,7 +38,7 @@ _PUBLIC_SIZES: Final = (
     " means zeroing its gradient (zero-out adjacency)"
 )
 _EXPERIMENTER_METRICS: Final = (
-    "test metrics, and the best round or early stop that they select: a simulation computes them exactly from the"
+    f"{phrases.TEST_METRICS}, and the best round or early stop that they select: a simulation computes them exactly from the"
     " clients' held-out rows, as the experimenter's view; nodes (0.3.0 or later) report none, and a hub uses its own"
     " test set"
 )

@@ -93,7 +93,7 @@ def describe_visibility(plan: Plan, stages: Sequence[Any], claims: Sequence[DPCl
         return view
 
     if claims and not has_central_noise:
-        return f"{_SEES_UPDATES}, after its sender has added the noise"
+        return f"{_SEES_UPDATES}, {phrases.SENDER_ADDS_NOISE}"
     return view
 
 
@@ -115,7 +115,7 @@ def _describe_aggregator_view(plan: Plan, stages: Sequence[Any]) -> str:
     if plan.protocol.exposes:  # the protocol reveals something about single parties, whatever the aggregation
         view = plan.protocol.exposes
     elif stages and plan.aggregation.is_secure:
-        view = "no party sees a single update"
+        view = phrases.HIDES_UPDATES
     else:
         view = f"{_SEES_UPDATES} and is trusted"
 

@@ -418,7 +418,7 @@ def _flag_toy_keys(result: Statement, plan: Plan) -> Statement:
     if level != "toy":
         return result
 
-    guarantee = f"{phrases.NO_GUARANTEE}. With toy keys the encryption protects nothing"
+    guarantee = f"{phrases.TOY_KEYS} the encryption protects nothing"
     if plan.protocol.promise:
         guarantee += f". {plan.protocol.promise}"
 

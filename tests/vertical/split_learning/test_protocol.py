@@ -29,8 +29,7 @@ from hansa.vertical.engine.randomized_response import randomize_labels
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
 from hansa.vertical.split_learning.label_protection import max_norm
-from hansa.vertical.split_learning.protocol import Representation, Slopes
-from hansa.vertical.split_learning.side import shuffle_batches
+from hansa.vertical.split_learning.protocol import Representation, Slopes, shuffle_batches
 from hansa.vertical.split_learning.steps import bottom_gradient, protect_embeddings
 
 COLUMNS = {"guest": slice(0, 1), "shop": slice(1, 3), "phone": slice(3, 4)}

@@ -15,8 +15,7 @@ from hansa.core.protocol import View
 from hansa.core.tensor import Array
 from hansa.vertical.engine.masked_scores import HostScores, unmask_sum
 from hansa.vertical.split_learning.messages import Representation, Slopes
-from hansa.vertical.split_learning.protocol import NetworkPart
-from hansa.vertical.split_learning.side import shuffle_batches
+from hansa.vertical.split_learning.protocol import NetworkPart, shuffle_batches
 
 
 def observed_gradients(view: View, part: NetworkPart, *, epoch: int | None = None) -> list[tuple[Array, Array]]:

@@ -148,13 +148,7 @@ def _read_undated(pem: bytes, authority_pem: bytes) -> Certificate:
     """Implement :func:`read_undated`. Cached, because the hub checks a party's certificate on every message."""
     anchor = read_anchor(authority_pem)
     parsed = _parse(pem)
-    try:
-        parsed.verify_directly_issued_by(anchor.certificate)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
-        raise IdentityError(
-            f"certificate not issued by the CA of federation '{anchor.federation}'; it is corrupt or belongs to "
-            "another federation"
-        ) from None
+    _require_issuer(parsed, anchor)
 
     try:
         tls = require_p256(parsed.public_key())
@@ -188,6 +182,17 @@ def _read_undated(pem: bytes, authority_pem: bytes) -> Certificate:
         tls=public_der(tls),
         pem=_pem(parsed),
     )
+
+
+def _require_issuer(parsed: x509.Certificate, anchor: Anchor) -> None:
+    """Check that the CA has signed a certificate."""
+    try:
+        parsed.verify_directly_issued_by(anchor.certificate)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        raise IdentityError(
+            f"certificate not issued by the CA of federation '{anchor.federation}'; it is corrupt or belongs to "
+            "another federation"
+        ) from None
 
 
 def read_anchor(pem: bytes) -> Anchor:
@@ -291,8 +296,9 @@ def _parse(pem: bytes) -> x509.Certificate:
             "expected exactly one certificate in PEM; chains are not accepted, because the CA issues directly"
         )
 
+    ((_, block),) = blocks
     try:
-        parsed = x509.load_pem_x509_certificate(blocks[0][1])
+        parsed = x509.load_pem_x509_certificate(block)
         version = parsed.version
         algorithm = parsed.signature_algorithm_oid
     except PARSE_ERRORS:

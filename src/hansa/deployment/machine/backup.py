@@ -167,12 +167,10 @@ def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
         sources[database] = staged / database
         blob_sizes = _stage_database(home, store, sources[database])
 
-    # Copy the cosigned and signed heads before the log, so that the copied log covers them even if it grows. The cosigned
-    # ones are sorted first, and audit.head precedes audit.log by its name.
-    for name in sorted(_list_files(home, kind), key=lambda name: (not name.startswith(COSIGNED), name)):
+    for name in sorted(_list_files(home, kind), key=_get_copy_order):
         if name.startswith("spool/") or name in DATABASES.values():
             continue
-        sources[name] = staged / name.replace("/", "~")
+        sources[name] = staged / name.replace("/", "~")  # the staging folder is flat
         _copy(home / name, sources[name], whole_lines=name == LOG_FILE, locked=name == HEAD_FILE)
 
     # Results are read in place; `_write_archive` fails if one changes meanwhile.
@@ -183,6 +181,15 @@ def _stage_files(home: Path, staged: Path, kind: str) -> dict[str, Path]:
         sources[f"spool/{blob}"] = path
 
     return sources
+
+
+def _get_copy_order(name: str) -> tuple[int, str]:
+    """Return the sort key that puts the audit log's heads before the log, which then covers them even if it grows.
+
+    The cosigned heads come first. The signed one, ``audit.head``, precedes ``audit.log`` by its name.
+    """
+    rank = 0 if name.startswith(COSIGNED) else 1
+    return rank, name
 
 
 def _stage_database(home: Path, store: Store, target: Path) -> dict[str, int]:
@@ -197,7 +204,8 @@ def _stage_database(home: Path, store: Store, target: Path) -> dict[str, int]:
 
     blob_sizes = list_referenced_blobs(target)
     if store.object_store_url:
-        keys = Credentials.load(home, 0.0, even_expired=True).sealing
+        any_time = 0.0  # expired credentials are accepted, and only their keys are needed
+        keys = Credentials.load(home, any_time, even_expired=True).sealing
         replicas = open_replicas(store.object_store_url, epoch_of(target), keys)
         Spool(home / "spool", copies=replicas).fetch(blob_sizes)
     return blob_sizes

@@ -154,7 +154,7 @@ class ActiveRuns:
         revoked = self._runs.recalled(run)
         for party, host in spec.hosts.items():
             if host in revoked:
-                self._supervisor.excuse(run, party)
+                self._supervisor.excuse(run, party)  # the programs continue without it
 
         self._connect_to_peers(offer, start)
         self._schedule_timeout(spec)
@@ -177,8 +177,9 @@ class ActiveRuns:
             self._budgets.begin(offer, start, described.summary)
 
         self._sealed_channel.pin(offer.run, offer.certificates, self._runs.recalled(offer.run))
-        bound_plan = offer.digest if versions.required_protocol(described) > 1 else ""
-        self._sealed_channel.bind(offer.run, start.epochs, plan=bound_plan)
+        # The envelopes of wire protocol 1 lack the plan's digest, so it is bound only if no such node can take part.
+        may_have_old_nodes = versions.required_protocol(described) == 1
+        self._sealed_channel.bind(offer.run, start.epochs, plan="" if may_have_old_nodes else offer.digest)
 
     def _check_policy(self, offer: Offer, start: Start, described: Described) -> None:
         """Raise a ``HansaError`` if the current settings do not allow a started run."""
@@ -200,7 +201,7 @@ class ActiveRuns:
             data=self.serialize_binding(offer, described.codebook),
             shape=start.shape,
             vouched=described.vouched,
-            inputs=self._inputs(offer),
+            inputs=self._find_input_runs(offer),
             code=importable(select_policy(self._settings(), offer, described)),
             withdraws=Withdraw.tag in described.classes,
             counted=self._name if self._budgets.counts(offer.run) else "",
@@ -243,7 +244,7 @@ class ActiveRuns:
                 self.end(End(run, active_run.spec.attempt, "failed", packets.sentence(str(error))))
                 self._on_slot_freed()
 
-    def _inputs(self, offer: Offer) -> dict[str, tuple[str, str]]:
+    def _find_input_runs(self, offer: Offer) -> dict[str, tuple[str, str]]:
         """Return the ID and plan of each earlier run that an offer uses as input, limited to the same submitter's runs."""
         input_offers = {name: self._runs.offer(run) for name, run in offer.inputs.items() if self._runs.state(run)}
         return {
@@ -255,15 +256,18 @@ class ActiveRuns:
     def end(self, end: End) -> None:
         """Stop this node's programs in a run that has ended or continues without this node."""
         run = end.run
-        stopped = self._supervisor.end(run)
+        is_completed = end.status == "completed"
 
-        if end.status == "completed":
-            self._spawn(self._supervisor.discard_state(run, stopped))
+        # The workers stop in the background. A failed or stopped run may be resumed, so its state stays until the node
+        # forgets the run.
+        workers_stopped = self._supervisor.end(run)
+        if is_completed:
+            self._spawn(self._supervisor.discard_state(run, workers_stopped))
         else:
-            # A failed or stopped run may be resumed, so its state stays until the node forgets the run.
-            self._spawn(stopped)
+            self._spawn(workers_stopped)
 
-        if self._active.pop(run, None) is not None:
+        was_active = self._active.pop(run, None) is not None
+        if was_active:
             self.on_finish(end)
 
         self._sealed_channel.forget(run)
@@ -278,7 +282,7 @@ class ActiveRuns:
         self._drop(run)
         self._direct_links.forget(run)
 
-        if end.status == "completed":
+        if is_completed:
             self._journal.complete(run)
         else:
             self._journal.rewind(run)
@@ -360,7 +364,7 @@ class ActiveRuns:
     def _time_out(self, spec: RunSpec) -> None:
         """End a run that exceeded the node's time limit. The hub might never end it, and other runs need its slot."""
         cause = f"the run exceeded this node's time limit of {self._settings().limits.max_run_time:g} s ([limits] max_run_time)"
-        failed = Failed("Overdue", cause, "", 0.0)
+        failed = Failed(kind="Overdue", what=cause, traceback="", time=0.0)
         for party, host in spec.hosts.items():
             if host == self._name:
                 self._egress.trouble(spec, party, failed, fatal=True)

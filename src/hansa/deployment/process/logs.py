@@ -42,11 +42,14 @@ Value: TypeAlias = str | int | float | bool | bytes | PurePath | BaseException |
 field.
 """
 
+_Scalar: TypeAlias = str | int | float | bool
+"""A field's value in a record, after :func:`_to_scalar`."""
+
 _LEVELS: Final[Mapping[Level, int]] = {"debug": 10, "info": 20, "warning": 30, "error": 40}
-_NAMES: Final[Mapping[int, str]] = {10: "debug", 20: "info", 30: "warning", 40: "error", 50: "error"}
+_LEVEL_NAMES: Final[Mapping[int, str]] = {10: "debug", 20: "info", 30: "warning", 40: "error", 50: "error"}
 _LEADING_FIELDS: Final = ("run", "round", "party", "peer")
 _RESERVED_FIELDS: Final = frozenset({"time", "level", "log", "event"})
-_SECRET: Final = frozenset(
+_SECRET_WORDS: Final = frozenset(
     (
         "token",
         "tokens",
@@ -66,7 +69,7 @@ _SECRET: Final = frozenset(
         "cookie",
     )
 )
-_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,39}", re.ASCII)
+_FIELD_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,39}", re.ASCII)
 _BARE: Final = re.compile(r"[^\s\"=\\]+")
 """Matches a value that needs no quotes in the text format."""
 _ROOT: Final = "hansa"
@@ -96,7 +99,7 @@ class Log:
 
     def bind(self, **fields: Value) -> Log:
         """Return the same log with these fields in every record, in place of earlier ones of the same name."""
-        _check(fields)
+        _check_field_names(fields)
         return Log(self.name, tuple({**dict(self.fields), **fields}.items()))
 
     def debug(self, event: str, /, **fields: Value) -> None:
@@ -122,7 +125,7 @@ class Log:
 
     def _write(self, level: Level, event: str, fields: Mapping[str, Value], trace: str = "") -> None:
         """Emit a record with the bound and the given fields, without those that are None, and the usual ones first."""
-        _check(fields)
+        _check_field_names(fields)
         logger = logging.getLogger(f"{_ROOT}.{self.name}")
         if not logger.isEnabledFor(_LEVELS[level]):
             return
@@ -191,7 +194,7 @@ def _rate_limit_filter(clock: Callable[[], float]) -> Callable[[logging.LogRecor
     rates = Rates(MAX_LINES_PER_MINUTE, clock)
 
     def allow(record: logging.LogRecord) -> bool:
-        fields: dict[str, str | int | float | bool] = record.__dict__.get("fields") or {}
+        fields: dict[str, _Scalar] = record.__dict__.get("fields") or {}
         source = fields.get("peer") or fields.get("address")
         if source is None:
             return True
@@ -218,18 +221,18 @@ def _redact(text: str) -> str:
     return "(PEM block redacted)" if "-----BEGIN" in text else hide_url_secrets(text)
 
 
-def _check(fields: Mapping[str, Value]) -> None:
+def _check_field_names(fields: Mapping[str, Value]) -> None:
     """Raise ``ValueError`` for a field name that is malformed or reserved, or that has a word such as "token"."""
     for name in fields:
-        if not _NAME.fullmatch(name) or name in _RESERVED_FIELDS or name == "traceback":
+        if not _FIELD_NAME.fullmatch(name) or name in _RESERVED_FIELDS or name == "traceback":
             raise ValueError(
                 f"invalid log field name {name[:60]!r}: use lower-case letters, and none of {sorted(_RESERVED_FIELDS)}"
             )
-        if _SECRET.intersection(name.split("_")):
+        if _SECRET_WORDS.intersection(name.split("_")):
             raise ValueError(f"log field {name!r} is named like a secret; log a fingerprint or nothing")
 
 
-def _to_scalar(value: Value) -> str | int | float | bool:
+def _to_scalar(value: Value) -> _Scalar:
     """Convert a value to a length-limited scalar, without ever calling an object's ``repr``."""
     if isinstance(value, bool):
         return value
@@ -257,7 +260,7 @@ def _truncate(text: str) -> str:
     return f"{text[:LONGEST]}...(+{len(text) - LONGEST})"
 
 
-def _fields_of(record: logging.LogRecord) -> tuple[str, str, dict[str, str | int | float | bool]]:
+def _fields_of(record: logging.LogRecord) -> tuple[str, str, dict[str, _Scalar]]:
     """Return a record's logger name, event and fields; for a library's record, its message and exception."""
     fields = record.__dict__.get("fields")
     name = record.name.removeprefix(f"{_ROOT}.")
@@ -265,7 +268,7 @@ def _fields_of(record: logging.LogRecord) -> tuple[str, str, dict[str, str | int
         return name, record.getMessage(), fields
 
     error = record.exc_info[1] if record.exc_info else None
-    error_fields: dict[str, str | int | float | bool] = {}
+    error_fields: dict[str, _Scalar] = {}
     if error is not None:
         error_fields["error"] = _to_scalar(error)
         error_fields["traceback"] = _safe_tail("".join(traceback.format_exception(error)))
@@ -280,7 +283,7 @@ def _time(record: logging.LogRecord) -> str:
     return f"{seconds}.{millis % 1000:03d}Z"
 
 
-def _format_value(value: str | int | float | bool, max_length: int) -> str:
+def _format_value(value: _Scalar, max_length: int) -> str:
     """Return a value for the text format, quoted and escaped if it could otherwise be mistaken for further fields."""
     if isinstance(value, bool):
         return "yes" if value else "no"
@@ -304,7 +307,7 @@ class _Text(logging.Formatter):
         fields = "".join(
             f" {field}={_format_value(value, 4 * MAX_TRACEBACK_LENGTH)}" for field, value in values.items()
         )
-        level = _NAMES.get(record.levelno, "info")
+        level = _LEVEL_NAMES.get(record.levelno, "info")
 
         return f"{_time(record)} {level:<7} {printable(name)}: {shown}{fields}"
 
@@ -315,7 +318,7 @@ class _Json(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         name, event, values = _fields_of(record)
-        level = _NAMES.get(record.levelno, "info")
+        level = _LEVEL_NAMES.get(record.levelno, "info")
         line = {"time": _time(record), "level": level, "log": name, "event": _truncate(event), **values}
 
         # Lone surrogates, such as those of an undecodable file name, are not valid Unicode.

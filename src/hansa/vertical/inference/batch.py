@@ -56,9 +56,7 @@ from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.model import GuestTrees, OwnSplits
 from hansa.vertical.split_learning.messages import Representation
-from hansa.vertical.split_learning.protocol import NetworkPart
-from hansa.vertical.split_learning.side import Side
-from hansa.vertical.split_learning.steps import predict_top
+from hansa.vertical.split_learning.protocol import NetworkPart, Side, predict_top
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. For trees, the guest sees the direction of each of its rows at every host split, which"

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final, Literal, Protocol
 
 import numpy as np
 
 from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
+from hansa.crypto.he.additive import Level
 from hansa.crypto.mpc.beaver import sum_shares
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.linear.design import (
@@ -37,11 +38,29 @@ from hansa.vertical.linear.mpc_messages import (
 )
 from hansa.vertical.linear.mpc_sgd import SharedSGD
 
-if TYPE_CHECKING:
-    from hansa.vertical.linear.mpc_regression import MPCRegression
-
 SCHEME: Final = "okamoto-uchiyama"
 """The scheme for triple generation. Only a key's owner sees what it decrypts, so the faster scheme is safe here."""
+
+
+class PassSettings(Protocol):
+    """The settings of :class:`~hansa.vertical.MPCRegression` that determine its passes."""
+
+    @property
+    def family(self) -> Literal["linear", "logistic", "poisson"]: ...
+    @property
+    def classes(self) -> int: ...
+    @property
+    def epochs(self) -> int: ...
+    @property
+    def batch_size(self) -> int: ...
+    @property
+    def l1(self) -> float: ...
+    @property
+    def l2(self) -> float: ...
+    @property
+    def encryption(self) -> Level | None: ...
+    @property
+    def deadline(self) -> float: ...
 
 
 @dataclass
@@ -56,7 +75,7 @@ class Session:
         deal: with a dealer, the id of the current pass's randomness, which the parties' messages carry.
     """
 
-    protocol: MPCRegression
+    protocol: PassSettings
     me: Party
     rows: int
     response: Response | None
@@ -123,7 +142,7 @@ def list_owners(me: Party) -> list[str]:
     return [*me.roster["guest"], *me.roster["host"]]
 
 
-def _make_epoch(protocol: MPCRegression, owners: Sequence[str], task: DealerTask) -> EpochParams:
+def _make_epoch(protocol: PassSettings, owners: Sequence[str], task: DealerTask) -> EpochParams:
     """Return the parameters of a pass over the rows. Those after the last epoch calibrate, and have no penalties."""
     batches = split_batches(task.rows, protocol.batch_size, columns=0)
     is_training = task.round <= count_passes(protocol)
@@ -140,17 +159,17 @@ def _make_epoch(protocol: MPCRegression, owners: Sequence[str], task: DealerTask
     )
 
 
-def _count_models(protocol: MPCRegression) -> int:
+def _count_models(protocol: PassSettings) -> int:
     """Return the number of one-vs-rest models."""
     return 1 if protocol.classes == 2 else protocol.classes
 
 
-def count_passes(protocol: MPCRegression) -> int:
+def count_passes(protocol: PassSettings) -> int:
     """Return the number of training passes: one-vs-rest models take turns in each epoch."""
     return protocol.epochs * _count_models(protocol)
 
 
-async def run_dealer(protocol: MPCRegression, me: Party) -> None:
+async def run_dealer(protocol: PassSettings, me: Party) -> None:
     """Run the dealer: send every party its correlated randomness for one epoch."""
     _, task = await me.recv(DealerTask, within=None)
     owners = list_owners(me)
@@ -167,7 +186,7 @@ def split_by_party(shares: Array, columns: Sequence[int]) -> list[Array]:
     return np.split(shares, np.cumsum(columns)[:-1], axis=-1)
 
 
-async def _generate_triples(protocol: MPCRegression, me: Party, descent: EpochParams) -> list[EpochRandomness]:
+async def _generate_triples(protocol: PassSettings, me: Party, descent: EpochParams) -> list[EpochRandomness]:
     """Generate triples with the other party, for this pass and as many later ones as fit in a plaintext."""
     assert protocol.encryption is not None
     (other,) = (name for name in descent.columns if name != me.name)
@@ -195,7 +214,7 @@ async def _generate_triples(protocol: MPCRegression, me: Party, descent: EpochPa
     return await me.compute(generator.numbers, _read_ciphertexts(response))
 
 
-def _find_last_pass(protocol: MPCRegression, first: int, max_passes: int) -> int:
+def _find_last_pass(protocol: PassSettings, first: int, max_passes: int) -> int:
     """Return the last pass of a batch of triples. No batch holds both training and calibration passes."""
     models = _count_models(protocol)
     end = count_passes(protocol)

@@ -333,7 +333,7 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
 
     is_weighted = _read_rate_slot(part).is_weighted
     session = Session(protocol=protocol, me=me, rows=len(train), response=response, is_weighted=is_weighted)
-    part, last_checkpoint = await _descend(session, part, matrix, targets)
+    part, last_checkpoint = await _descend(protocol, session, part, matrix, targets)
     part, drift = await _open_weights(session, part)
     moments = await _probe(session, part, train) if protocol.family == "logistic" else None
 
@@ -406,17 +406,17 @@ def _join_shares(part: RegressionPart) -> tuple[Array, list[int]]:
 
 
 async def _descend(
-    session: Session, part: RegressionPart, matrix: Array, targets: Array | None
+    protocol: MPCRegression, session: Session, part: RegressionPart, matrix: Array, targets: Array | None
 ) -> tuple[RegressionPart, RegressionPart]:
     """Run the remaining epochs. Return the part with its final shares, and the last checkpoint.
 
     Args:
+        protocol: the plan's settings.
         session: this party's passes.
         part: its state, from :func:`_init_shares` or a checkpoint.
         matrix: its features in fixed point, shape (rows, features).
         targets: the guest's noisy targets, with a column for each model if there are several; None at a host.
     """
-    protocol = session.protocol
     me = session.me
     response = session.response
     last_checkpoint = part

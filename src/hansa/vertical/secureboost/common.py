@@ -1,29 +1,55 @@
-"""What the guest and the hosts of SecureBoost share: their binning, and the packing of rows and directions in messages."""
+"""What the guest and the hosts of SecureBoost share: the settings, the binning, and the packing of rows and bits."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import Protocol
 
 import numpy as np
 
 from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
+from hansa.crypto.he.additive import Level
+from hansa.crypto.he.schemes import Scheme
 from hansa.errors import MessageError
+from hansa.learners.boosting import GradientBoosting
 from hansa.learners.boosting.binning import Bins
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.training_schema import get_party_columns
+from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost.messages import (
     HostSplits,
     Leaves,
     Sides,
 )
-
-if TYPE_CHECKING:
-    from hansa.vertical.secureboost.protocol import SecureBoost
+from hansa.vertical.secureboost.ot_histograms import FilledBins
 
 
-def fit_bins(protocol: SecureBoost, me: Party, train: Aligned) -> Bins:
+class Settings(Protocol):
+    """What the programs read of :class:`~hansa.vertical.SecureBoost`, which documents each member."""
+
+    @property
+    def trees(self) -> GradientBoosting: ...
+    @property
+    def categorical(self) -> Mapping[str, tuple[int, ...]]: ...
+    @property
+    def label_epsilon(self) -> float | None: ...
+    @property
+    def bin_noise(self) -> float: ...
+    @property
+    def test(self) -> float: ...
+    @property
+    def align(self) -> PSI: ...
+    @property
+    def encryption(self) -> Scheme: ...
+    @property
+    def security_level(self) -> Level: ...
+    @property
+    def deadline(self) -> float: ...
+    def transfers(self, bins: FilledBins, rows: int, hosts: int) -> bool: ...
+
+
+def fit_bins(protocol: Settings, me: Party, train: Aligned) -> Bins:
     """Fit the bins of the party's features on the training rows."""
     return Bins.of(train.x, protocol.trees.max_bins, get_party_columns(me, protocol.categorical))
 

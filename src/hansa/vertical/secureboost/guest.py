@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import numpy as np
 
@@ -27,7 +27,7 @@ from hansa.vertical.engine.metrics import compute_metrics
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.psi.common_rows import common_rows
-from hansa.vertical.secureboost.common import fit_bins, pack_leaves, unpack_directions
+from hansa.vertical.secureboost.common import Settings, fit_bins, pack_leaves, unpack_directions
 from hansa.vertical.secureboost.he_backend import HEGuest
 from hansa.vertical.secureboost.messages import (
     BinSums,
@@ -42,13 +42,10 @@ from hansa.vertical.secureboost.model import GuestTrees, init_splits, init_trees
 from hansa.vertical.secureboost.ot_backend import OTGuest
 from hansa.vertical.secureboost.ot_histograms import FilledBins
 
-if TYPE_CHECKING:
-    from hansa.vertical.secureboost.protocol import SecureBoost
-
 M = TypeVar("M", bound=Message)
 
 
-async def run_guest(protocol: SecureBoost, me: Party) -> GuestTrees:
+async def run_guest(protocol: Settings, me: Party) -> GuestTrees:
     """Run the guest's program."""
     part = await resume_checkpoint(me, GuestTrees, protocol.deadline)
     if part is not None and part.own.done:
@@ -104,7 +101,7 @@ async def _report_round(me: Party, training: Training, part: GuestTrees, test: A
 
 
 async def _start_training(
-    protocol: SecureBoost, me: Party, part: GuestTrees | None, rows: Aligned, train: Aligned, n_test: int
+    protocol: Settings, me: Party, part: GuestTrees | None, rows: Aligned, train: Aligned, n_test: int
 ) -> tuple[GuestTrees, Training, list[int]]:
     """Set up boosting at the guest, from its checkpoint ``part`` or from scratch.
 
@@ -148,7 +145,7 @@ async def _start_training(
     return part, training, [len(flags) for flags in categorical]
 
 
-async def _receive_host_columns(protocol: SecureBoost, me: Party) -> list[HostColumns]:
+async def _receive_host_columns(protocol: Settings, me: Party) -> list[HostColumns]:
     """Receive and validate the feature layout of each host."""
     layouts = {}
     for host in me.roster["host"]:
@@ -176,7 +173,7 @@ def _check_columns(host: str, columns: HostColumns, bins: int) -> None:
 
 
 async def _setup_guest_backends(
-    protocol: SecureBoost, me: Party, n_train: int, filled: Mapping[str, FilledBins], outputs: int, part: GuestTrees
+    protocol: Settings, me: Party, n_train: int, filled: Mapping[str, FilledBins], outputs: int, part: GuestTrees
 ) -> list[HEGuest | OTGuest]:
     """Choose each host's backend, and set up the guest's side of the HE and OT backends that are in use.
 
@@ -227,7 +224,7 @@ class _GuestGrower:
     """
 
     me: Party
-    protocol: SecureBoost
+    protocol: Settings
     codes: Array
     widths: Sequence[int]
     outputs: int

@@ -6,8 +6,6 @@ and ``codes`` holds the bin index of each aligned row in each of its features.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import msgspec
 import numpy as np
 
@@ -21,7 +19,7 @@ from hansa.vertical.engine.receive import expect
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.secureboost.bin_noise import randomize_bins
-from hansa.vertical.secureboost.common import fit_bins, pack_directions, unpack_leaves
+from hansa.vertical.secureboost.common import Settings, fit_bins, pack_directions, unpack_leaves
 from hansa.vertical.secureboost.he_backend import HEHost
 from hansa.vertical.secureboost.messages import (
     Derivatives,
@@ -38,11 +36,8 @@ from hansa.vertical.secureboost.model import OwnSplits, init_splits
 from hansa.vertical.secureboost.ot_backend import OTHost
 from hansa.vertical.secureboost.ot_histograms import FilledBins
 
-if TYPE_CHECKING:
-    from hansa.vertical.secureboost.protocol import SecureBoost
 
-
-async def run_host(protocol: SecureBoost, me: Party) -> OwnSplits:
+async def run_host(protocol: Settings, me: Party) -> OwnSplits:
     """Run a host's program."""
     part = await resume_checkpoint(me, OwnSplits, protocol.deadline)
     if part is not None and part.done:
@@ -83,7 +78,7 @@ async def run_host(protocol: SecureBoost, me: Party) -> OwnSplits:
             last_checkpoint = part
 
 
-async def _bin_host_rows(protocol: SecureBoost, me: Party, part: OwnSplits, rows: Aligned, train: Aligned) -> Array:
+async def _bin_host_rows(protocol: Settings, me: Party, part: OwnSplits, rows: Aligned, train: Aligned) -> Array:
     """Return the bin index of each aligned row in each feature, shape (columns, rows), with the plan's ``bin_noise``."""
     codes = part.codes(rows.x)
     if not protocol.bin_noise:
@@ -97,7 +92,7 @@ async def _bin_host_rows(protocol: SecureBoost, me: Party, part: OwnSplits, rows
 
 
 async def _setup_host_backend(
-    protocol: SecureBoost, me: Party, codes: Array, n_train: int, filled: FilledBins, part: OwnSplits
+    protocol: Settings, me: Party, codes: Array, n_train: int, filled: FilledBins, part: OwnSplits
 ) -> HEHost | OTHost:
     """Choose and set up a host's histogram backend.
 
@@ -116,7 +111,7 @@ async def _setup_host_backend(
 
 
 async def _grow_host_tree(
-    protocol: SecureBoost,
+    protocol: Settings,
     me: Party,
     backend: HEHost | OTHost,
     part: OwnSplits,

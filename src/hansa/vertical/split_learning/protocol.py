@@ -10,8 +10,8 @@ Every party then backpropagates through its own models and updates them. With ``
 sum of the hosts' embeddings instead of their concatenation.
 
 The guest and the hosts run the same program, :func:`_train`, on their :class:`NetworkPart`; only the guest's has labels
-and a top model. :mod:`hansa.vertical.split_learning.side` sends and receives the messages, and
-:mod:`hansa.vertical.split_learning.steps` does the arithmetic.
+and a top model. :class:`Side` sends and receives the messages, and :mod:`hansa.vertical.split_learning.steps` computes
+the embeddings and gradients in them.
 
 References: Gupta and Raskar, "Distributed learning of deep neural network over multiple agents", 2018; Vepakomma et
 al., "Split learning for health", 2018 (vertically partitioned data).
@@ -20,7 +20,8 @@ al., "Split learning for health", 2018 (vertically partitioned data).
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, final
 
@@ -32,7 +33,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Feature, Requirements, get_capabilities
 from hansa.core.examples import Examples
-from hansa.core.learner import Learner
+from hansa.core.learner import Learner, LocalWork, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
@@ -41,29 +42,35 @@ from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role,
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, MessageError
 from hansa.learners import MLP
+from hansa.learners.metrics import probabilities, values
 from hansa.learners.numpy import optimizer_step
-from hansa.learners.optimizers import Adam, Optimizer
+from hansa.learners.optimizers import Adam, Optimizer, learning_rate
 from hansa.vertical.engine import checkpoint, masked_scores
 from hansa.vertical.engine.aligned_labels import randomize_aligned_labels
-from hansa.vertical.engine.aligned_rows import Aligned, Alignment
+from hansa.vertical.engine.aligned_rows import Aligned, Alignment, count_train_rows
 from hansa.vertical.engine.checkpoint import Resumable, finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
-from hansa.vertical.engine.receive import needed
+from hansa.vertical.engine.masked_scores import aggregate_scores
+from hansa.vertical.engine.receive import expect_from_each, needed
 from hansa.vertical.engine.row_weights import compute_moments, normalize_weights
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.split_learning.messages import Representation, Slopes
-from hansa.vertical.split_learning.side import Side, shuffle_batches
 from hansa.vertical.split_learning.steps import (
     as_split_model,
+    bottom_gradient,
+    evaluate_top,
+    protect_embeddings,
+    top_step,
 )
 from hansa.vertical.split_learning.targets import (
     fit_target_scale,
     require_weight_support,
+    restore_outputs,
 )
 
 THREAT_MODEL: Final = ThreatModel(
@@ -364,6 +371,154 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
     return await finalize_part(me, part, protocol.deadline)
 
 
+@dataclass(frozen=True)
+class Side:
+    """One party's side of the forward and backward passes across the cut layer.
+
+    In all methods, ``number`` is a batch's message number, as :func:`shuffle_batches` assigns it.
+    """
+
+    me: Party
+    protocol: SplitLearning
+
+    async def run_host_epoch(
+        self, part: NetworkPart, x: Array, batches: Mapping[int, Array], epoch: int
+    ) -> NetworkPart:
+        """Run a host's epoch: send each batch's embeddings, and update the bottom model with the returned gradients."""
+        me = self.me
+        protocol = self.protocol
+        in_flight: deque[tuple[int, Params]] = deque()  # each sent batch's number, and the weights that embedded it
+
+        async def apply_next_gradient(part: NetworkPart) -> NetworkPart:
+            """Wait for the gradient of the oldest batch in flight, and update the bottom model with it."""
+            number, bottom = in_flight.popleft()
+            messages = await expect_from_each(me, Slopes, me.roster["guest"], protocol.deadline, number)
+            (guest,) = messages
+            rows = x[batches[number]]
+            key = me.rng("step", number)
+            cut_grad = self._validate(messages[guest].values.array, guest, len(rows))
+
+            # Backpropagate through the weights that produced the embeddings, even if they are now stale.
+            gradient = await me.compute(bottom_gradient, protocol, bottom, rows, cut_grad, key)
+            return apply_step(protocol, part, [gradient], epoch, _count_earlier_steps(number, epoch))
+
+        for number, batch in batches.items():
+            if len(in_flight) > protocol.pipeline_depth:
+                part = await apply_next_gradient(part)
+            await self.send_embeddings(part, x[batch], number, me.rng("step", number))
+            in_flight.append((number, part.bottom))
+
+        while in_flight:
+            part = await apply_next_gradient(part)
+
+        return part
+
+    async def send_embeddings(self, part: NetworkPart, x: Array, number: int, key: Key | None = None) -> None:
+        """Send a host's embeddings, protected as the plan specifies. A ``key`` selects training mode."""
+        me = self.me
+        protocol = self.protocol
+        embeddings = await me.compute(protect_embeddings, protocol, part.bottom, x, key, me.secret("noise", number))
+        if protocol.secure_sum:
+            await aggregate_scores(me, embeddings.reshape(-1).astype(np.float64), number, protocol.deadline)
+        else:
+            await me.send(me.roster["guest"][0], Representation(number, Tensor(embeddings)))
+
+    async def run_guest_step(
+        self, part: NetworkPart, x: Array, y: Array, epoch: int, number: int, weights: Array | None = None
+    ) -> tuple[NetworkPart, float]:
+        """Run the guest's step on a batch: send each host its gradient, and return the updated part and the loss."""
+        me = self.me
+        protocol = self.protocol
+        key = me.rng("step", number)
+        host_embeddings = await self.gather_embeddings(part, len(x), number)
+
+        secret = me.secret("slopes", number)
+        loss, cut_grads, gradients = await me.compute(
+            top_step, protocol, part, x, host_embeddings, y, key, secret, weights
+        )
+
+        for index, host in enumerate(me.roster["host"]):
+            cut_grad = cut_grads[index % len(cut_grads)]  # with secure_sum there is one, which all hosts share
+            await me.send(host, Slopes(number, Tensor(cut_grad)))
+
+        return apply_step(protocol, part, gradients, epoch, _count_earlier_steps(number, epoch)), loss
+
+    async def gather_embeddings(self, part: NetworkPart, rows: int, number: int) -> list[Array]:
+        """Receive the hosts' embeddings of a batch in the top model's input order, or only their sum."""
+        if self.protocol.secure_sum:
+            # The guest takes part in the secure sum with zeros.
+            zeros = np.zeros(rows * self.protocol.embedding_dim)
+            total = await aggregate_scores(self.me, zeros, number, self.protocol.deadline)
+            assert total is not None
+            return [total.reshape(rows, -1).astype(np.float32)]
+
+        messages = await expect_from_each(
+            self.me, Representation, part.trained_on.hosts, self.protocol.deadline, number
+        )
+        return [self._validate(message.values.array, host, rows) for host, message in messages.items()]
+
+    async def join_embeddings(self, part: NetworkPart, x: Array, number: int) -> Array:
+        """Return all parties' embeddings of the guest's rows in inference mode, shape (rows, parties * width)."""
+        host_embeddings = await self.gather_embeddings(part, len(x), number)
+        guest_embeddings = await self.me.compute(as_split_model(self.protocol.bottom).predict, part.bottom, x)
+        return np.concatenate([guest_embeddings, *host_embeddings], axis=1)
+
+    async def evaluate_if_due(
+        self, part: NetworkPart, x: Array, test: Aligned, epoch: int, number: int
+    ) -> dict[str, float]:
+        """Evaluate on the test rows if this epoch calls for it. A host sends its embeddings and gets no metrics."""
+        protocol = self.protocol
+        is_last = epoch == protocol.epochs
+        is_scheduled = protocol.evaluate_every > 0 and epoch % protocol.evaluate_every == 0
+        if not len(x) or not (is_last or is_scheduled):
+            return {}
+
+        if part.top is None:  # a host
+            await self.send_embeddings(part, x, number)
+            return {}
+
+        joined = await self.join_embeddings(part, x, number)
+        if test.weights is not None and not test.weights.any():
+            return {}
+
+        metrics = await self.me.compute(evaluate_top, protocol, part, Examples(joined, test.y, weights=test.weights))
+        return {f"test_{name}": value for name, value in values(metrics).items()}
+
+    def _validate(self, tensor: Array, sender: str, rows: int) -> Array:
+        """Return received embeddings or cut-layer gradients, after checking their shape and that they are finite."""
+        shape = (rows, self.protocol.embedding_dim)
+        if tensor.shape != shape or tensor.dtype.kind != "f" or not np.isfinite(tensor).all():
+            raise MessageError(
+                f"malformed cut-layer tensor from '{sender}': expected finite floats of shape {shape}, "
+                f"got {tensor.dtype} {tensor.shape}"
+            )
+        return tensor
+
+
+def shuffle_batches(protocol: SplitLearning, alignment: Alignment, epoch: int) -> dict[int, Array]:
+    """Return the row indices of each batch of an epoch, keyed by the batch's message number.
+
+    All parties derive the same batches, which are reshuffled in each epoch. The number after the last batch is reserved
+    for the epoch's evaluation.
+    """
+    n_rows = count_train_rows(alignment.common, protocol.test)
+    n_batches = max(1, n_rows // protocol.batch_size)
+
+    # The digest of the aligned rows' order is the same at all parties, so it serves as their shared seed.
+    order = Key(alignment.order[:16]).child("batches", epoch).permutation(n_rows)
+
+    first_number = (epoch - 1) * (n_batches + 1) + 1
+    return dict(enumerate(np.array_split(order, n_batches), first_number))
+
+
+def _count_earlier_steps(number: int, epoch: int) -> int:
+    """Return how many optimizer steps precede the batch with this message number.
+
+    Numbers start at 1, and each earlier epoch has taken one for its evaluation.
+    """
+    return number - epoch
+
+
 def _init_bottom(protocol: SplitLearning, sample: Array, key: Key) -> Params:
     """Initialize a bottom model for rows like ``sample``, and check that it returns ``embedding_dim`` values."""
     width = protocol.embedding_dim
@@ -428,3 +583,37 @@ def init_part(
         trained_on=trained_on,
         labels=labels,
     )
+
+
+def apply_step(
+    protocol: SplitLearning, part: NetworkPart, gradients: Sequence[Array], epoch: int, step: int
+) -> NetworkPart:
+    """Apply one optimizer step. ``gradients`` holds the bottom model's gradient and, at the guest, the top model's."""
+    rate = learning_rate(protocol.optimizer, LocalWork(round=epoch), epoch - 1, step)
+    slots = [[slot.array.copy() for slot in state] for state in part.slots]
+
+    # The optimizer works in place, and on a batch of models; hence the copies and the leading axis.
+    updated = []
+    for model, gradient, state in zip((part.bottom, part.top), gradients, slots, strict=False):
+        assert model is not None
+        flat = model.flat.copy()
+        optimizer_step.step(protocol.optimizer, flat[None], gradient.astype(flat.dtype)[None], tuple(state), rate, step)
+        updated.append(Params(flat, model.layout))
+
+    return msgspec.structs.replace(
+        part,
+        bottom=updated[0],
+        top=updated[1] if len(updated) > 1 else None,
+        slots=[[Tensor(slot) for slot in state] for state in slots],
+    )
+
+
+def predict_top(part: NetworkPart, joined: Array) -> Array:
+    """Apply the top model to the output of :meth:`Side.join_embeddings`: class probabilities, or raw outputs."""
+    top = part.network.top
+    assert isinstance(top, SupportsPredict) and part.top is not None
+    output = restore_outputs(top.predict(part.top, joined), None if part.target is None else part.target.array)
+    if getattr(top, "loss", "") == "cross_entropy":
+        return probabilities(output)
+
+    return output

@@ -1,4 +1,4 @@
-"""The arithmetic of split learning: the forward and backward passes, the defences, and the optimizer step.
+"""The arithmetic of split learning: the forward and backward passes, and the defences against leakage.
 
 These functions are pure, so that a party can pass them to ``me.compute``. An *embedding* is the output of a party's bottom
 model, of shape (rows, embedding_dim), and a *cut-layer gradient* is the loss's gradient with respect to it.
@@ -9,20 +9,16 @@ from __future__ import annotations
 import importlib
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
-import msgspec
 import numpy as np
 
 from hansa.core.examples import Examples
-from hansa.core.learner import Learner, LocalWork, SupportsPredict, SupportsSplit
+from hansa.core.learner import Learner, SupportsPredict, SupportsSplit
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MissingExtra, NonFinite
-from hansa.learners.metrics import probabilities
-from hansa.learners.numpy import optimizer_step
-from hansa.learners.optimizers import learning_rate
 from hansa.vertical.split_learning.distance_correlation import dcor_and_grad
 from hansa.vertical.split_learning.targets import (
     compute_loss_and_grad,
@@ -30,11 +26,42 @@ from hansa.vertical.split_learning.targets import (
     restore_outputs,
 )
 
-if TYPE_CHECKING:
-    from hansa.vertical.split_learning.protocol import NetworkPart, SplitLearning
+
+class StepSettings(Protocol):
+    """The settings of :class:`~hansa.vertical.SplitLearning` that a step reads."""
+
+    @property
+    def bottom(self) -> Learner: ...
+    @property
+    def top(self) -> Learner: ...
+    @property
+    def embedding_dim(self) -> int: ...
+    @property
+    def embedding_clip_norm(self) -> float | None: ...
+    @property
+    def noise_multiplier(self) -> float: ...
+    @property
+    def feature_dcor_weight(self) -> float: ...
+    @property
+    def label_defense(self) -> str: ...
+    @property
+    def label_auc(self) -> float | None: ...
+    @property
+    def label_dcor_weight(self) -> float: ...
 
 
-def protect_embeddings(protocol: SplitLearning, bottom: Params, x: Array, key: Key | None, secret: bytes) -> Array:
+class Weights(Protocol):
+    """What a step reads of a :class:`~hansa.vertical.NetworkPart`: its models, and the center and scale of its targets."""
+
+    @property
+    def bottom(self) -> Params: ...
+    @property
+    def top(self) -> Params | None: ...
+    @property
+    def target(self) -> Tensor | None: ...
+
+
+def protect_embeddings(protocol: StepSettings, bottom: Params, x: Array, key: Key | None, secret: bytes) -> Array:
     """Return the embeddings that a host sends: clipped to the bound, plus the plan's noise seeded by ``secret``."""
     network = as_split_model(protocol.bottom)
     embeddings: Array = network.predict(bottom, x) if key is None else network.forward(bottom, x, key)
@@ -51,7 +78,7 @@ def protect_embeddings(protocol: SplitLearning, bottom: Params, x: Array, key: K
     return noisy.reshape(embeddings.shape)
 
 
-def bottom_gradient(protocol: SplitLearning, bottom: Params, x: Array, cut_grad: Array, key: Key) -> Array:
+def bottom_gradient(protocol: StepSettings, bottom: Params, x: Array, cut_grad: Array, key: Key) -> Array:
     """Backpropagate the cut-layer gradients through clipping and a host's bottom model."""
     network = as_split_model(protocol.bottom)
     clip_norm = protocol.embedding_clip_norm
@@ -77,8 +104,8 @@ def bottom_gradient(protocol: SplitLearning, bottom: Params, x: Array, cut_grad:
 
 
 def top_step(
-    protocol: SplitLearning,
-    part: NetworkPart,
+    protocol: StepSettings,
+    part: Weights,
     x: Array,
     host_embeddings: Sequence[Array],
     y: Array,
@@ -113,7 +140,7 @@ def top_step(
     return loss, np.split(host_grad, len(host_embeddings), axis=1), [bottom_grad, top_grad]
 
 
-def _defend_labels(protocol: SplitLearning, host_grad: Array, y: Array, secret: bytes) -> Array:
+def _defend_labels(protocol: StepSettings, host_grad: Array, y: Array, secret: bytes) -> Array:
     """Add the noise of the plan's ``label_defense`` to the cut-layer gradients.
 
     The noise is drawn jointly for all hosts, because colluding hosts could average independent noise away.
@@ -130,30 +157,7 @@ def _defend_labels(protocol: SplitLearning, host_grad: Array, y: Array, secret: 
     return noisy
 
 
-def apply_step(
-    protocol: SplitLearning, part: NetworkPart, gradients: Sequence[Array], epoch: int, step: int
-) -> NetworkPart:
-    """Apply one optimizer step. ``gradients`` holds the bottom model's gradient and, at the guest, the top model's."""
-    rate = learning_rate(protocol.optimizer, LocalWork(round=epoch), epoch - 1, step)
-    slots = [[slot.array.copy() for slot in state] for state in part.slots]
-
-    # The optimizer works in place, and on a batch of models; hence the copies and the leading axis.
-    updated = []
-    for model, gradient, state in zip((part.bottom, part.top), gradients, slots, strict=False):
-        assert model is not None
-        flat = model.flat.copy()
-        optimizer_step.step(protocol.optimizer, flat[None], gradient.astype(flat.dtype)[None], tuple(state), rate, step)
-        updated.append(Params(flat, model.layout))
-
-    return msgspec.structs.replace(
-        part,
-        bottom=updated[0],
-        top=updated[1] if len(updated) > 1 else None,
-        slots=[[Tensor(slot) for slot in state] for state in slots],
-    )
-
-
-def evaluate_top(protocol: SplitLearning, part: NetworkPart, examples: Examples) -> Mapping[str, float]:
+def evaluate_top(protocol: StepSettings, part: Weights, examples: Examples) -> Mapping[str, float]:
     """Return the top model's metrics on joined embeddings. For standardized targets they are in the original units."""
     assert part.top is not None
     if part.target is None:
@@ -161,17 +165,6 @@ def evaluate_top(protocol: SplitLearning, part: NetworkPart, examples: Examples)
 
     predicted = restore_outputs(as_split_model(protocol.top).predict(part.top, examples.x), part.target.array)
     return evaluate_regression(protocol.top, examples.y, predicted, examples.weights)
-
-
-def predict_top(part: NetworkPart, joined: Array) -> Array:
-    """Apply the top model to the output of :meth:`Side.join_embeddings`: class probabilities, or raw outputs."""
-    top = part.network.top
-    assert isinstance(top, SupportsPredict) and part.top is not None
-    output = restore_outputs(top.predict(part.top, joined), None if part.target is None else part.target.array)
-    if getattr(top, "loss", "") == "cross_entropy":
-        return probabilities(output)
-
-    return output
 
 
 def as_split_model(learner: Learner) -> Any:

@@ -3,47 +3,22 @@
 This builds two sections of the review that an owner reads before approving a run: :func:`describe_outflow` and
 :func:`describe_audience`. Their inputs are the plan's privacy ``Statement``, which has a ``Disclosure`` for each message
 class and receiving role, and the ``RunFacts``, which say on which machines each role runs.
-
-A disclosure's text is the ``discloses`` attribute of its message class. The patterns below recognize the texts of routine
-messages, which are summarized in a few words. Any other text is *prominent*, and is listed in full.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from hansa.core.initial_model import SCHEME
 from hansa.core.protocol import OBSERVER
 from hansa.deployment.identity.names import HUB
+from hansa.deployment.node.review.disclosure_texts import is_prominent, is_test_metrics, summarize_disclosures
 from hansa.deployment.node.review.model import Item, Section, join_words, name_machines
 from hansa.deployment.node.run_facts import RunFacts
+from hansa.privacy import phrases
 from hansa.privacy.statement import Disclosure, Statement
 
-_SIZES: Final = re.compile(
-    r"how many (ids|trees) [\w ]+(; the blinded ids are pseudorandom)?|the size of the intersection"
-    r"|(a host's|a party's|the sender's) number of features(; (the [\w ]+ (is|are) masked|only the sender can decrypt [\w ]+))?"
-    r"|the number of rows and features; the values are masked|only its size: the content is pseudorandom"
-)
-"""Disclosures that carry only counts. A text that none of these patterns matches is shown prominently."""
-_MECHANICS: Final = re.compile(
-    r"nothing(:| but its round-trip time).*|(an|two) ephemeral public keys?|encrypted Shamir shares, .*cannot decrypt"
-    r"|(a signature on |the clients' signatures on )?the survivor list|shares that together unmask the sum, but no individual vector"
-    r"|the round's participants and their public keys|the list of dealers, and the encrypted shares for this client"
-    r"|that (this party could not take part|the round goes on|the tree is complete|the training begins|a peer).*"
-    r"|punctured PRF keys, which are pseudorandom|a digest of the intersection, which the receiver already knows"
-    r"|the step and attempt of the sender's checkpoints; blinded digests that reveal nothing else|masked shares"
-)
-"""Disclosures that carry only keys and signals."""
-_OVERLAP: Final = re.compile(
-    r"the positions of the intersection in a shuffled list; to the list's owner, the intersection itself"
-    r"|which of the guest's ids the host has, and how many ids it has; the rest is pseudorandom"
-    r"|to a host, how many ids the guest has; to the guest, which of its ids the host has"
-)
-"""The alternative PSI protocols' ways to disclose the intersection."""
-_TEST_METRICS: Final = re.compile(r"one (party|peer)'s metrics and counts on its own test examples.*")
-"""The disclosure of a party's test metrics."""
 _REPORT: Final = "a report on each round: metrics, also those of single sites, who took part, and a hash of the model"
 _OTHER_CODE: Final = (
     "The plan runs code that is not Hansa's. That code decides what an update contains, and can open its own "
@@ -65,7 +40,7 @@ def list_outgoing(statement: Statement, facts: RunFacts) -> list[Disclosure]:
     """Return the message classes that a party on this node can send to another machine."""
     local_roles = _list_local_roles(facts)
     outgoing = []
-    for disclosure in _list_possible(statement, facts):
+    for disclosure in _list_run_disclosures(statement, facts):
         leaves_node = disclosure.receiver == OBSERVER or _is_elsewhere(disclosure.receiver, facts)
         if leaves_node and list_senders(disclosure) & local_roles:
             outgoing.append(disclosure)
@@ -86,7 +61,7 @@ def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
         if role == OBSERVER:
             items.append(Item("To the hub, for the submitter", points=(_REPORT,)))
         else:
-            items += _summarize_disclosures(f"To {name_machines(facts.roles[role])} ({role})", texts)
+            items += summarize_disclosures(f"To {name_machines(facts.roles[role])} ({role})", texts)
 
     effects = _list_effects(statement)
     if facts.data is not None and effects:
@@ -102,10 +77,10 @@ def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
 
 
 def _list_effects(statement: Statement) -> tuple[str, ...]:
-    """Return the first sentence on each effective protection. The others concern rounding and weighting, not privacy."""
+    """Return the first sentence on each effective protection. Later ones concern rounding and weighting, not privacy."""
     sentences = []
     for _, effect in statement.protections:
-        if not effect.startswith("has no effect"):
+        if not effect.startswith(phrases.NO_EFFECT):
             first_sentence, _, _ = effect.partition(". ")
             sentences.append(first_sentence)
     return tuple(sentences)
@@ -126,11 +101,11 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
     else:
         contribution = "This site's model updates"
 
-    if statement.visibility.startswith("no party sees a single update"):
+    if statement.visibility.startswith(phrases.HIDES_UPDATES):
         return f"{contribution}, protected by secure aggregation."
     if not statement.shows_updates:
         return ""
-    if "after its sender has added the noise" in statement.visibility:
+    if phrases.SENDER_ADDS_NOISE in statement.visibility:
         return f"{contribution}, with noise added here."
     return f"{contribution}, readable by their receiver."
 
@@ -157,7 +132,7 @@ def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> 
     items.append(Item("Metrics and report", f"Stored on the hub, for {readers}."))
 
     local_roles = _list_local_roles(facts)
-    incoming = [each.discloses for each in _list_possible(statement, facts) if each.receiver in local_roles]
+    incoming = [each.discloses for each in _list_run_disclosures(statement, facts) if each.receiver in local_roles]
     items.append(Item("This site receives", points=tuple(dict.fromkeys(incoming)), is_detail=True))
 
     return Section("audience", "Who sees it", _summarize_receivers(receivers, facts), tuple(items))
@@ -179,8 +154,8 @@ def _describe_receiver(role: str, statement: Statement, facts: RunFacts, outgoin
 
     # These are the messages that the role gets from this node's receivers, and that may thus derive from its data.
     relayed = []
-    for disclosure in _list_possible(statement, facts):
-        if disclosure.receiver != role or disclosure in outgoing or not _is_prominent(disclosure.discloses):
+    for disclosure in _list_run_disclosures(statement, facts):
+        if disclosure.receiver != role or disclosure in outgoing or not is_prominent(disclosure.discloses):
             continue
         senders = list_senders(disclosure)
         from_other_role = bool(senders - {role})
@@ -219,40 +194,12 @@ def _list_local_roles(facts: RunFacts) -> set[str]:
     return {role for role, placed in facts.roles.items() if placed.here}
 
 
-def _list_possible(statement: Statement, facts: RunFacts) -> list[Disclosure]:
+def _list_run_disclosures(statement: Statement, facts: RunFacts) -> list[Disclosure]:
     """Return the disclosures of all roles, without the test metrics if this node reports none."""
-    return [
-        each for each in statement.disclosures if facts.reports_metrics or not _TEST_METRICS.fullmatch(each.discloses)
-    ]
+    return [each for each in statement.disclosures if facts.reports_metrics or not is_test_metrics(each.discloses)]
 
 
 def _is_elsewhere(role: str, facts: RunFacts) -> bool:
     """Return whether a role has a party on another machine, whether or not this node knows that machine's name."""
     placed = facts.roles.get(role)
     return placed is not None and bool(placed.machines or placed.unnamed)
-
-
-def _is_prominent(disclosure: str) -> bool:
-    return not any(pattern.fullmatch(disclosure) for pattern in (_SIZES, _MECHANICS, _OVERLAP))
-
-
-def _summarize_disclosures(label: str, disclosures: Iterable[str]) -> list[Item]:
-    """List what a receiver learns about the data, sum up the other messages briefly, and keep those as a detail."""
-    texts = list(dict.fromkeys(disclosures))
-    points = [text for text in texts if _is_prominent(text)]
-    minor = [text for text in texts if not _is_prominent(text)]
-    if not minor:
-        return [Item(label, points=tuple(points))]
-
-    if any(_OVERLAP.fullmatch(text) for text in minor):
-        points.append("which records (IDs) the sites have in common")
-
-    contents = []
-    if any(_SIZES.fullmatch(text) for text in minor):
-        contents.append("counts of rows, IDs or columns")
-    if any(_MECHANICS.fullmatch(text) for text in minor):
-        contents.append("keys and control signals")
-    if contents:
-        points.append(f"protocol messages with {', '.join(contents)}")
-
-    return [Item(label, points=tuple(points)), Item(f"{label}: protocol messages", points=tuple(minor), is_detail=True)]

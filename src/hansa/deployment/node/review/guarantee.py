@@ -15,6 +15,7 @@ from hansa.core.escaping import unmistakable
 from hansa.core.privacy.claim import DPClaim
 from hansa.deployment.node.review.model import Item, Section, Tone, as_sentence, name_machines
 from hansa.deployment.node.run_facts import BudgetFacts, RunFacts
+from hansa.privacy import phrases
 from hansa.privacy.statement import Statement
 
 WEAK_EPSILON: Final = 10.0
@@ -80,7 +81,7 @@ def _describe_threats(statement: Statement) -> Iterator[Item]:
 
 def _summarize(statement: Statement) -> tuple[str, Tone]:
     """Return the guarantee in a sentence or two, and its tone."""
-    if statement.guarantee.startswith("none. With toy keys"):
+    if statement.guarantee.startswith(phrases.TOY_KEYS):
         return "None. The plan uses toy keys, so its encryption protects nothing.", "bad"
 
     if statement.dp:
@@ -117,7 +118,9 @@ def _explain_claim(claim: DPClaim, reports_metrics: bool) -> Iterator[Item]:
         yield Item("It assumes that", points=claim.assumptions)
 
     # Test metrics are no gap for a node that reports none.
-    exclusions = tuple(text for text in claim.exclusions if reports_metrics or not text.startswith("test metrics"))
+    exclusions = tuple(
+        text for text in claim.exclusions if reports_metrics or not text.startswith(phrases.TEST_METRICS)
+    )
     if exclusions:
         yield Item("It does not cover", points=exclusions)
 

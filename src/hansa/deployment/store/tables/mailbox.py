@@ -6,6 +6,16 @@ once, in order, which discards retransmissions. The sender keeps a parcel until 
 
 Sequence numbers are valid only between two particular databases, each identified by a random *epoch*. A database
 restored from a backup has stale counters, so it gets a new epoch and its peers reset their lanes with it.
+
+A large body is a *blob*: a file in the spool, to which rows of this and other tables refer. The mailbox counts these
+references, and deletes a file when none is left. Its tables are:
+
+- ``outbox``: the parcels that their receiver has not acknowledged.
+- ``lanes``: the last sequence number ``sent`` and ``received``, by peer and run.
+- ``lane_floors``: by peer, the number after which a new lane starts; see :meth:`Mailbox.end_run`.
+- ``epochs``: each peer's recent epochs, numbered in order. The peer with the empty name is this machine.
+- ``sequences``: the counters of end-to-end encrypted *envelopes* between two parties, which are separate from lanes.
+- ``blobs`` and ``blob_sources``: each blob's reference count and size, and the peer to whose quota it is charged.
 """
 
 from __future__ import annotations
@@ -64,8 +74,8 @@ class Mailbox:
         self._db = database
         self._spool = spool
         self._wake: dict[str, Callable[[str], None]] = {}
-        self._pinned: set[str] = set()
-        self._charged_peer = ""
+        self._pinned: set[str] = set()  # blobs that are in use, although no row may refer to them
+        self._charged_peer = ""  # within `brought_by`, the peer to which `hold` charges new blobs
         self.incoming: dict[str, int] = {}
         self.epoch = self.epoch_of("")
 
@@ -139,7 +149,7 @@ class Mailbox:
     def sent(self, peer: str, run: str) -> int:
         """Return the last sequence number assigned on a lane, or the lane's starting offset if it is unused."""
         rows = self._db.read("SELECT sent FROM lanes WHERE peer = ? AND run = ?", peer, run)
-        if not rows and run:
+        if not rows and run:  # A run's lane may have existed in an earlier attempt. The control lane has no floor.
             rows = self._db.read("SELECT sent FROM lane_floors WHERE peer = ?", peer)
         return int(rows[0][0]) if rows else 0
 
@@ -271,7 +281,7 @@ class Mailbox:
             )
 
         self._db.write("DELETE FROM lanes WHERE run = ?", run)
-        self._db.write("DELETE FROM sequences WHERE run LIKE ?", f"{run}/%")
+        self._db.write("DELETE FROM sequences WHERE run LIKE ?", f"{run}/%")  # the counters of all its attempts
 
     def reset(self, peer: str, keep: Collection[str] = ()) -> None:
         """Delete a peer's lanes except for the runs in ``keep``; new lanes start at 1."""
@@ -282,7 +292,10 @@ class Mailbox:
         self._db.write("DELETE FROM lane_floors WHERE peer = ?", peer)
 
     def next_number(self, run: str, sender: str, receiver: str) -> int:
-        """Increment and return the envelope counter for a sender and receiver, starting at 1."""
+        """Increment and return the envelope counter for a sender and receiver, starting at 1.
+
+        The counters restart with each attempt, so ``run`` has the form ``RUN/ATTEMPT`` here and in :meth:`last_number`.
+        """
         self._db.write(
             "INSERT INTO sequences VALUES (?, ?, ?, 1)"
             " ON CONFLICT (run, sender, receiver) DO UPDATE SET last = sequences.last + 1",
@@ -323,7 +336,7 @@ class Mailbox:
         if self._db.read("SELECT 1 FROM blobs WHERE name = ? AND refs <= 0", blob):
             self._db.write("DELETE FROM blobs WHERE name = ?", blob)
             self._db.write("DELETE FROM blob_sources WHERE name = ?", blob)
-            self._db.after_commit(lambda: self._remove(blob))
+            self._db.after_commit(lambda: self._remove_if_unused(blob))
             self._db.expedite()  # the next large frame can then recycle the file
 
     def frame(self, body: Body) -> bytes:
@@ -343,9 +356,10 @@ class Mailbox:
         """Unpin a blob, and delete it if it is unreferenced."""
         if blob in self._pinned:
             self._pinned.discard(blob)
-            self._db.after_commit(lambda: self._remove(blob))
+            self._db.after_commit(lambda: self._remove_if_unused(blob))
 
-    def _remove(self, blob: str) -> None:
+    def _remove_if_unused(self, blob: str) -> None:
+        """Delete a blob's file, unless it has been pinned or referenced again since its deletion was scheduled."""
         if blob not in self._pinned and not self._db.read("SELECT 1 FROM blobs WHERE name = ?", blob):
             self._spool.remove(blob)
 
@@ -395,7 +409,8 @@ class Mailbox:
         free = room - self.spooled() - sum(self.incoming.values())
         if size > free:
             raise LinkError(f"the spool is full: no space for {size} more bytes of {room}; retry later")
-        if usage and not whole and usage + size > free - size:
+        exceeds_threshold = usage > 0 and usage + size > free - size
+        if exceeds_threshold and not whole:
             raise LinkError(
                 f"spool quota exceeded: '{peer}' holds {usage} bytes and {free} of {room} are free; retry the {size} "
                 "bytes later"

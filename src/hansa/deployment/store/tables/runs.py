@@ -32,6 +32,12 @@ TERMINAL: Final = ("completed", "stopped", "failed")
 MAX_PAGE_BYTES: Final = 1 << 20
 """Maximum bytes per page of events. A single larger event is still returned."""
 _CACHED_RUNS: Final = 16
+"""The number of runs whose seats are cached."""
+_COLUMNS: Final = (
+    "run, name, owner_kind, owner, described, request, status, cause, party, remedy, round, created, started, ended, attempt,"
+    " anew, tag, size, inline, blob"
+)
+"""The columns of ``runs`` that make a :class:`Record`. The last four hold the body of the result."""
 
 
 @final
@@ -154,18 +160,18 @@ class RunTable:
             before: a pagination cursor (creation time, run ID); only runs after it in this order are returned.
             begins: a run ID prefix to filter by.
         """
-        created, last = before if before is not None else (math.inf, "")
+        cursor_time, cursor_run = before if before is not None else (math.inf, "")
         rows = self._db.read(
             "SELECT run, owner_kind, owner, EXISTS (SELECT 1 FROM seats WHERE seats.run = runs.run AND host = ?) FROM runs"
             " WHERE (created < ? OR (created = ? AND run < ?)) AND substr(run, 1, ?) = ? ORDER BY created DESC, run DESC",
             host,
-            created,
-            created,
-            last,
+            cursor_time,
+            cursor_time,
+            cursor_run,
             len(begins),
             begins,
         )
-        return [(run, (kind, owner), bool(seated)) for run, kind, owner, seated in rows]
+        return [(run, (kind, owner), bool(takes_part)) for run, kind, owner, takes_part in rows]
 
     def set(self, run: str, **values: Any) -> None:
         """Set columns of a run."""
@@ -321,15 +327,7 @@ class RunTable:
             limit,
         )
 
-        last = after
-        page_bytes = 0
-        for number, size in sizes:
-            page_bytes += size
-            is_first = last == after
-            if page_bytes > MAX_PAGE_BYTES and not is_first:
-                break
-            last = number
-
+        last = _find_end_of_page(sizes, after)
         rows = self._db.read(
             f"SELECT number, time, run, kind, party, round, text, data, pace, detail {clause}"
             " AND number <= ? ORDER BY number",
@@ -364,10 +362,17 @@ class RunTable:
         return [_decode_record(*row) for row in rows]
 
 
-_COLUMNS: Final = (
-    "run, name, owner_kind, owner, described, request, status, cause, party, remedy, round, created, started, ended, attempt,"
-    " anew, tag, size, inline, blob"
-)
+def _find_end_of_page(sizes: Sequence[tuple[int, int]], after: int) -> int:
+    """Return the number of a page's last event, given each next event's number and size; ``after`` if there is none."""
+    last = after
+    page_bytes = 0
+    for number, size in sizes:
+        page_bytes += size
+        is_first = last == after
+        if page_bytes > MAX_PAGE_BYTES and not is_first:
+            break
+        last = number
+    return last
 
 
 @lru_cache(maxsize=16)
