@@ -45,7 +45,7 @@ _CLASSES: Final = {
     "hansa.ended/1": "hansa.simulation.engine.checkpoint:Ended",
     "hansa.evaluate-task/1": "hansa.horizontal.engine.evaluation:EvaluateTask",
     "hansa.link.sending/1": "hansa.deployment.wire.packets:Sending",
-    "hansa.party-state/1": "hansa.horizontal.engine.client:PartyState",
+    "hansa.party-state/1": "hansa.horizontal.engine.party_state:PartyState",
     "hansa.peer-model/1": "hansa.decentralized.d_psgd:PeerModel",
     "hansa.peer-state/1": "hansa.decentralized.rounds:PeerState",
     "hansa.progress/1": "hansa.core.protocol:Progress",

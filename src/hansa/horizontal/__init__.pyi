@@ -2,7 +2,6 @@ from hansa.horizontal.cross_site import CrossSiteEvaluation as CrossSiteEvaluati
 from hansa.horizontal.cyclic import Cyclic as Cyclic
 from hansa.horizontal.engine.algorithm import Algorithm as Algorithm
 from hansa.horizontal.engine.algorithm import ClientRound as ClientRound
-from hansa.horizontal.engine.client import PartyState as PartyState
 from hansa.horizontal.engine.client import TrainTask as TrainTask
 from hansa.horizontal.engine.early_stopping import Best as Best
 from hansa.horizontal.engine.early_stopping import EarlyStopping as EarlyStopping
@@ -10,6 +9,7 @@ from hansa.horizontal.engine.evaluation import EvaluateTask as EvaluateTask
 from hansa.horizontal.engine.evaluation import Evaluation as Evaluation
 from hansa.horizontal.engine.evaluation import Scores as Scores
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines as PersonalizationBaselines
+from hansa.horizontal.engine.party_state import PartyState as PartyState
 from hansa.horizontal.engine.round import RoundState as RoundState
 from hansa.horizontal.engine.sampling import Fixed as Fixed
 from hansa.horizontal.engine.sampling import Poisson as Poisson

@@ -10,7 +10,7 @@ from hansa.core.learner import LocalWork
 from hansa.core.params import Params
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, fedavg_step
-from hansa.horizontal.engine.local_training import guard_work
+from hansa.horizontal.engine.hook_guards import guard_work
 from hansa.horizontal.engine.server import Synchronous
 from hansa.testing import LeastSquares, regression
 

@@ -3,6 +3,9 @@
 Every setting takes effect, or the user is told before round 1. To that end a learner returns its :class:`Capabilities`, a protocol
 or stage returns its :class:`Requirements`, and :func:`find_conflicts` compares them. What a record does not declare is unsupported.
 Neither record is part of a plan, so neither enters its digest.
+
+``records`` defines the two records, from the parts in ``features``, ``optimizer``, ``data_options``, ``weights`` and ``updates``.
+``lookup`` obtains a component's record, ``conflicts`` compares records, and ``checks`` combines both steps for a whole plan.
 """
 
 from hansa.core.capabilities.checks import (
@@ -13,13 +16,14 @@ from hansa.core.capabilities.checks import (
     list_run_notes,
     require_features,
 )
-from hansa.core.capabilities.conflicts import find_conflicts, list_overridden_settings
+from hansa.core.capabilities.conflicts import find_conflicts
 from hansa.core.capabilities.data_options import ALIGNMENT_OPTIONS, OPTIONS, TRAINING_OPTIONS, DataDescription
 from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature, list_features
 from hansa.core.capabilities.finding import Conflict
 from hansa.core.capabilities.lookup import get_capabilities, get_stage_requirements, list_requirements, needs_sites
 from hansa.core.capabilities.optimizer import OptimizerConstraint, OptimizerInfo
 from hansa.core.capabilities.records import FULL_BATCH, Capabilities, Requirements, TrainingSetting
+from hansa.core.capabilities.setting_conflicts import list_overridden_settings
 from hansa.core.capabilities.stage_conflicts import describe_effective_weights, get_client_weights, get_update_tracking
 from hansa.core.capabilities.updates import UpdateHandling, UpdateTracking
 from hansa.core.capabilities.weights import ClientWeights, WeightHandling

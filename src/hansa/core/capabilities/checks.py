@@ -92,6 +92,8 @@ def require_features(learner: Learner, features: Collection[Feature], name: str 
         ConfigError: it does not.
     """
     capabilities = get_capabilities(learner)
+
+    # Only the features are in question, so the record omits the settings that the other rules would report.
     offered = Capabilities(
         features=capabilities.features,
         assumed=capabilities.assumed,

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, final
+from typing import Literal, TypeAlias, final
+
+Severity: TypeAlias = Literal["error", "warning", "note"]
 
 
 @final
@@ -19,7 +21,7 @@ class Conflict:
         message: the cause and the remedy, for the user. That of a note has no semicolon, which separates a round's notes.
     """
 
-    severity: Literal["error", "warning", "note"]
+    severity: Severity
     code: str
     setting: str
     message: str

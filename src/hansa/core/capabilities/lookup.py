@@ -34,7 +34,7 @@ def get_capabilities(learner: Any) -> Capabilities:
 def list_requirements(protocol: Any, stages: Iterable[Any] = ()) -> list[Requirements]:
     """Return the records of a protocol, its own first, followed by those of the aggregation's stages."""
     records = [_get_requirements(protocol), *protocol.shared_requirements()]
-    if not type(protocol).__module__.startswith("hansa."):
+    if not type(protocol).__module__.startswith("hansa."):  # it may still use the attributes of an earlier release
         from hansa._compat.declarations import adapt_requirements
 
         records = adapt_requirements(protocol, records)
@@ -62,11 +62,13 @@ def needs_sites(protocol: Any, learner: Any) -> bool:
 
 
 def _keeps_optimizer_state(learner: Any) -> bool:
+    """Return whether the learner stores momentum or moments between rounds."""
     optimizer = get_capabilities(learner).optimizer
     return optimizer is not None and optimizer.keeps_state and optimizer.has_state
 
 
 def _get_requirements(component: Any) -> Requirements:
+    """Return what a protocol's or stage's method ``requirements`` declares, or an empty record."""
     # A class that predates the contract may use the name for something else.
     record = component.requirements() if callable(component.requirements) else None
     return record if isinstance(record, Requirements) else Requirements()

@@ -30,11 +30,11 @@ class Capabilities:
 
     Args:
         features: the requests that it carries out.
-        fallbacks: for a feature that it carries out only by departing from one of its settings, a warning for the user, as a
-            predicate such as "trains with another engine".
+        fallbacks: for each feature that it carries out only by departing from one of its settings, a warning for the user. The
+            text continues a sentence whose subject is the learner, such as "trains with another engine".
         optimizer: its local optimizer; None if the user's own code builds it, or if there is none.
-        settings: its training settings by name, from :func:`~hansa.config.settings.read_settings`. Algorithms can override those named ``epochs``,
-            ``steps`` and ``batch_size``.
+        settings: its training settings by name, from :func:`~hansa.config.settings.read_settings`. Algorithms can override
+            those named ``epochs``, ``steps`` and ``batch_size``.
         data_options: the keys of :data:`~hansa.core.capabilities.data_options.OPTIONS` that it honours.
         lazy_data: whether it can open data that is read lazily. With ``"supported"`` it still gets arrays if the examples are
             in memory already, because it trains faster on them. With ``"preferred"`` it gets the lazy form whenever there is one.
@@ -43,10 +43,10 @@ class Capabilities:
         frozen_tensors: maps the model's layout and a round to the names of the tensors that it does not train in that round,
             although they are exchanged; None if it trains all of them. No stage or server optimizer then changes them.
         limited_by: the setting without which it would support more, such as ``"dp_sgd"``; error messages name it.
-        assumed: the features, data options and ``"lazy"`` of a learner that declares nothing. Earlier releases took them for
-            granted, so using them gives a warning in place of an error.
-        emulated: the features that the engine provides from outside the learner, which ignores them. This needs
-            arrays; see :mod:`hansa.horizontal.engine.emulation`.
+        assumed: what earlier releases took for granted of a learner that declares nothing: features, data options and
+            ``"lazy"``. Using them gives a warning in place of an error. Hansa fills this in.
+        emulated: the features that such a learner ignores, and that the engine provides from outside it. This needs arrays;
+            see :mod:`hansa.horizontal.engine.emulation`. Hansa fills this in.
         name: the learner's name in messages; by default that of its class.
     """
 
@@ -72,7 +72,17 @@ class Capabilities:
 @final
 @dataclass(frozen=True, kw_only=True)
 class Requirements:
-    """What a protocol or stage needs with its current settings.
+    """What a protocol or stage needs with its current settings. A component sets only the fields that concern it.
+
+    - **Local training**: ``features``, ``remedy``, ``optimizer``, ``proximal_terms``, ``rejects_dp_sgd``,
+      ``rejects_layer_rates``, ``allows_local_tensors`` and ``further_learners``.
+    - **The learner's settings**: ``overrides``, ``defaults`` and ``restated``.
+    - **Data**: ``data_options``, ``needs_arrays``, ``prefers_arrays`` and ``opens_data``.
+    - **Aggregation**: an algorithm declares ``weights`` and ``update_tracking``, which are compared with the
+      ``weight_handling`` and ``update_handling`` of each stage.
+
+    The fields ``rejects_dp_sgd``, ``rejects_layer_rates``, ``needs_arrays`` and ``opens_data`` hold a reason, and are empty
+    if they do not apply. An error message quotes the reason after the component's name, so it begins with a verb.
 
     Args:
         features: the requests that it makes of the learner.
@@ -82,17 +92,15 @@ class Requirements:
         overrides: the learner's settings that it replaces in the training whose update is sent, with their new values, such
             as ``{"steps": 1}``. The user is warned if they chose another value.
         defaults: like ``overrides``, but each value applies only if the user left the learner's own at its default.
-        restated: the learner's settings for which the user gave the algorithm its default value. That counts as not set, so
-            the user is warned if another value applies. ``Synchronous`` fills this in.
-        rejects_dp_sgd: what it reveals that DP-SGD does not cover, as a predicate such as "reveals each client's loss"; empty
-            if it reveals nothing of the kind.
-        rejects_layer_rates: where it cannot apply per-layer learning rates or unfreezing, as a predicate such as "distils with
-            an optimizer of its own"; empty if only the learner takes steps.
-        needs_arrays: why it cannot run on data that is read lazily, as a predicate such as "counts each party's labels"; empty
-            if only the learner reads the examples.
+        restated: the algorithm's settings that the user wrote out with their default value, by the learner's names for them.
+            Such a setting counts as not set, so the user is warned if another value applies. ``Synchronous`` fills this in.
+        rejects_dp_sgd: what it reveals that DP-SGD does not cover, such as "reveals each client's loss".
+        rejects_layer_rates: why it cannot apply per-layer learning rates or unfreezing, such as "distils with an optimizer of
+            its own".
+        needs_arrays: why it cannot run on data that is read lazily, such as "holds out validation examples".
         data_options: the keys of :data:`~hansa.core.capabilities.data_options.OPTIONS` that it honours, or that cannot affect
             its result.
-        opens_data: why it opens lazy data itself, as a predicate such as "counts each party's labels"; empty if it does not.
+        opens_data: why it reads lazy data itself, such as "counts each party's labels". Such data then needs a loader.
         prefers_arrays: whether it takes the arrays of data that has both forms, although it can run on the lazy one.
         allows_local_tensors: whether its clients store the tensors whose role is local.
         weights: how an algorithm weights its clients. A synchronous algorithm that leaves this None weights them by examples.

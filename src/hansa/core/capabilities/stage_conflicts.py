@@ -1,4 +1,4 @@
-"""The part of :func:`~hansa.core.capabilities.conflicts.find_conflicts` that compares an algorithm with the aggregation's stages.
+"""Conflicts between an algorithm and the aggregation's stages: over the clients' weights, and over changes to their updates.
 
 None of these conflicts is an error. Earlier releases ran such plans, and their run folders must still open.
 """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from hansa.core.capabilities import DataDescription, check_components, get_capabilities, list_requirements
-from hansa.core.capabilities.conflicts import explain_array_need
+from hansa.core.capabilities.data_conflicts import explain_array_need
 from hansa.core.examples import Examples, LocalData
 from hansa.errors import ConfigError
 

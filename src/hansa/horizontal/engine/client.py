@@ -37,13 +37,14 @@ from hansa.core.protocol import (
     Aggregation,
     Role,
     RoundContext,
+    StageState,
     Withdraw,
     sent_by,
 )
 from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Tensor
 from hansa.core.update import Update, sanitize_update
-from hansa.errors import MessageRefused, PlanError
+from hansa.errors import PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.commit import prepare_contribution
 from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
@@ -59,6 +60,15 @@ from hansa.horizontal.engine.local_training import (
     train_with_extras,
 )
 from hansa.horizontal.engine.model_consistency import Origin
+from hansa.horizontal.engine.party_state import (
+    EMPTY_STATE,
+    PartyState,
+    check_budget,
+    has_answered,
+    load_initial_state,
+    make_attempt,
+    roll_back,
+)
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
 from hansa.learners.metric_distribution import add_total_weight
 from hansa.learners.metrics import split_count
@@ -100,25 +110,6 @@ class ChangeTask(Message, frozen=True):
     task: TrainTask
     changes: list[Change]
     digest: bytes
-
-
-class PartyState(Message, frozen=True):
-    """A client's persistent state between rounds, such as a control variate or personal layers. It is never sent.
-
-    ``before`` is the value of ``slots`` before ``round``, for rollback if that round's contribution was not aggregated.
-    Under downlink compression, ``model`` is the global model of ``round``. If the client answers each round only
-    once, ``memory_before`` also identifies the attempt at the run in which it answered ``round``.
-    """
-
-    tag = "hansa.party-state/1"
-    discloses = "nothing: it stays with the party"
-
-    round: int
-    slots: dict[str, Tensor]
-    before: dict[str, Tensor] = {}
-    memory: dict[str, Tensor] = {}
-    memory_before: dict[str, Tensor] = {}
-    model: Params | None = None
 
 
 def make_client_role(
@@ -220,11 +211,13 @@ def make_round_context(
     scalars = _list_scalars(algorithm, learner)
 
     # Statistics are frozen if they stay on the clients. An aggregation that cannot bound them needs them constant.
-    statistics_frozen = _keeps_statistics(algorithm, learner, task.params)
     layout = task.params.layout
-    if layout.buffers and not statistics_frozen and aggregation is not None and needs_bounded_buffers(aggregation):
-        require_constant_buffers(me, learner, task.params, algorithm.personal_layers(layout))
-        statistics_frozen = True
+    statistics_frozen = False
+    if layout.buffers:
+        statistics_frozen = _keeps_statistics(algorithm, learner, task.params)
+        if not statistics_frozen and aggregation is not None and needs_bounded_buffers(aggregation):
+            require_constant_buffers(me, learner, task.params, algorithm.personal_layers(layout))
+            statistics_frozen = True
 
     context = RoundContext(
         task.round, me.agreement, task.params, task.seconds, task.quorum, scalars, hints, statistics_frozen
@@ -241,11 +234,8 @@ def _list_scalars(algorithm: Algorithm, learner: Learner) -> tuple[str, ...]:
 
 
 def _keeps_statistics(algorithm: Algorithm, learner: Learner, params: Params) -> bool:
-    """Return whether the model has running statistics and all of them stay on the clients."""
-    buffers = params.layout.buffers
-    if not buffers:
-        return False
-    return has_local_statistics(learner, params) or buffers <= algorithm.personal_layers(params.layout)
+    """Return whether all of the model's running statistics stay on the clients."""
+    return has_local_statistics(learner, params) or params.layout.buffers <= algorithm.personal_layers(params.layout)
 
 
 def extract_shared_state(context: RoundContext) -> Slots:
@@ -302,6 +292,16 @@ class _Client(CohortProgram):
         return self.algorithm.commit_on_ack or self.aggregation.is_stateful
 
     @cached_property
+    def keeps_model(self) -> bool:
+        """Whether the client stores the global model, because later invitations carry only its changes."""
+        return self.broadcast is not None or not self.algorithm.sends_model
+
+    @cached_property
+    def always_saves(self) -> bool:
+        """Whether the client must remember each round that it answers, even if the algorithm has no client state."""
+        return self.once or self.allowance is not None or self.keeps_model
+
+    @cached_property
     def bounds_buffers(self) -> bool:
         """See :func:`needs_bounded_buffers`."""
         return needs_bounded_buffers(self.aggregation)
@@ -343,11 +343,11 @@ class _Client(CohortProgram):
         allowance = self.allowance
         if allowance is not None or any(cohort.saved):
             for state in cohort.saved:
-                saved = state if isinstance(state, PartyState) else _EMPTY_STATE
+                saved = state if isinstance(state, PartyState) else EMPTY_STATE
                 if saved.round >= task.round or saved.slots or saved.memory:
                     return None
                 if allowance is not None:
-                    _check_budget(saved, task.round, allowance)
+                    check_budget(saved, task.round, allowance)
 
         works = list_cohort_works(algorithm, cohort, task.round, task.params, _to_arrays(task.shared))
         if works is None:
@@ -355,7 +355,7 @@ class _Client(CohortProgram):
 
         make_state = None
         if self.once or allowance is not None:
-            attempt = _make_attempt(cohort.agreement) if self.once else {}
+            attempt = make_attempt(cohort.agreement) if self.once else {}
             make_state = partial(PartyState, task.round, {}, memory_before=attempt)
 
         keys = cohort.derive_keys("fit", task.round)
@@ -383,102 +383,104 @@ class _Client(CohortProgram):
 
 async def _run_client(client: _Client, me: Party) -> None:
     """Answer one invitation: evaluate a model, or train it and contribute the update."""
-    algorithm = client.algorithm
-    learner = client.learner
-    aggregation = client.aggregation
-    allowance = client.allowance
-    broadcast = client.broadcast
-    origin = client.origin
-    server, received = await me.recv((TrainTask, ChangeTask, EvaluateTask), within=None)
-    if isinstance(received, EvaluateTask):
-        await evaluate(algorithm, learner, client.comparison, me, server, received)
+    server, invitation = await me.recv((TrainTask, ChangeTask, EvaluateTask), within=None)
+    if isinstance(invitation, EvaluateTask):
+        await evaluate(client.algorithm, client.learner, client.comparison, me, server, invitation)
         return
 
-    saved = me.saved if isinstance(me.saved, PartyState) else _load_initial_state(me)
-    task = received.task if isinstance(received, ChangeTask) else received
+    saved = me.saved if isinstance(me.saved, PartyState) else load_initial_state(me)
+    task = invitation.task if isinstance(invitation, ChangeTask) else invitation
 
-    # Stale task: the server has already invited this client to a later round.
+    # The task is stale if the server has already invited this client to a later round.
     if task.round < saved.round:
         return
 
-    # A client that answers once remembers the attempt at the run, because a new attempt may repeat a round.
-    once = client.once
-    attempt = _make_attempt(me.agreement) if once else {}
-    is_repeated = once and task.round == saved.round and saved.memory_before.get(_ATTEMPT) == attempt[_ATTEMPT]
-    if is_repeated and allowance is None:
-        return  # under a budget, _check_budget rejects the repetition
+    # A repeated invitation is ignored, except under a privacy budget, where check_budget rejects it.
+    if client.once and client.allowance is None and has_answered(saved, task.round, me.agreement):
+        return
 
-    # If the server did not aggregate the last contribution, roll back to the state before it.
-    confirmed = client.confirmed
-    slots = saved.slots
-    memory = saved.memory
-    if confirmed and task.counted < saved.round:
-        slots = saved.before
-        memory = {name: value for name, value in saved.memory_before.items() if name != _ATTEMPT}
-
-    # The state to save for this round, with what a later rollback needs.
-    state = PartyState(task.round, {}, memory_before=attempt)
-    if confirmed:
-        state = replaced(state, before=dict(slots), memory_before={**memory, **attempt})
     try:
-        if allowance is not None:
-            _check_budget(saved, task.round, allowance)
+        if client.allowance is not None:
+            check_budget(saved, task.round, client.allowance)
 
-        keeps_model = broadcast is not None or not algorithm.sends_model
-        if keeps_model:
-            if isinstance(received, ChangeTask):
-                model = apply_changes(broadcast, saved.model, saved.round, received.changes, received.digest)
-                task = replaced(task, params=model)
-            state = replaced(state, model=task.params)
+        if client.keeps_model and isinstance(invitation, ChangeTask):
+            model = apply_changes(client.broadcast, saved.model, saved.round, invitation.changes, invitation.digest)
+            task = replaced(task, params=model)
+        if client.origin is not None:
+            client.origin.check(client.learner, me.data.train, task.round, task.params)
 
-        if origin is not None:
-            origin.check(learner, me.data.train, task.round, task.params)
+        # If the server did not aggregate the last contribution, the client returns to its state before that.
+        if client.confirmed and task.counted < saved.round:
+            saved = roll_back(saved)
 
-        context = make_round_context(me, algorithm, learner, task, aggregation=aggregation)
-        local = make_client_round(me, task.round, task.params, _to_arrays(task.shared), _to_arrays(slots))
-        if is_model_requested(task.told) and can_send_model(algorithm, learner, aggregation, task.params):
-            await send_model(algorithm, learner, me, server, local)
-            return
-
-        if once:
-            update, new_slots, extras = await _train_or_zero(client, me, local)
-        else:
-            update, new_slots, extras = await train_with_extras(algorithm, learner, me, local)
-        if context.still and client.bounds_buffers:
-            update = zero_buffers(update, task.params.layout, aggregation)
-
-        update = reduce_update(update, context)
-        value = WithExtras(update, extras) if extras else update
-        new_slots, send = prepare_contribution(
-            algorithm,
-            learner,
-            aggregation,
-            me,
-            server,
-            context,
-            local,
-            value,
-            client_state=new_slots,
-            stage_state=memory,
-        )
-
-        # Save before contributing, so that a restart cannot forget a round whose update has left the client.
-        if new_slots:
-            state = replaced(state, slots={name: Tensor(value) for name, value in new_slots.items()})
-        if new_slots or once or allowance is not None or keeps_model:
-            await me.save(replaced(state, memory=dict(memory)))
-
-        new_memory = await send()
-        if new_memory or memory:
-            await me.save(replaced(state, memory=dict(new_memory)))
+        await _train_and_contribute(client, me, server, task, saved)
     except Exception as error:
         # Withdraw so that the server stops waiting. The runtime keeps the traceback for the client's owner.
         await me.send(server, Withdraw(task.round, type(error).__name__))
         raise
 
 
-def _make_attempt(agreement: bytes) -> dict[str, Tensor]:
-    return {_ATTEMPT: Tensor(np.frombuffer(agreement, np.uint8))}
+async def _train_and_contribute(client: _Client, me: Party, server: str, task: TrainTask, previous: PartyState) -> None:
+    """Train the task's model, starting from the client state ``previous``; save the new state and send the update."""
+    algorithm = client.algorithm
+    learner = client.learner
+    aggregation = client.aggregation
+    context = make_round_context(me, algorithm, learner, task, aggregation=aggregation)
+    local = make_client_round(me, task.round, task.params, _to_arrays(task.shared), _to_arrays(previous.slots))
+
+    # The only client of a run may send its trained model, which needs no aggregation.
+    if is_model_requested(task.told) and can_send_model(algorithm, learner, aggregation, task.params):
+        await send_model(algorithm, learner, me, server, local)
+        return
+
+    if client.once:
+        update, slots, extras = await _train_or_zero(client, me, local)
+    else:
+        update, slots, extras = await train_with_extras(algorithm, learner, me, local)
+
+    # Frozen running statistics and local tensors must not reach the server.
+    if context.still and client.bounds_buffers:
+        update = zero_buffers(update, task.params.layout, aggregation)
+    update = reduce_update(update, context)
+
+    value = WithExtras(update, extras) if extras else update
+    pending = prepare_contribution(
+        algorithm,
+        learner,
+        aggregation,
+        me,
+        server,
+        context,
+        local,
+        value,
+        client_state=slots,
+        stage_state=previous.memory,
+    )
+
+    # Save before contributing, so that a restart cannot forget a round whose update has left the client.
+    slots = pending.client_state
+    if slots or client.always_saves:
+        await me.save(_make_next_state(client, me, task, previous, slots, previous.memory))
+
+    # The stages' new state, such as the residual of error feedback, is known only after sending.
+    memory = await pending.send()
+    if memory or previous.memory:
+        await me.save(_make_next_state(client, me, task, previous, slots, memory))
+
+
+def _make_next_state(
+    client: _Client, me: Party, task: TrainTask, previous: PartyState, slots: Slots, memory: StageState
+) -> PartyState:
+    """Return the client's state after the task's round, with the algorithm's ``slots`` and the stages' ``memory``."""
+    attempt = make_attempt(me.agreement) if client.once else {}
+    tensors = {name: Tensor(value) for name, value in slots.items()}
+    state = PartyState(task.round, tensors, memory=dict(memory), memory_before=attempt)
+
+    if client.confirmed:  # a later round may have to roll this one back
+        state = replaced(state, before=dict(previous.slots), memory_before={**previous.memory, **attempt})
+    if client.keeps_model:
+        state = replaced(state, model=task.params)
+    return state
 
 
 async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tuple[Update, Slots, Sequence[SentExtra]]:
@@ -490,28 +492,6 @@ async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tupl
     size = layout.trained * (client.algorithm.vectors_per_update - 1) + layout.size
     zeros = np.zeros(size, local.params.flat.dtype)
     return Update(Tensor(zeros), 1.0, {}), local.client_state, ()
-
-
-def _load_initial_state(me: Party) -> PartyState:
-    """Return a client's initial state: its state in the run named by ``[inputs] history``, or an empty one."""
-    earlier = me.inputs.get("history")
-    if isinstance(earlier, PartyState):
-        return PartyState(0, earlier.slots)
-    return _EMPTY_STATE
-
-
-def _check_budget(saved: PartyState, round: int, allowance: Allowance) -> None:
-    """Check that the privacy budget accounts for an answer in this round.
-
-    Raises:
-        MessageRefused: the request repeats a round, violates the minimum separation, or exceeds the budget's rounds.
-    """
-    if saved.round and round < saved.round + allowance.separation:
-        raise MessageRefused(
-            f"the server asks for round {round} after round {saved.round}, which the privacy budget does not count"
-        )
-    if round > allowance.rounds:
-        raise MessageRefused(f"the server asks for round {round}, and the privacy budget allows {allowance.rounds}")
 
 
 async def evaluate(
@@ -551,6 +531,3 @@ def _to_arrays(tensors: Mapping[str, Tensor]) -> Slots:
 
 _SHARED_PREFIX: Final = "shared/"
 """The prefix of the algorithm's broadcast state among the hints of a :class:`RoundContext`."""
-_ATTEMPT: Final = "attempt"
-"""The key of the run's agreement in ``PartyState.memory_before``; the released encoding has no field for it."""
-_EMPTY_STATE = PartyState(0, {})

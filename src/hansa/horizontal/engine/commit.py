@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from hansa.core.extra_tensors import WithExtras
 from hansa.core.frozen_tensors import FrozenTensors
@@ -18,7 +20,7 @@ from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
 from hansa.horizontal.engine.local_tensors import expand_vector
 
 
-class PendingContribution(NamedTuple):
+class PendingContribution(msgspec.Struct, frozen=True):
     """A contribution that has not left the client yet.
 
     Args:

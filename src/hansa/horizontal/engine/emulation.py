@@ -14,7 +14,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.core.capabilities import Capabilities, Feature, get_capabilities, list_requirements
-from hansa.core.capabilities.conflicts import list_emulated_features
+from hansa.core.capabilities.feature_conflicts import list_emulated_features
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, SupportsGradients, apply_start_values, make_frozen_mask
 from hansa.core.params import Params

@@ -16,14 +16,55 @@ from typing import Any, NoReturn, TypeVar, final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.learner import LocalWork
+from hansa.core.capabilities import check_work, list_features
+from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean, Update
 from hansa.errors import ConfigError
-from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots
+from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots
 
 T = TypeVar("T")
+
+
+def guard_work(algorithm: Algorithm, learner: Learner) -> Algorithm:
+    """Return ``algorithm`` with hooks that raise ``ConfigError`` if they ask for work that the learner would ignore.
+
+    A plan is checked against what its algorithm declares, so this matters only if that declaration is incomplete.
+    """
+
+    def check(work: LocalWork) -> None:
+        try:
+            check_work(learner, work)
+        except ConfigError as error:
+            features = ", ".join(f"Feature.{feature.name}" for feature in list_features(work))
+            raise ConfigError(
+                f"{error}. To have such a plan rejected before round 1, list {features} in the algorithm's requirements()"
+            ) from error
+
+    def guard(make_work: Callable[[ClientRound], LocalWork]) -> Callable[[ClientRound], LocalWork]:
+        def make_checked_work(local: ClientRound) -> LocalWork:
+            work = make_work(local)
+            check(work)
+            return work
+
+        return make_checked_work
+
+    def make_checked_passes(local: ClientRound) -> Sequence[Pass]:
+        assert algorithm.passes is not None
+        passes = algorithm.passes(local)
+        for local_pass in passes:
+            if local_pass.fit is None and algorithm.fit is None:
+                check(local_pass.work)
+        return passes
+
+    reaches_learner = algorithm.fit is None and not algorithm.has_default_work
+    return dataclasses.replace(
+        algorithm,
+        work=guard(algorithm.work) if reaches_learner else algorithm.work,
+        passes=None if algorithm.passes is None else make_checked_passes,
+        tune=None if algorithm.tune is None else guard(algorithm.tune),
+    )
 
 
 def guard_hooks(algorithm: Algorithm) -> Algorithm:

@@ -13,7 +13,7 @@ from typing import Any
 
 from hansa.config.settings import LearnerDefault
 from hansa.core.capabilities import Requirements, get_capabilities
-from hansa.core.capabilities.conflicts import resolve_overrides
+from hansa.core.capabilities.setting_conflicts import resolve_overrides
 from hansa.core.learner import Learner
 
 

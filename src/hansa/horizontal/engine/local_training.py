@@ -1,4 +1,8 @@
-"""A client's local computation: its training passes in a round, and its personalized model."""
+"""A client's local computation: its training passes in a round, and its personalized model.
+
+Most algorithms train once from the received model. Others run several passes, of which exactly one produces the update that is
+sent: FedRep trains the head and then the body, and Ditto trains the global model and a personal one.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +11,16 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.capabilities import Feature, check_work, get_capabilities
-from hansa.core.capabilities.features import list_features
+from hansa.core.capabilities import Feature, get_capabilities
+from hansa.core.examples import Examples
 from hansa.core.extra_tensors import SentExtra
 from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.model.roles import has_local_tensors, list_local
-from hansa.core.params import Params
+from hansa.core.params import Layout, Params
 from hansa.core.party import Party, fit_key
 from hansa.core.patterns.cohort import Cohort
 from hansa.core.rng import Key
@@ -31,6 +36,41 @@ STATISTICS_STEPS: Final = 50
 """Steps to estimate running statistics. At the usual momentum of 0.1, 0.5% of their initial values remains."""
 
 
+class _PassResult(msgspec.Struct, frozen=True, gc=False):
+    """A finished training pass.
+
+    Args:
+        local_pass: what the algorithm asked for.
+        start: the model from which it trained, shape (size,).
+        update: the change from ``start``.
+        gradient: the mean gradient of its steps, if it set ``LocalWork.reports_gradient``.
+    """
+
+    local_pass: Pass
+    start: Array
+    update: Update
+    gradient: Array | None
+
+    def compute_model(self) -> Array:
+        """Return the trained model. It is not stored, because a plain round never needs this vector."""
+        model: Array = self.start + self.update.delta.array
+        return model
+
+
+class _ClientModel(msgspec.Struct, frozen=True, gc=False):
+    """The received model, as a client adapts it before it trains.
+
+    Args:
+        flat: the model with the client's personal layers, shape (size,). Passes start from it by default.
+        personal_mask: marks the elements that stay on the client; None if there are none.
+        local_statistics: whether the running statistics are among them.
+    """
+
+    flat: Array
+    personal_mask: Array | None
+    local_statistics: bool
+
+
 def add_local_tensors(algorithm: Algorithm, learner: Learner) -> Algorithm:
     """Return ``algorithm`` with the tensors whose role is local among its personal layers.
 
@@ -43,46 +83,6 @@ def add_local_tensors(algorithm: Algorithm, learner: Learner) -> Algorithm:
         raise PlanError(["clustered models cannot have local tensors; remove 'local' from the learner's roles"])
     return dataclasses.replace(
         algorithm, personal_layers=lambda layout: algorithm.personal_layers(layout) | list_local(learner, layout)
-    )
-
-
-def guard_work(algorithm: Algorithm, learner: Learner) -> Algorithm:
-    """Return ``algorithm`` with hooks that raise ``ConfigError`` if they ask for work that the learner would ignore.
-
-    A plan is checked against what its algorithm declares, so this matters only if that declaration is incomplete.
-    """
-
-    def check(work: LocalWork) -> None:
-        try:
-            check_work(learner, work)
-        except ConfigError as error:
-            features = ", ".join(f"Feature.{feature.name}" for feature in list_features(work))
-            raise ConfigError(
-                f"{error}. To have such a plan rejected before round 1, list {features} in the algorithm's requirements()"
-            ) from error
-
-    def guard(make_work: Callable[[ClientRound], LocalWork]) -> Callable[[ClientRound], LocalWork]:
-        def make_checked_work(local: ClientRound) -> LocalWork:
-            work = make_work(local)
-            check(work)
-            return work
-
-        return make_checked_work
-
-    def make_checked_passes(local: ClientRound) -> Sequence[Pass]:
-        assert algorithm.passes is not None
-        passes = algorithm.passes(local)
-        for local_pass in passes:
-            if local_pass.fit is None and algorithm.fit is None:
-                check(local_pass.work)
-        return passes
-
-    reaches_learner = algorithm.fit is None and not algorithm.has_default_work
-    return dataclasses.replace(
-        algorithm,
-        work=guard(algorithm.work) if reaches_learner else algorithm.work,
-        passes=None if algorithm.passes is None else make_checked_passes,
-        tune=None if algorithm.tune is None else guard(algorithm.tune),
     )
 
 
@@ -121,8 +121,6 @@ async def train_with_extras(
 ) -> tuple[Update, Slots, Sequence[SentExtra]]:
     """Run the algorithm's local passes; return the update to send, the client state to store and the extra tensors to send.
 
-    The pass that produces the update uses the round's default key, so it sees the same minibatches as FedAvg.
-
     Args:
         algorithm, learner, me, local: the components and inputs of the round.
         late: whether the client trains only to personalize. The round number is then dropped, because a per-round
@@ -130,81 +128,117 @@ async def train_with_extras(
     """
     if PERSONAL_KEY in local.client_state:
         local = _insert_local(algorithm, learner, local)
-
-    params = local.params
     key = fit_key(me, learner, local.round)
     if algorithm.models_to_score is not None:
         local = await _add_losses(algorithm.models_to_score, learner, me, local)
 
-    local_statistics = has_local_statistics(learner, params)
-    mask = make_personal_mask(params.layout, algorithm.personal_layers(params.layout), local_statistics)
-    received = params.flat
-    if mask is not None and (
-        local_statistics or algorithm.personal_layers(params.layout) - list_local(learner, params.layout)
-    ):
-        received = insert_personal(params, local.client_state, mask).flat
+    model = _adapt_model(algorithm, learner, local)
+    sending, pass_updates = await _run_passes(algorithm, learner, me, local, model, key, late)
 
-    passes = [Pass(algorithm.work(local))] if algorithm.passes is None else algorithm.passes(local)
-    changes: dict[str, Array] = {}
-    personal: dict[str, Array] = {}
+    # The hook ``report`` finds the other results of training in ``local``.
+    if sending.gradient is not None:
+        local = replace(local, gradient=sending.gradient)
     extras: Sequence[SentExtra] = ()
+    if algorithm.extras:
+        trained_model = local.params.replaced(sending.compute_model())
+        extras = await prepare_extras(algorithm, me, local, trained_model, sending.update)
+        local = replace(local, extras={each.extra.name: each.values.reshape(each.extra.shape) for each in extras})
 
-    end = received
-    sent = None
-    last = len(passes) - 1
+    update = sending.update
+    if sending.local_pass.follows and local.params.layout.buffers:
+        update = _add_earlier_statistics(sending, model, local.params.layout)
+        if sending.local_pass.name:
+            pass_updates[sending.local_pass.name] = update.delta.array
+    if pass_updates:
+        local = replace(local, pass_updates=pass_updates)
+
+    # The personal layers are stored in the client's state instead of being sent.
+    personal_state: Slots = {}
+    if model.personal_mask is not None:
+        update, personal_state = split_personal(update, sending.compute_model(), model.personal_mask)
+
+    update, state = algorithm.report(local, update)
+    return update, {**state, **personal_state}, extras
+
+
+def _adapt_model(algorithm: Algorithm, learner: Learner, local: ClientRound) -> _ClientModel:
+    """Return the received model with the personal layers that the client has stored."""
+    params = local.params
+    local_statistics = has_local_statistics(learner, params)
+    personal_layers = algorithm.personal_layers(params.layout)
+    mask = make_personal_mask(params.layout, personal_layers, local_statistics)
+
+    # Local tensors are in ``params`` already. If nothing else is personal, the learner needs no custom starting point.
+    if mask is not None and (local_statistics or personal_layers - list_local(learner, params.layout)):
+        params = insert_personal(params, local.client_state, mask)
+
+    return _ClientModel(params.flat, mask, local_statistics)
+
+
+async def _run_passes(
+    algorithm: Algorithm, learner: Learner, me: Party, local: ClientRound, model: _ClientModel, key: Key, late: bool
+) -> tuple[_PassResult, dict[str, Array]]:
+    """Run the passes in order; return the result of the one that sends, and the updates of those that have a name."""
+    params = local.params
+    passes = [Pass(algorithm.work(local))] if algorithm.passes is None else algorithm.passes(local)
+
+    result = None
+    sending = None
+    pass_updates: dict[str, Array] = {}
     for index, local_pass in enumerate(passes):
-        if local_pass.follows:
-            start = end
-        elif local_pass.work.initial_params is None:
-            start = received
-        else:
-            start = local_pass.work.initial_params
-
+        start = _choose_start(local_pass, model, previous=result)
         work = replace(
             local_pass.work,
             round=0 if late else local_pass.work.round,
-            statistics=local_statistics,
+            statistics=model.local_statistics,
             initial_params=None if start is params.flat else start,
         )
+
+        # The pass that sends uses the round's own key, so it sees the same minibatches as FedAvg.
+        data = me.data.train if local_pass.sends else _with_pass_folder(me.data.train, index)
         pass_key = key if local_pass.sends else key.child("pass", index)
-        data = me.data.train
-        if data.site is not None and not local_pass.sends:  # each pass has its own optimizer state
-            data = data.at(dataclasses.replace(data.site, folder=data.site.folder / f"pass-{index}"))
+        fit = local_pass.fit or algorithm.fit or learner.fit
+        update: Update = await me.compute(fit, params, data, work, pass_key)
 
-        update: Update = await me.compute(local_pass.fit or algorithm.fit or learner.fit, params, data, work, pass_key)
+        gradient = None
         if work.reports_gradient:
-            update, gradient = _split_gradient(update, params.size, mask)
-            local = replace(local, gradient=gradient) if local_pass.sends else local
+            update, gradient = _split_gradient(update, params.size, model.personal_mask)
 
-        if mask is not None or (index < last and passes[index + 1].follows):
-            # Only when needed: a plain round never materializes this vector.
-            end = start + update.delta.array
-
+        result = _PassResult(local_pass, start, update, gradient)
         if local_pass.sends:
-            if algorithm.extras:
-                trained_model = params.replaced(start + update.delta.array)
-                extras = await prepare_extras(algorithm, me, local, trained_model, update)
-
-            if local_pass.follows and params.layout.buffers:
-                # Earlier passes moved the statistics too, and the server adds the update to those that it sent.
-                delta = update.delta.array.copy()
-                trained = params.layout.trained
-                delta[trained:] += (start - received)[trained:]
-                update = Update(Tensor(delta), update.weight, update.scalars)
-
-            sent = update
-            if mask is not None:
-                sent, personal = split_personal(update, end, mask)
-
+            sending = result
         if local_pass.name:
-            changes[local_pass.name] = update.delta.array
+            pass_updates[local_pass.name] = update.delta.array
 
-    assert sent is not None, "one pass sends"
-    if extras:
-        local = replace(local, extras={each.extra.name: each.values.reshape(each.extra.shape) for each in extras})
+    assert sending is not None, "one pass sends"
+    return sending, pass_updates
 
-    sent, state = algorithm.report(replace(local, pass_updates=changes) if changes else local, sent)
-    return sent, {**state, **personal}, extras
+
+def _choose_start(local_pass: Pass, model: _ClientModel, previous: _PassResult | None) -> Array:
+    """Return the model from which a pass trains."""
+    if local_pass.follows:
+        return model.flat if previous is None else previous.compute_model()
+    if local_pass.work.initial_params is not None:
+        return local_pass.work.initial_params
+    return model.flat
+
+
+def _with_pass_folder(data: Examples, index: int) -> Examples:
+    """Return ``data`` with a state folder for the pass ``index`` alone, so that each pass keeps its own optimizer state."""
+    if data.site is None:
+        return data
+    return data.at(dataclasses.replace(data.site, folder=data.site.folder / f"pass-{index}"))
+
+
+def _add_earlier_statistics(sending: _PassResult, model: _ClientModel, layout: Layout) -> Update:
+    """Return a pass's update with the change that the passes before it made to the running statistics.
+
+    The server adds the update to the statistics that it sent, so it needs the change over all passes.
+    """
+    update = sending.update
+    delta = update.delta.array.copy()
+    delta[layout.trained :] += (sending.start - model.flat)[layout.trained :]
+    return Update(Tensor(delta), update.weight, update.scalars)
 
 
 def list_cohort_works(
@@ -243,10 +277,11 @@ def make_client_round(me: Party, round: int, params: Params, shared: Slots, own:
 
 
 async def _add_losses(
-    judges: Callable[[ClientRound], Sequence[Array]], learner: Learner, me: Party, local: ClientRound
+    list_models: Callable[[ClientRound], Sequence[Array]], learner: Learner, me: Party, local: ClientRound
 ) -> ClientRound:
-    """Return ``local`` with the training losses of the models that ``judges`` returns."""
-    return replace(local, losses=[await _compute_loss(learner, me, local, flat) for flat in judges(local)])
+    """Return ``local`` with the training losses of the models that ``list_models`` returns."""
+    losses = [await _compute_loss(learner, me, local, flat) for flat in list_models(local)]
+    return replace(local, losses=losses)
 
 
 async def _compute_loss(learner: Learner, me: Party, local: ClientRound, flat: Array) -> float:
@@ -279,13 +314,9 @@ async def personalize(algorithm: Algorithm, learner: Learner, me: Party, local: 
 
     model = assemble_model(algorithm, learner, replace(local, client_state=state))
     work = None if algorithm.tune is None else algorithm.tune(local)
-    if work is None and needs_statistics:
-        # A learner that ignored the learning rate of 0 would train the model as well.
-        capabilities = get_capabilities(learner)
-        offered = {*capabilities.features, *capabilities.assumed}
-        can_estimate = local_statistics or {Feature.INITIAL_PARAMS, Feature.LR_SCALE} <= offered
-        if can_estimate:
-            work = LocalWork(steps=STATISTICS_STEPS, lr_scale=0.0)
+    # A learner that ignored the learning rate of 0 would train the model as well.
+    if work is None and needs_statistics and (local_statistics or _can_train_at_zero_rate(learner)):
+        work = LocalWork(steps=STATISTICS_STEPS, lr_scale=0.0)
 
     if work is None:
         return model
@@ -294,6 +325,13 @@ async def personalize(algorithm: Algorithm, learner: Learner, me: Party, local: 
     fit = select_tuning_fit(algorithm, learner)
     update: Update = await me.compute(fit, params, me.data.train, work, me.rng("tune", local.round))
     return model + update.delta.array
+
+
+def _can_train_at_zero_rate(learner: Learner) -> bool:
+    """Return whether the learner can run steps from a personalized model that change only its running statistics."""
+    capabilities = get_capabilities(learner)
+    offered = {*capabilities.features, *capabilities.assumed}
+    return {Feature.INITIAL_PARAMS, Feature.LR_SCALE} <= offered
 
 
 def fine_tune(algorithm: Algorithm, learner: Learner, local: ClientRound, rng: Key) -> Params:

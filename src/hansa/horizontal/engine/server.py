@@ -58,10 +58,10 @@ from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.emulation import emulate_features
 from hansa.horizontal.engine.evaluation import Evaluation, Scores, check_stop, make_best_model_getter, report
 from hansa.horizontal.engine.extra_tensors import check_extras, list_contribution_kinds, size_extras
-from hansa.horizontal.engine.hook_guards import guard_hooks
+from hansa.horizontal.engine.hook_guards import guard_hooks, guard_work
 from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, require_group_support, select_head
 from hansa.horizontal.engine.local_settings import select_restated
-from hansa.horizontal.engine.local_training import add_local_tensors, guard_work
+from hansa.horizontal.engine.local_training import add_local_tensors
 from hansa.horizontal.engine.model_consistency import make_origin
 from hansa.horizontal.engine.output_model import switch_to_iterate, switch_to_output
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
