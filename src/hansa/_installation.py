@@ -57,7 +57,18 @@ def install_command(extras: Sequence[str]) -> str:
         if source:
             return join_command(["uv", "tool", "install", *source])
 
-    # An ordinary environment uses its own pip. One without pip uses uv if it can, and otherwise gets pip first.
+    return _make_pip_command(installer, origin, extras, requirements)
+
+
+def _make_pip_command(installer: str, origin: dict[str, Any], extras: Sequence[str], requirements: list[str]) -> str:
+    """Return the command for an ordinary environment: its own pip, or else uv if it can, or else pip after installing it.
+
+    Args:
+        installer: the tool that installed Hansa.
+        origin: the content of ``direct_url.json``.
+        extras: the extras to install.
+        requirements: their requirements, which are installed instead if the origin is unknown.
+    """
     has_pip = importlib.util.find_spec("pip") is not None
     if not has_pip and (installer == "uv" or shutil.which("uv")):
         arguments = _make_source_arguments(origin, extras, uv=True) or requirements

@@ -101,8 +101,8 @@ class ModelArtifact:
         if not scale:
             recipe = _remove_scales(recipe)
 
-        float64 = not scale or self.signature.dtype == "float64"
-        _, features, _ = inference_rows.read(_to_source(table), recipe, float64=float64)
+        needs_float64 = not scale or self.signature.dtype == "float64"
+        _, features, _ = inference_rows.read(_to_source(table), recipe, float64=needs_float64)
         return features
 
     def predict(self, table: Any) -> list[Prediction]:
@@ -194,6 +194,7 @@ def _remove_scales(recipe: Mapping[str, Any]) -> Mapping[str, Any]:
     if not Affine.of(recipe).scales:
         return recipe
 
+    # A standardization is either declared for single columns in the codebook, or fitted and stored at the top level.
     reading = recipe.get("reading", {})
     codebook = {
         name: {key: value for key, value in code.items() if key not in ("mean", "deviation")}

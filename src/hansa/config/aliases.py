@@ -107,8 +107,10 @@ def _rename_fields(cls: Any, renames: Renames) -> None:
 def _accept_values(cls: Any, renames: Renames) -> None:
     """Widen the annotations, and compare by canonical value. An attribute keeps the spelling that it was given."""
     for setting, values in renames.values.items():
+        # Annotations are strings here, so the former values are appended as text: "Literal['new'] | Literal['old']".
         if cls.__annotations__[setting].startswith("Literal["):
-            cls.__annotations__[setting] += f" | Literal{list(values.values())!r}"
+            former_values = list(values.values())
+            cls.__annotations__[setting] += f" | Literal{former_values!r}"
 
     compared = [field.name for field in dataclasses.fields(cls) if field.compare]
 
@@ -168,7 +170,8 @@ class _ConstructorSignature:
             _adapt_generated_methods(owner)
 
         signature = inspect.signature(owner.__init__)
-        return signature.replace(parameters=list(signature.parameters.values())[1:])
+        _, *parameters_after_self = signature.parameters.values()
+        return signature.replace(parameters=parameters_after_self)
 
 
 def _adapt_generated_methods(cls: Any) -> None:

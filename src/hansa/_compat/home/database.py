@@ -102,6 +102,7 @@ def _copy_database(source: Path, target: Path) -> None:
 def _copy_tables(connection: sqlite3.Connection, source: Path) -> None:
     """Create today's tables of version 1 and fill them from the old ones, whose columns are in the same order."""
     connection.execute("PRAGMA trusted_schema = OFF")
+    # The first migration gives a new database its own epoch, which the old database's rows replace.
     connection.executescript(f"BEGIN; {MIGRATIONS[0]}; DELETE FROM epochs; PRAGMA user_version = 1; COMMIT")  # noqa: S608
     connection.execute("ATTACH ? AS old", (str(source),))
     (verdict,) = connection.execute("PRAGMA old.integrity_check(1)").fetchone()
@@ -112,25 +113,28 @@ def _copy_tables(connection: sqlite3.Connection, source: Path) -> None:
     connection.execute("BEGIN")
 
     for (table,) in connection.execute(query).fetchall():
-        if table in _NOT_COPIED:
-            continue
-
-        former = RENAMED_TABLES.get(table, table)
-        former_columns = _list_columns(connection, "old", former)
-        columns = _list_columns(connection, "main", table)
-        if not former_columns:
-            raise sqlite3.DatabaseError(f"no such table: {former}")
-
-        # All names come from the two schemas.
-        count = min(len(former_columns), len(columns))
-        targets = ", ".join(columns[:count])
-        sources = ", ".join(map(_quote, former_columns[:count]))
-        connection.execute(f"INSERT INTO main.{table} ({targets}) SELECT {sources} FROM old.{former} ORDER BY rowid")  # noqa: S608
+        if table not in _NOT_COPIED:
+            _copy_rows(connection, table)
 
     # Clients page through events by number, so the numbers of deleted events must not be used again.
     connection.execute("DELETE FROM main.sqlite_sequence")
     connection.execute("INSERT INTO main.sqlite_sequence SELECT * FROM old.sqlite_sequence WHERE name = 'events'")
     connection.execute("COMMIT")
+
+
+def _copy_rows(connection: sqlite3.Connection, table: str) -> None:
+    """Fill one of today's tables from its predecessor. Columns that only one of the two has come last, and are skipped."""
+    former = RENAMED_TABLES.get(table, table)
+    former_columns = _list_columns(connection, "old", former)
+    columns = _list_columns(connection, "main", table)
+    if not former_columns:
+        raise sqlite3.DatabaseError(f"no such table: {former}")
+
+    # All names come from the two schemas.
+    count = min(len(former_columns), len(columns))
+    targets = ", ".join(columns[:count])
+    sources = ", ".join(map(_quote, former_columns[:count]))
+    connection.execute(f"INSERT INTO main.{table} ({targets}) SELECT {sources} FROM old.{former} ORDER BY rowid")  # noqa: S608
 
 
 def _list_columns(connection: sqlite3.Connection, schema: str, table: str) -> list[str]:
@@ -147,6 +151,7 @@ def _drop_unfinished(database: Database) -> None:
     under_way = ", ".join("?" * len(UNDER_WAY))
     database.write("DELETE FROM states")
     database.write("DELETE FROM outbox")
+    # These four columns of a run hold its result.
     database.write(
         "UPDATE runs SET tag = '', size = 0, inline = NULL, blob = '' WHERE status IN (?, ?, ?)", *unfinished
     )
@@ -203,6 +208,7 @@ class _RowConverter:
             with _validating(table, run):
                 self._convert_body(table, rowid, run)
 
+        # A blob has one reference for each row whose body it holds.
         references = " UNION ALL ".join(f"SELECT blob, size FROM {table} WHERE blob != ''" for table in _BODIES)  # noqa: S608
         self._db.write(f"INSERT INTO blobs SELECT blob, COUNT(*), MAX(size) FROM ({references}) GROUP BY blob")  # noqa: S608
 

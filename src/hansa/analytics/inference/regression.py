@@ -7,6 +7,12 @@ and the information I = X^T W V X. The robust covariance is I^-1 M I^-1 with M =
 An earlier round pools each column's mean and standard deviation. The fit runs on standardized columns, so no result
 depends on a unit or an offset.
 
+After that *summary round*, the public state has the entries of :func:`hansa.analytics.inference.newton.start`, among
+them the current coefficients ``at``, and these:
+
+- ``centre`` and ``scale``: the standardization of each covariate, of the response and of the offset.
+- ``weight``: the sum of the sample weights, and ``unit``: a power of two near their mean, by which they are divided.
+
 References: Nelder and Wedderburn, "Generalized Linear Models", Journal of the Royal Statistical Society A 135(3), 1972;
 White, "A Heteroskedasticity-Consistent Covariance Matrix Estimator", Econometrica 48(4), 1980.
 """
@@ -45,6 +51,9 @@ _MAX_SUM: Final = 2.0**39
 """A larger sum over standardized rows comes from a step that overshot. It is within the default range of a secure sum."""
 _ROWS_PER_COEFFICIENT: Final = 10
 """With p coefficients each round reveals about p^2 / 2 sums, and most fits converge within 10 rounds."""
+
+_OTHER_ROUNDS: Final = 2
+"""The rounds that the bound on a run's length allows beside the preparation and the Newton steps."""
 
 # The pooled moments, and the state's centres and scales, cover the covariates, then the response, then the offset.
 _COVARIATES: Final = slice(None, -2)
@@ -112,13 +121,13 @@ class Regression(RegressionQuery):
 
     @property
     def rounds(self) -> int:
-        return PREPARATION_ROUNDS + 2 + newton.MAX_STEPS
+        return PREPARATION_ROUNDS + _OTHER_ROUNDS + newton.MAX_STEPS
 
     def _is_binary(self, table: Table) -> bool:
         return self.family == "logistic" or self.event_value is not None or events.is_coded_as_text(table, self.target)
 
     def _read_numbers(self, table: Table) -> Array:
-        """Return the response and the offset."""
+        """Return the response and the offset as columns, shape (rows, 2). A row without exposure has the offset NaN."""
         if self._is_binary(table):
             y = events.read_events(table, self.target, self.event_value)
         else:
@@ -137,8 +146,8 @@ class Regression(RegressionQuery):
 
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
         size = 1 + len(self._name_coefficients(design))
-        if "at" not in state:  # the round before the fit
-            moments = (size + 1, *MOMENTS_SHAPE)
+        if not _is_fitting(state):
+            moments = (size + 1, *MOMENTS_SHAPE)  # the covariates, the response and the offset
             return {"rows": (), "bad": (), "moments": moments, "weighted": (2,), "event": events.SPELLING_SHAPE}
 
         shapes: dict[str, tuple[int, ...]] = {
@@ -150,12 +159,12 @@ class Regression(RegressionQuery):
             "information": (size, size),
         }
         if self.robust:
-            shapes["meat"] = (size, size)
+            shapes["meat"] = (size, size)  # M, the middle of the sandwich covariance
         return shapes
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
         x, numbers, weights = self._build_matrix(table, design)
-        if "at" in state:
+        if _is_fitting(state):
             return self._compute_derivatives(x, numbers, weights, state)
 
         is_invalid = not _is_valid_response(self.family, numbers[:, 0])
@@ -176,9 +185,9 @@ class Regression(RegressionQuery):
         offset = (numbers[:, 1] - centre[_OFFSET]) / scale[_OFFSET]
         weights = weights / state["unit"]
 
-        eta = x @ state["at"] + offset
+        eta = x @ state["at"] + offset  # the linear predictor
         with np.errstate(all="ignore"):
-            residual, variance, likelihood = _evaluate(self.family, y, eta, is_first=bool(state["steps"] == 0))
+            residual, variance, likelihood = _evaluate_rows(self.family, y, eta, is_first=bool(state["steps"] == 0))
             scores = x * (weights * residual)[:, None]
             saturated = weights @ _compute_saturated_likelihood(numbers[:, 0]) if self.family == "poisson" else 0.0
             sums = {
@@ -197,15 +206,18 @@ class Regression(RegressionQuery):
 
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
         names = [newton.INTERCEPT, *self._name_coefficients(design)]
-        if "at" not in state:
+        if not _is_fitting(state):
             return self._start_fit(design, total, len(names))
 
-        # The sums are those of the log-likelihood divided by `multiplier`.
+        # The parties divided the weights by their unit, and a count by its mean. The sums are therefore those of the
+        # log-likelihood divided by `multiplier`, and the penalty is scaled likewise. The intercept has none.
         response_scale = state["scale"][_RESPONSE] if self.family == "poisson" else 1.0
         multiplier = float(state["unit"] * response_scale)
         penalties = np.append(0.0, self.ridge / state["scale"][_COVARIATES] ** 2 / multiplier)
+
         sums = total
-        if total["overflow"] > 0.5:
+        has_overflowed_party = total["overflow"] > 0.5
+        if has_overflowed_party:
             sums = {**total, "likelihood": np.array(np.nan)}  # NaN halves the step
 
         penalized = newton.penalize(sums, state["at"], penalties)
@@ -214,10 +226,11 @@ class Regression(RegressionQuery):
         if isinstance(result, newton.Maximum):
             return self._report(design, state, total, result, multiplier)
 
-        # The first step's likelihood is not that of its coefficients, so it is no bar for the second.
-        if state["steps"]:
-            return result
-        return {**result, "likelihood": np.array(-np.inf), "decrement": np.array(np.inf)}
+        # The first step's likelihood is not that of its coefficients (see `_evaluate_rows`), so the second need not beat it.
+        was_first_step = not state["steps"]
+        if was_first_step:
+            return {**result, "likelihood": np.array(-np.inf), "decrement": np.array(np.inf)}
+        return result
 
     def _start_fit(self, design: Design, total: Sums, size: int) -> State:
         """Check the pooled summary, choose how to standardize each column, and return the state of the first step."""
@@ -312,6 +325,11 @@ class Regression(RegressionQuery):
         return beta, transform @ covariance @ transform.T
 
 
+def _is_fitting(state: State) -> bool:
+    """Return whether the summary round is over, so that the state has coefficients."""
+    return "at" in state
+
+
 def _is_valid_response(family: str, y: Array) -> bool:
     if family == "logistic":
         return bool(np.isin(y, (0, 1)).all())
@@ -320,7 +338,7 @@ def _is_valid_response(family: str, y: Array) -> bool:
     return True
 
 
-def _evaluate(family: str, y: Array, eta: Array, is_first: bool) -> tuple[Array, Array, Array]:
+def _evaluate_rows(family: str, y: Array, eta: Array, is_first: bool) -> tuple[Array, Array, Array]:
     """Return each row's residual y - mu, variance, and log-likelihood relative to the saturated model.
 
     The first step expands about means between y and the centre of its range, as IRLS does, so that no offset can make
